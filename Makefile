@@ -32,7 +32,7 @@ bench: setup
 
 # Prometheus's own cases against cantal's PromQL; DATA is a directory of its `*.test` files
 conformance: setup
-	@.venv/bin/python -m tests.cantal.conformance "$(DATA)" $(ARGS)
+	@.venv/bin/python -m tests.cantal.promql.conformance "$(DATA)" $(ARGS)
 
 web: setup
 

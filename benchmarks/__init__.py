@@ -6,12 +6,6 @@ tests, so that none can rot.
 """
 
 import os
-import sys
-from pathlib import Path
 
 # Where byte code is switched off, every start of ours compiles anew what users' machines compile once.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-
-# The clusters in which the tests tell their stories, simulated and real ones, are measured here.
-_TESTS = Path(__file__).parents[1] / "tests"
-sys.path += [str(_TESTS / "cantal"), str(_TESTS / "verwalter")]

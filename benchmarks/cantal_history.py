@@ -13,7 +13,7 @@ import zstandard
 from numpy.typing import NDArray
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.cantal.packing import LEVEL
+from manor.cantal.compression import LEVEL
 from manor.cantal.store.chunk import CHUNK_TICKS
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store

@@ -15,11 +15,10 @@ import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from verwalter_cluster import Cluster, until, with_sandbox
-
 from benchmarks.measure import Row, Size, in_turn, seconds
 from manor.cli.push import main
 from manor.trust.keys import generate_key
+from tests.verwalter.cluster import Cluster, until, with_sandbox
 
 FILE_BYTES = 50_000
 

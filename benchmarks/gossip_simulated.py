@@ -12,12 +12,11 @@ import statistics
 from collections.abc import Iterable
 from functools import partial
 
-from gossip_world import World
-
 from benchmarks.measure import Row, Size, seconds
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.messages import Packet, State
 from manor.trust.keys import ClusterKeys, generate_key
+from tests.cantal.gossip.simulated_cluster import World
 
 BUDGET_PACKETS = 15.0  # a second and node, as the budgets of cantal say
 BUDGET_BYTES = 10 * 1024.0

@@ -28,7 +28,7 @@ from benchmarks import children
 from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
 from benchmarks.rootfs import make_rootfs
 from manor.kernel import cgroups
-from manor.lithos.instance.inside import ask
+from manor.lithos.instance.container_exec import ask
 from manor.lithos.process_config import read_status
 
 LIVED_S = 1.1

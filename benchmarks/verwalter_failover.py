@@ -15,11 +15,10 @@ import urllib.request
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from verwalter_cluster import Cluster
-
 from benchmarks import children
 from benchmarks.measure import Row, Size, find_peer, in_turn
 from benchmarks.ports import free_ports
+from tests.verwalter.cluster import Cluster
 
 NAMES = ("alpha", "beta", "gamma")
 POLLED_EVERY_S = 0.02

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.verwalter.deciding.engines import Sources, load
 from manor.verwalter.schedule import take_apart
+from manor.verwalter.scheduler.engines import Sources, load
 
 
 def run(size: Size) -> Iterable[Row]:

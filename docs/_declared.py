@@ -1,6 +1,6 @@
 """What the reference takes from the code: `help` is what a command prints, `options` the fields and defaults of a file.
 
-    ```{options} manor.lithos.files.places:MasterConfig
+    ```{options} manor.lithos.formats.master_config:MasterConfig
     sandboxes-dir, processes-dir: beside this file
     syslog-facility = off: none but `master.log`
     ```

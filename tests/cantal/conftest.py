@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from scanned import open_descriptors
+
+from tests.cantal.sources.manual_scanner import open_descriptors
 
 
 @pytest.fixture

@@ -13,7 +13,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from agent_runner import Agent, free_port, introduce, running, wait_until
+
+from tests.cantal.agent_runner import Agent, free_port, introduce, running, wait_until
 
 NOBODY = {"unconfirmed": 0, "alive": 0, "suspect": 0, "dead": 0, "left": 0}
 

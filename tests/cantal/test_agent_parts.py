@@ -13,11 +13,11 @@ import pytest
 
 from manor.cantal import addresses, agent_config, machine_id, membership
 from manor.cantal.addresses import BadAddress
-from manor.cantal.gossip.claims import Claims, Link
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.messages import Direction, Entry, News, Packet, Record, Report, State, rank_of
-from manor.cantal.gossip.numbers import DEFAULTS
-from manor.cantal.gossip.shell import open_socket
+from manor.cantal.gossip.settings import DEFAULTS
+from manor.cantal.gossip.suspicion import Claims, Link
+from manor.cantal.gossip.transport import open_socket
 from manor.cantal.membership import Membership
 from manor.trust.keys import ClusterKeys, PurposeKeys
 

@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from agent_runner import AGENT, DEADLINE_S, Agent, free_port, own_network_namespace, running
+
+from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, free_port, own_network_namespace, running
 
 
 def _sockets_of(pid: int) -> tuple[set[str], set[str]]:

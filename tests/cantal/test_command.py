@@ -11,11 +11,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from agent_runner import DEADLINE_S, Agent, free_port, introduce, own_network_namespace, running, wait_until
 
-from manor.cantal.asker import named, table
+from manor.cantal.cli_client import named, table
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.trust.tokens import make_token
+from tests.cantal.agent_runner import (
+    DEADLINE_S,
+    Agent,
+    free_port,
+    introduce,
+    own_network_namespace,
+    running,
+    wait_until,
+)
 
 CANTAL = str(Path(sys.executable).with_name("cantal"))
 pytestmark = pytest.mark.case("cantal-86")

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from agent_runner import Agent, running, wait_until
 from prometheus_api_client import PrometheusConnect
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
 from manor.cantal.query_client import BlockingClient, QueryRefused
+from tests.cantal.agent_runner import Agent, running, wait_until
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from manor.cli import clusters, daily, deploy, doctor, on_node, project, setup, 
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.cli.packages import Package
 from manor.config.errors import ManorError
-from manor.delivery.display import LinesDisplay
+from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import read_release
 from manor.http.client import Client, NoConnection, Refused
 

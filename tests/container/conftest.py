@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from container_starts import Containers
 
 from manor.kernel import process, syscalls
+from tests.container.container_starts import Containers
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def containers(tmp_path: Path) -> Iterator[Containers]:
 @pytest.fixture
 def devices(tmp_path: Path) -> Iterator[Path]:
     """A directory with device nodes of its own, as production containers see them."""
-    from manor.lithos.files.places import MasterConfig, Places
+    from manor.lithos.formats.master_config import MasterConfig, Places
     from manor.lithos.instance.host import prepare, take_down
 
     config = MasterConfig(runtime_dir=str(tmp_path / "run"), log_dir=str(tmp_path / "log"))

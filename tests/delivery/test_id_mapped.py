@@ -12,7 +12,7 @@ import pytest
 from manor.delivery.id_mapped import open_id_map
 from manor.delivery.manifest import build
 from manor.delivery.push import send
-from manor.delivery.receiving import Place, Receiver
+from manor.delivery.receiver import Place, Receiver
 from manor.delivery.rsync import Way
 from manor.delivery.source import find_source
 

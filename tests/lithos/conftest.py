@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from lithos_machine import Machine
+
+from tests.lithos.machine import Machine
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-sys.path.append(str(ROOT))
 
 import benchmarks.__main__  # noqa: E402
 from benchmarks import lithos_many, measure  # noqa: E402

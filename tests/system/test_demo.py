@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from manor.cluster.demo import DIRECTORY, forget_images
-from manor.cluster.wait import wait_until
-from manor.kernel import cgroups, links, mounts
+from manor.demo.main import DIRECTORY, forget_images
+from manor.demo.wait import wait_until
+from manor.kernel import cgroups, mounts, netlink
 
 pytestmark = [pytest.mark.system, pytest.mark.alone("demo")]
 
@@ -22,7 +22,7 @@ MANOR = str(Path(sys.executable).with_name("manor"))
 
 def what_is_left() -> list[str]:
     """Links, mounts, control groups and processes of a demo on this machine."""
-    found = [f"link {name}" for name in links.link_names() if name.startswith((f"mnr-{LABEL}", f"{LABEL}-"))]
+    found = [f"link {name}" for name in netlink.link_names() if name.startswith((f"mnr-{LABEL}", f"{LABEL}-"))]
     found += [f"mount {mount.target}" for mount in mounts.read_mounts() if mount.target.startswith(str(DIRECTORY))]
     for hierarchy in cgroups.layout().hierarchies:
         if (hierarchy / f"manor-{LABEL}").exists():

@@ -9,9 +9,9 @@ import subprocess
 from collections.abc import Callable, Iterator
 
 import pytest
-from vagga_projects import USER, ProjectFolder, ensure_user, make_tiny, own_project, settings_text, shared_cache
 
 from manor.kernel import namespaces
+from tests.vagga.projects import USER, ProjectFolder, ensure_user, make_tiny, own_project, settings_text, shared_cache
 
 
 @pytest.fixture

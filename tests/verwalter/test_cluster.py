@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from verwalter_cluster import ALONE, SETTINGS, Cluster, running_cluster, until
 
 from manor.http.client import Client, ClientError
 from manor.trust.keys import ClusterKeys, generate_key
 from manor.trust.requests import sign
 from manor.trust.tokens import make_token
+from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, running_cluster, until
 
 THREE = ("alpha", "beta", "gamma")
 

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
-from manor.verwalter.api.looking import DOWNLOADS_MAX, Looking
-from manor.verwalter.leading.scenario import Scenario
-from manor.verwalter.leading.simulation import World
+from manor.verwalter.api.queries import DOWNLOADS_MAX, Looking
+from manor.verwalter.election.scenario import Scenario
+from manor.verwalter.election.simulation import World
 from manor.verwalter.schedule import (
     ANCESTORS_MAX,
     KEPT,

@@ -10,8 +10,8 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from manor.cantal.collector import ScanOptions
-from manor.cantal.exchange.running import KINDS
-from manor.cantal.gossip.numbers import GossipNumbers
+from manor.cantal.gossip.settings import GossipNumbers
+from manor.cantal.integrations.runner import KINDS
 from manor.cantal.promql.syntax import BadQuery, compiled
 from manor.cantal.store.store import SERIES_MAX
 from manor.config.dialect import CANTAL

@@ -16,20 +16,20 @@ from typing import Any, Final
 from manor import VERSION
 from manor.cantal import addresses, agent_config
 from manor.cantal.api import OwnApi
-from manor.cantal.asking.cluster import Cluster, Identity
-from manor.cantal.asking.node import Worker
 from manor.cantal.collector import Collector, CollectorOptions, Sample
-from manor.cantal.exchange.running import Exchange
-from manor.cantal.gossip.shell import open_socket
+from manor.cantal.fanout.cluster import Cluster, Identity
+from manor.cantal.fanout.node import Worker
+from manor.cantal.gossip.transport import open_socket
+from manor.cantal.integrations.runner import Exchange
 from manor.cantal.machine_id import read_machine_id
 from manor.cantal.membership import Membership
 from manor.cantal.prometheus_api import PrometheusApi
-from manor.cantal.sources.programs import Limits
+from manor.cantal.sources.app_metrics import Limits
 from manor.cantal.store.series import labels_of
 from manor.config.errors import ManorError
-from manor.http.manners import FORGIVING
-from manor.http.pages import APPLICATION, single_page_application
+from manor.http.api_style import FORGIVING
 from manor.http.service import Running, Service, start
+from manor.http.static_files import APPLICATION, single_page_application
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import TOKENS_FILE, Tokens

@@ -13,13 +13,13 @@ import msgspec
 from manor import VERSION
 from manor.cantal import exposition
 from manor.cantal.addresses import BadAddress
-from manor.cantal.asking.cluster import Cluster
-from manor.cantal.asking.messages import CONTENT_TYPE, PATH, QUESTION_BYTES_MAX, Question, decode_question, encode
 from manor.cantal.collector import Collector
+from manor.cantal.compression import Damaged
+from manor.cantal.fanout.cluster import Cluster
+from manor.cantal.fanout.messages import CONTENT_TYPE, PATH, QUESTION_BYTES_MAX, Question, decode_question, encode
 from manor.cantal.membership import Membership, NoSuchMember
-from manor.cantal.packing import Damaged
+from manor.cantal.promql.diagnostics import OutOfTime
 from manor.cantal.promql.engine import Answer, Evaluation, Steps
-from manor.cantal.promql.notes import OutOfTime
 from manor.cantal.promql.syntax import NAME, BadQuery, Matcher, Matching, Selector, parse
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response

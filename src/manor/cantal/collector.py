@@ -20,12 +20,12 @@ import re2
 from manor import VERSION
 from manor.cantal.clocks import Clocks, RealClocks, TickClock
 from manor.cantal.promql.arrays import Labels
+from manor.cantal.sources.app_metrics import Limits, Programs
 from manor.cantal.sources.containers import Containers
 from manor.cantal.sources.hardware import Hardware
 from manor.cantal.sources.machine import MACHINE, net_dev_source
 from manor.cantal.sources.processes import Processes
-from manor.cantal.sources.programs import Limits, Programs
-from manor.cantal.sources.reading import NO_COLUMNS, Descriptors, Feed, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, Feed, Outlet, Tick
 from manor.cantal.store.directory import StorageDirectory
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import SERIES_MAX, Store

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from manor import VERSION
-from manor.cantal.asker import DEFAULT_TOKEN_FILE, DEFAULT_URL, Agent, named, sparkline, table
+from manor.cantal.cli_client import DEFAULT_TOKEN_FILE, DEFAULT_URL, Agent, named, sparkline, table
 from manor.config.errors import ManorError
 from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection

@@ -21,15 +21,15 @@ import msgspec
 
 from manor import VERSION
 from manor.cantal import addresses
-from manor.cantal.asking.cluster import Member
-from manor.cantal.gossip.claims import Link
+from manor.cantal.fanout.cluster import Member
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.members import Directory, Members
 from manor.cantal.gossip.messages import AVAILABLE, STATE_MASK, Direction, Record, State
-from manor.cantal.gossip.numbers import MEMBERS_MAX, TEXT_BYTES_MAX, GossipNumbers
 from manor.cantal.gossip.observations import Observation
-from manor.cantal.gossip.shell import GossipShell
+from manor.cantal.gossip.settings import MEMBERS_MAX, TEXT_BYTES_MAX, GossipNumbers
+from manor.cantal.gossip.suspicion import Link
+from manor.cantal.gossip.transport import GossipShell
 from manor.kernel.files import write_whole
 from manor.trust.keys import PurposeKeys
 

@@ -21,13 +21,13 @@ import msgspec
 import numpy as np
 
 from manor import VERSION
-from manor.cantal.asking.cluster import INSTANCE, Cluster, Outcome, told
-from manor.cantal.asking.messages import AskedPart, Missing, Question
-from manor.cantal.asking.split import may_match
 from manor.cantal.exposition import number
+from manor.cantal.fanout.cluster import INSTANCE, Cluster, Outcome, told
+from manor.cantal.fanout.messages import AskedPart, Missing, Question
+from manor.cantal.fanout.split import may_match
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Times, Vector
+from manor.cantal.promql.diagnostics import OutOfTime, QueryFailed
 from manor.cantal.promql.engine import Answer, Steps
-from manor.cantal.promql.notes import OutOfTime, QueryFailed
 from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, kind, parse, written
 from manor.config.units import parse_duration
 from manor.http.message import Request, Response

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
-from manor.cantal.asker import Agent, sparkline, table
+from manor.cantal.cli_client import Agent, sparkline, table
 
 EVERY_S: Final = 2.0
 FIRST_LOOK_S: Final = 1.0

@@ -21,7 +21,7 @@ SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> function of arg
     "pages": ("manor.cli.daily:pages", "a link to the cluster's pages that signs in"),
     "push": ("manor.cli.push:main", "deliver an image by hand"),
     "doctor": ("manor.cli.doctor:main", "what is missing or wrong, here or on other machines"),
-    "demo": ("manor.cluster.demo:main", "a whole cluster on this machine, to play with"),
+    "demo": ("manor.demo.main:main", "a whole cluster on this machine, to play with"),
 }
 
 

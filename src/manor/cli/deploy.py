@@ -22,7 +22,7 @@ from manor.cli.daily import NODES_AT_ONCE, Line, read_output
 from manor.cli.project import FILE, NoProject, ProjectRole, choose_cluster, find_project, wanted_roles
 from manor.cli.push import way_into
 from manor.config.errors import ManorError
-from manor.delivery.display import Display, open_display
+from manor.delivery.progress import Display, open_display
 from manor.delivery.push import Options, push, read_release
 from manor.delivery.source import find_source
 from manor.http.client import Client, ClientError, NoConnection, Refused

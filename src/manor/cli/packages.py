@@ -14,7 +14,7 @@ from typing import Final
 
 from manor.cli.clusters import Remote, RemoteFailed
 from manor.config.errors import ManorError
-from manor.delivery.display import Display
+from manor.delivery.progress import Display
 
 BUILT: Final = Path(__file__).resolve().parents[3] / "dist"
 CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "manor/packages"

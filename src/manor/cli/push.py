@@ -13,7 +13,7 @@ from manor.cli.clusters import Cluster, NoCluster
 from manor.cli.project import choose_cluster
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration, parse_size
-from manor.delivery.display import open_display
+from manor.delivery.progress import open_display
 from manor.delivery.push import Options, push
 from manor.delivery.rsync import Way
 from manor.http.client import Client

@@ -23,7 +23,7 @@ import msgspec
 from manor.cli.clusters import CANTAL_PORT, DEFAULT, VERWALTER_PORT, Cluster, Host, Remote, RemoteFailed, act
 from manor.cli.packages import Package, find_packages, install
 from manor.config.errors import ManorError
-from manor.delivery.display import Display, open_display
+from manor.delivery.progress import Display, open_display
 from manor.http.client import Client, ClientError
 
 T = TypeVar("T")
@@ -324,7 +324,7 @@ def _make_identity() -> str:
 
 def check_here(directory: Path) -> None:
     """What can be known of the files without a machine; an installation later `check_first` says the rest."""
-    from manor.verwalter.checking import find_problems
+    from manor.verwalter.config_check import find_problems
 
     if (directory / "scheduler").is_dir() and (problems := list(find_problems(directory))):
         raise Refused("\n".join(problems) + "\nnothing was changed")

@@ -7,7 +7,7 @@ from typing import Any
 
 from manor.config.errors import shortened
 from manor.config.nodes import Mapping, Node, Scalar, Sequence
-from manor.config.reading import BAD, Reader, Reading, wrong
+from manor.config.read_context import BAD, Reader, Reading, wrong
 
 
 def list_reader(item: Reader, build: Callable[[list[Any]], Any]) -> Reader:

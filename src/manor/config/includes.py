@@ -10,12 +10,12 @@ import os
 from pathlib import Path
 
 from manor.config import globs
-from manor.config.compose import compose
 from manor.config.dialect import INCLUDE_DEPTH_MAX, Dialect
 from manor.config.errors import shortened
 from manor.config.files import read_at_most
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence
-from manor.config.report import Budget, Report, Stop
+from manor.config.problem_log import Budget, Report, Stop
+from manor.config.yaml_tree import compose
 
 
 class IncludedFiles:

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 
-from manor.config.compose import compose
 from manor.config.dialect import TREE, Dialect
 from manor.config.errors import ConfigError, Position, Problem
 from manor.config.files import read_at_most
 from manor.config.nodes import Mapping, Node, Scalar, option_name
 from manor.config.plain_data import Trouble, core_value
+from manor.config.problem_log import Budget, Report, Stop
+from manor.config.read_context import BAD, Reading
 from manor.config.readers import reader_for
-from manor.config.reading import BAD, Reading
-from manor.config.report import Budget, Report, Stop
 from manor.config.struct_reader import locate
+from manor.config.yaml_tree import compose
 
 if TYPE_CHECKING:
     from manor.config.includes import IncludedFiles

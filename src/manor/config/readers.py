@@ -18,7 +18,7 @@ import msgspec
 
 from manor.config.collection_readers import dict_reader, fixed_tuple_reader, list_reader
 from manor.config.nodes import Node
-from manor.config.reading import BAD, Reader, Reading
+from manor.config.read_context import BAD, Reader, Reading
 from manor.config.scalar_readers import (
     choice_reader,
     parse_in_reader,

@@ -8,7 +8,7 @@ from typing import Any
 from manor.config.errors import shortened
 from manor.config.nodes import Node, Scalar
 from manor.config.plain_data import Trouble, core_value
-from manor.config.reading import BAD, Reader, Reading, wrong
+from manor.config.read_context import BAD, Reader, Reading, wrong
 from manor.config.units import ParseIn
 
 

@@ -21,7 +21,7 @@ import msgspec.structs
 
 from manor.config.errors import shortened
 from manor.config.nodes import Mapping, Node, Scalar, Sequence, option_name, untagged
-from manor.config.reading import BAD, Reader, Reading, missing_tag, unknown_tag, wrong
+from manor.config.read_context import BAD, Reader, Reading, missing_tag, unknown_tag, wrong
 from manor.config.scalar_readers import one_line
 
 

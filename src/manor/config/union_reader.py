@@ -10,8 +10,8 @@ from typing import Annotated, Any, Union, get_args, get_origin
 import msgspec
 
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence, untagged
-from manor.config.reading import BAD, Reader, Reading, missing_tag, unknown_tag, wrong
-from manor.config.report import Report
+from manor.config.problem_log import Report
+from manor.config.read_context import BAD, Reader, Reading, missing_tag, unknown_tag, wrong
 from manor.config.struct_reader import StructReader
 from manor.config.units import UnsupportedTags
 

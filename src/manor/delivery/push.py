@@ -19,11 +19,11 @@ from urllib.parse import quote
 import yaml
 
 from manor.delivery import rsync
-from manor.delivery.display import Display
 from manor.delivery.errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name
+from manor.delivery.progress import Display
 from manor.delivery.releases import check_metadata
 from manor.delivery.source import Source, find_source
 from manor.http.client import Client, ClientError, Refused

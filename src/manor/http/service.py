@@ -29,15 +29,15 @@ from typing import Any, Final
 from aiohttp import web
 
 from manor.http import limits
-from manor.http.answer import Answer, send
+from manor.http.api_style import STRICT, Manners
+from manor.http.auth import Doorkeeper
 from manor.http.connections import Gate
-from manor.http.doorkeeper import Doorkeeper
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format, encode
-from manor.http.manners import STRICT, Manners
 from manor.http.message import Asked
-from manor.http.pages import CONTENT_SECURITY_POLICY, FindPage
+from manor.http.pipeline import Answer, send
 from manor.http.routes import Handler, Route, RouteTable
+from manor.http.static_files import CONTENT_SECURITY_POLICY, FindPage
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import Tokens
 

@@ -6,10 +6,10 @@
     mounts.py      mounting, unmounting, overlays, the table of mounts
     id_map.py      user and group ids inside and outside of a user namespace
     cgroups.py     control groups, whether v1, hybrid or v2
-    identity.py    files opened with somebody else's rights
-    inside.py      paths looked up inside somebody else's root (openat2)
+    fs_credentials.py    files opened with somebody else's rights
+    rooted_paths.py      paths looked up inside somebody else's root (openat2)
     inotify.py     being told when files change
-    links.py       network links, addresses and routes (netlink)
+    netlink.py       network links, addresses and routes (netlink)
     syscalls.py    the C library, for what Python has no name for
 
 Read `pidfds.py` first; each file is one facility of the kernel and none needs more than one other. What the kernel

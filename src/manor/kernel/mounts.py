@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import inside, syscalls
+from manor.kernel import rooted_paths, syscalls
 
 # sys/mount.h
 MS_RDONLY: Final = 0x1
@@ -142,7 +142,7 @@ def _by_descriptor(paths: Sequence[Path], beneath: Path | None) -> Iterator[list
             if beneath is None:
                 fds.append(os.open(path, os.O_PATH | os.O_CLOEXEC))
             else:
-                fds.append(inside.open_beneath_no_symlinks(beneath, path.relative_to(beneath), os.O_PATH))
+                fds.append(rooted_paths.open_beneath_no_symlinks(beneath, path.relative_to(beneath), os.O_PATH))
         yield [Path(f"/proc/self/fd/{fd}") for fd in fds]
     finally:
         for fd in fds:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from manor.lithos.files.state import Life, Record
-from manor.lithos.rules.facts import Instance, SettledProbe
+from manor.lithos.formats.state import Life, Record
+from manor.lithos.validation.results import Instance, SettledProbe
 
 # --- events. `id` is that of a container; what is told of one that is gone by now changes nothing ---------------------
 

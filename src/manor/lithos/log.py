@@ -11,7 +11,7 @@ from logging.handlers import RotatingFileHandler, SysLogHandler, WatchedFileHand
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.files.places import MasterConfig
+from manor.lithos.formats.master_config import MasterConfig
 
 log: Final = logging.getLogger("lithos")
 

@@ -23,14 +23,14 @@ import msgspec
 from manor.config.dialect import LITHOS
 from manor.config.errors import Position
 from manor.config.loader import ConfigError, Document, Problem, load, load_file
-from manor.kernel.inside import read_inside
-from manor.lithos.files.container import ContainerConfig, SecretEnviron
-from manor.lithos.files.output import Line, OutputReader, Written, output_files
-from manor.lithos.files.places import DEFAULT_MASTER_CONFIG, MasterConfig, Places
-from manor.lithos.files.processes import ProcessEntry, ProcessesConfig, name_problems
-from manor.lithos.files.sandbox import SandboxConfig
-from manor.lithos.files.state import InstanceStatus, MasterStatus, read_status
-from manor.lithos.files.words import InstanceName, is_plain_name, is_process_name
+from manor.kernel.rooted_paths import read_inside
+from manor.lithos.formats.container import ContainerConfig, SecretEnviron
+from manor.lithos.formats.field_types import InstanceName, is_plain_name, is_process_name
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
+from manor.lithos.formats.output import Line, OutputReader, Written, output_files
+from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 
 __all__ = [
     "DEFAULT_MASTER_CONFIG",

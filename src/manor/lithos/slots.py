@@ -9,11 +9,11 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.files.output import JOURNAL, log_of
-from manor.lithos.files.processes import ProcessEntry, entry_of_instance
-from manor.lithos.files.state import Ending, InstanceState, InstanceStatus, Record
-from manor.lithos.files.words import InstanceName
-from manor.lithos.rules.facts import Address, Broken, Instance, SettledProbe
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.output import JOURNAL, log_of
+from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
+from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
+from manor.lithos.validation.results import Address, Broken, Instance, SettledProbe
 
 ALL_ADDRESSES: Final = ("0.0.0.0", "::")
 

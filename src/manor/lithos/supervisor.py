@@ -21,11 +21,11 @@ from typing import Final
 import msgspec
 
 from manor.lithos import events as e
-from manor.lithos.files.output import log_of
-from manor.lithos.files.state import Ending, InstanceStatus, Life, Record
-from manor.lithos.files.words import InstanceName
-from manor.lithos.rules.facts import Address, Instance, Wanted, start_line
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.output import log_of
+from manor.lithos.formats.state import Ending, InstanceStatus, Life, Record
 from manor.lithos.slots import ON_ITS_WAY_OUT, Phase, ProbeCourse, Slot, Step, counts_as_failure
+from manor.lithos.validation.results import Address, Instance, Wanted, start_line
 
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist
 HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that are under way

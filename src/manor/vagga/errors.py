@@ -10,7 +10,7 @@
             UnknownVersion         29   a version depends on something that is not there yet
             SetupError            124   the container could not be set up, or its program not be started
 
-`program.py` prints the message behind `vagga: `. Warnings are printed by `warn`, each once in a run.
+`cli/main.py` prints the message behind `vagga: `. Warnings are printed by `warn`, each once in a run.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 from manor.vagga.errors import UsageError, warn
 
 if TYPE_CHECKING:
-    from manor.vagga.building import Check
-    from manor.vagga.images import Images
-    from manor.vagga.reading import Project
+    from manor.vagga.build.build_order import Check
+    from manor.vagga.build.image_lookup import Images
+    from manor.vagga.project.loader import Project
 
 SWITCHES: Final = {
     "-V": "version", "--version": "version",
@@ -98,7 +98,7 @@ class Session:
 
     @cached_property
     def project(self) -> Project:
-        from manor.vagga.reading import find_project, read_project
+        from manor.vagga.project.loader import find_project, read_project
 
         root, _ = find_project()
         owner = root.stat().st_uid
@@ -113,14 +113,14 @@ class Session:
 
     @cached_property
     def images(self) -> Images:
-        from manor.vagga.images import Images
+        from manor.vagga.build.image_lookup import Images
 
         return Images(self.project)
 
     @property
     def check(self) -> Check:
         """What may be done to have an image."""
-        from manor.vagga.building import Check
+        from manor.vagga.build.build_order import Check
 
         if "no_version_check" in self.flags:
             return Check.NO_CHECK

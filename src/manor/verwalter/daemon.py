@@ -57,13 +57,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     configure_logging(arguments)
     try:
         if arguments.check:
-            from manor.verwalter.checking import check  # only --check needs it
+            from manor.verwalter.config_check import check  # only --check needs it
 
             return check(arguments.config_dir, arguments.config)
         options = read_options(arguments)
         secrets = read_secrets(options)
         warning = refuse_insecure(options, secrets)
-        from manor.verwalter.running import run  # aiohttp takes its time: not for `--version` or a refusal
+        from manor.verwalter.service import run  # aiohttp takes its time: not for `--version` or a refusal
 
         know_structs()
         return run(options, secrets, warning)

@@ -17,8 +17,8 @@ from urllib.parse import parse_qsl
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.loader import load_data
+from manor.http.api_style import FORGIVING
 from manor.http.errors import HttpProblem
-from manor.http.manners import FORGIVING
 from manor.http.message import Request
 from manor.http.service import Running, Service, start
 

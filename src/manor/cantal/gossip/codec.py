@@ -25,7 +25,7 @@ from typing import Any, Final
 import cbor2
 
 from manor.cantal.addresses import ADDRESSES_MAX
-from manor.cantal.gossip import numbers as bounds
+from manor.cantal.gossip import settings as bounds
 from manor.cantal.gossip.messages import (
     Body,
     Digest,

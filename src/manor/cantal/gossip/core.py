@@ -1,14 +1,14 @@
 """Gossip as a state machine: packets, time and requests go in, actions come out. No socket, no clock, no global chance.
 
-Theory of operation. Each second a few members are pinged (`probing.py`). One that does not answer is asked through
-three others; if they cannot reach it either, it is *suspected*, and the suspicion travels. Whoever hears of it starts a
-timer of its own, which further accusers shorten; when it ends, the member is *dead* (`claims.py`). A member that hears
-itself doubted raises its incarnation, which overrides all older claims: only the accused can acquit itself, and it
-hears of the charge from the first packet it gets, since packets to a doubted member say so (`your_rank`).
+Theory of operation. Each second a few members are pinged (`failure_detector.py`). One that does not answer is asked
+through three others; if they cannot reach it either, it is *suspected*, and the suspicion travels. Whoever hears of it
+starts a timer of its own, which further accusers shorten; when it ends, the member is *dead* (`suspicion.py`). A member
+that hears itself doubted raises its incarnation, which overrides all older claims: only the accused can acquit itself,
+and it hears of the charge from the first packet it gets, since packets to a doubted member say so (`your_rank`).
 
 Updates ride on every packet, each a bounded number of times; what is new is also told to three members at once
-(`telling.py`), so a death is known everywhere after a few network delays. What got lost is found by comparing digests
-now and then, and a node that hears of a larger cluster than it knows pulls the whole table (`table_exchange.py`).
+(`broadcast.py`), so a death is known everywhere after a few network delays. What got lost is found by comparing digests
+now and then, and a node that hears of a larger cluster than it knows pulls the whole table (`anti_entropy.py`).
 
 Everybody keeps two views: cluster facts (`members`, the same everywhere, seconds apart) and what it saw itself
 (`observations`). One observer's failure never makes a member dead, and a link that fails one way is reported as such.
@@ -23,9 +23,11 @@ from typing import Any
 
 import msgspec
 
-from manor.cantal.gossip import numbers as bounds
-from manor.cantal.gossip.claims import Claims, Link
-from manor.cantal.gossip.joining import Joining
+from manor.cantal.gossip import settings as bounds
+from manor.cantal.gossip.anti_entropy import TableExchange
+from manor.cantal.gossip.broadcast import Telling
+from manor.cantal.gossip.failure_detector import Probing
+from manor.cantal.gossip.join import Joining
 from manor.cantal.gossip.members import Directory, Members
 from manor.cantal.gossip.messages import (
     Action,
@@ -44,12 +46,10 @@ from manor.cantal.gossip.messages import (
     SyncRequest,
 )
 from manor.cantal.gossip.node import Counts, Node
-from manor.cantal.gossip.numbers import GossipNumbers
 from manor.cantal.gossip.observations import Hearsay, Observation
-from manor.cantal.gossip.probing import Probing
-from manor.cantal.gossip.table_exchange import TableExchange
-from manor.cantal.gossip.telling import Telling
-from manor.cantal.gossip.turn import Turn, Visit
+from manor.cantal.gossip.settings import GossipNumbers
+from manor.cantal.gossip.step import Turn, Visit
+from manor.cantal.gossip.suspicion import Claims, Link
 
 Handler = Callable[[Any, Visit, Turn], None]
 

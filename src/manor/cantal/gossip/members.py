@@ -17,7 +17,7 @@ from collections.abc import Iterator, MutableSequence
 from typing import Any, Final
 
 from manor.cantal.gossip.messages import STATE_MASK, Record, State
-from manor.cantal.gossip.numbers import BUCKETS
+from manor.cantal.gossip.settings import BUCKETS
 
 BYTES_A_MEMBER_MAX: Final = 64  # records aside, which are shared
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from manor.cantal.gossip import numbers as bounds
+from manor.cantal.gossip import settings as bounds
 from manor.cantal.gossip.members import Members
 from manor.cantal.gossip.messages import STATE_MASK, Record, Report, State, rank_of
-from manor.cantal.gossip.numbers import GossipNumbers
 from manor.cantal.gossip.observations import Hearsay, Observation
-from manor.cantal.gossip.turn import Timers
+from manor.cantal.gossip.settings import GossipNumbers
+from manor.cantal.gossip.step import Timers
 
 ALIVE = int(State.ALIVE)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from manor.cantal.gossip.messages import Direction, Report
-from manor.cantal.gossip.numbers import REPLAY_WINDOW
+from manor.cantal.gossip.settings import REPLAY_WINDOW
 
 _WINDOW_MASK = (1 << REPLAY_WINDOW) - 1
 

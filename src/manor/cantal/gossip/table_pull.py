@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from manor.cantal.gossip.messages import SyncPage, SyncRequest
-from manor.cantal.gossip.numbers import (
+from manor.cantal.gossip.settings import (
     PULL_PAGES_IN_FLIGHT,
     PULL_RANGE_MEMBERS,
     PULL_RANGES_MAX,

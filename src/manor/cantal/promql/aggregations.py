@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Places, Vector, empty, quantile, reduced, total, variance
-from manor.cantal.promql.notes import QueryFailed
+from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.syntax import NAME, Aggregation
 
 VALUES_MAX: Final = 10_000  # different ones that `count_values` may find

@@ -21,7 +21,7 @@ import numpy as np
 from manor.cantal.promql import functions
 from manor.cantal.promql.aggregations import aggregate
 from manor.cantal.promql.arrays import Floats, Labels, Samples, Source, Times, Vector, empty, name_of, of_rows, without
-from manor.cantal.promql.notes import Notes, QueryFailed
+from manor.cantal.promql.diagnostics import Notes, QueryFailed
 from manor.cantal.promql.operators import OPERATORS, between_series, merged, of_sets, united, with_scalar
 from manor.cantal.promql.syntax import (
     COMPARISONS,

@@ -9,7 +9,7 @@ from typing import Any, Final
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Vector, name_of, of_rows, without
-from manor.cantal.promql.notes import Notes, QueryFailed
+from manor.cantal.promql.diagnostics import Notes, QueryFailed
 from manor.cantal.promql.syntax import NAME, Matcher, Matching, compiled
 
 Transform = Callable[..., Floats]

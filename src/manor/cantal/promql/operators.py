@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Places, Vector, empty, of_rows, without
-from manor.cantal.promql.notes import QueryFailed
+from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.syntax import COMPARISONS, NAME, Binary
 
 PAIRS_MAX: Final = 1_000_000  # of matched series

@@ -19,7 +19,7 @@ import numpy as np
 
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.sources.machine import RECEIVED, SENT, parse_net_dev, parse_pressure
-from manor.cantal.sources.reading import (
+from manor.cantal.sources.readers import (
     NO_COLUMNS,
     NOT_A_NUMBER,
     SLOW,

@@ -20,7 +20,7 @@ import numpy as np
 
 from manor.cantal import exposition
 from manor.cantal.promql.arrays import Labels
-from manor.cantal.sources.reading import NO_COLUMNS, SLOW, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, SLOW, Outlet, Tick
 from manor.cantal.store.series import Columns, labels_of
 from manor.kernel.mounts import Mount, parse_mount
 

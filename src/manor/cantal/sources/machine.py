@@ -14,7 +14,7 @@ import numpy as np
 import re2
 
 from manor.cantal.promql.arrays import Labels
-from manor.cantal.sources.reading import SLOW, FileSource, Reading, floats, text_of
+from manor.cantal.sources.readers import SLOW, FileSource, Reading, floats, text_of
 from manor.cantal.store.series import labels_of
 
 KERNEL_TICKS: Final = os.sysconf("SC_CLK_TCK")

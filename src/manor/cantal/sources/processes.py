@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from manor.cantal.promql.arrays import Floats, Places
 from manor.cantal.sources.containers import Container
 from manor.cantal.sources.machine import KERNEL_TICKS, PAGE_BYTES
-from manor.cantal.sources.reading import NO_COLUMNS, SLOW, Descriptors, KeptFile, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, SLOW, Descriptors, KeptFile, Outlet, Tick
 from manor.cantal.store.series import Columns, JoinedColumns, labels_of
 
 FIRST_FIELD: Final = 4  # of the numbers: 1 is the pid, 2 the name, 3 the state letter

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from manor.cantal.packing import pack, unpack
+from manor.cantal.compression import pack, unpack
 from manor.cantal.promql.arrays import Floats, Mask, Times
 from manor.cantal.store.series import Ids, distinct
 

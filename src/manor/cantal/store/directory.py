@@ -27,7 +27,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from manor.cantal.packing import Damaged, deflate, inflate
+from manor.cantal.compression import Damaged, deflate, inflate
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.store.chunk import CHUNK_TICKS, SealedChunk, seal
 from manor.cantal.store.series import SeriesTable

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Samples, Times
-from manor.cantal.promql.notes import QueryFailed
+from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.syntax import Matcher
 from manor.cantal.store.chunk import Block, OpenChunk, OpenRows, SealedChunk, seal
 from manor.cantal.store.series import Ids, SeriesTable, distinct

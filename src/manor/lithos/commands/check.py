@@ -11,9 +11,9 @@ from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
 from manor.lithos.commands.options import add_config, guarded, is_verbose, parser, require_sandbox
 from manor.lithos.errors import Fatal
-from manor.lithos.master.begin import read_master_config
-from manor.lithos.rules.configured import Alternate
-from manor.lithos.rules.report import check, check_container_file
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.validation.machine_config import Alternate
+from manor.lithos.validation.report import check, check_container_file
 
 PROGRAM = "lithos_check"
 

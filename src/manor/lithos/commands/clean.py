@@ -16,10 +16,10 @@ from manor.config.units import parse_duration
 from manor.kernel.files import remove_tree
 from manor.lithos.commands.options import add_config, guarded, is_verbose, parser
 from manor.lithos.errors import LithosError
-from manor.lithos.files.places import Places
-from manor.lithos.files.sandbox import SandboxConfig
-from manor.lithos.files.state import RecordStore
-from manor.lithos.master.begin import read_master_config
+from manor.lithos.formats.master_config import Places
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.state import RecordStore
+from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.process_config import read_processes, read_sandbox, sandbox_names
 
 PROGRAM = "lithos_clean"

@@ -16,24 +16,24 @@ import msgspec
 from manor.container import terminal
 from manor.container.launch import LaunchFailed
 from manor.kernel import process
-from manor.kernel.inside import stat_inside
+from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.commands.options import add_log_options, guarded, parser, require_sandbox
 from manor.lithos.errors import Fatal, StartRefused, UsageError
-from manor.lithos.files.output import JOURNAL, log_of
-from manor.lithos.files.places import DEFAULT_MASTER_CONFIG, Places
-from manor.lithos.files.state import Ending, Record, RecordStore
-from manor.lithos.files.words import COMMAND_PREFIX, InstanceName, is_process_name
+from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
+from manor.lithos.formats.output import JOURNAL, log_of
+from manor.lithos.formats.state import Ending, Record, RecordStore
+from manor.lithos.instance.container_exec import run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_front
 from manor.lithos.instance.host import Host, prepare, require_root
-from manor.lithos.instance.inside import run_inside
-from manor.lithos.instance.logs import note_time, write_line
+from manor.lithos.instance.log_rotation import note_time, write_line
 from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, remove, start
 from manor.lithos.log import log, open_log
-from manor.lithos.master.begin import read_master_config
-from manor.lithos.master.keeper import FileKeeper
-from manor.lithos.rules.configured import ConfiguredSandbox, positioned, read_configured
-from manor.lithos.rules.facts import Instance
-from manor.lithos.rules.settle import settle
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.master.file_watcher import FileKeeper
+from manor.lithos.validation.machine_config import ConfiguredSandbox, positioned, read_configured
+from manor.lithos.validation.resolve import settle
+from manor.lithos.validation.results import Instance
 
 PROGRAM = "lithos_cmd"
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.lithos.errors import Fatal
-from manor.lithos.files.places import DEFAULT_MASTER_CONFIG, Places
-from manor.lithos.files.words import is_plain_name
+from manor.lithos.formats.field_types import is_plain_name
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.log import level_number
 
 

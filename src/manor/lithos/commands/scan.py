@@ -10,11 +10,11 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.kernel import process
-from manor.lithos.files.places import DEFAULT_MASTER_CONFIG, Places
-from manor.lithos.files.state import Record, RecordStore, read_status
-from manor.lithos.files.words import InstanceName
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
+from manor.lithos.formats.state import Record, RecordStore, read_status
 from manor.lithos.instance.start import find_main_process
-from manor.lithos.master.begin import PROCESS_NAME
+from manor.lithos.master.bootstrap import PROCESS_NAME
 from manor.lithos.process_config import read_master
 
 HELPERS: Final = "manor-init"  # children of an init that run probes

@@ -15,12 +15,12 @@ from manor.config.loader import read_bounded
 from manor.kernel.files import write_whole
 from manor.lithos.commands.options import guarded, is_verbose, parser, require_sandbox
 from manor.lithos.errors import LithosError
-from manor.lithos.files.places import DEFAULT_MASTER_CONFIG
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.instance.host import require_root
-from manor.lithos.master.begin import read_master_config
+from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.lock import running_master
-from manor.lithos.rules.configured import Alternate
-from manor.lithos.rules.report import check
+from manor.lithos.validation.machine_config import Alternate
+from manor.lithos.validation.report import check
 
 PROGRAM = "lithos_switch"
 

@@ -1,4 +1,4 @@
-"""lithos_tree: keep this machine's containers running. Start reading here, then `master/life.py`."""
+"""lithos_tree: keep this machine's containers running. Start reading here, then `master/lifecycle.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import NoReturn
 from manor.kernel.threads import know_structs, take_short_turns
 from manor.lithos.commands.options import add_config, add_log_options, guarded, parser
 from manor.lithos.errors import Fatal
-from manor.lithos.master.begin import MULTIPROC_DIR, PROCESS_NAME, block_signals, read_master_config
+from manor.lithos.master.bootstrap import MULTIPROC_DIR, PROCESS_NAME, block_signals, read_master_config
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -33,7 +33,9 @@ def run(options: argparse.Namespace) -> int:
     try:
         config, places = read_master_config(options.config)
         execute_with_metrics(places.metrics)
-        from manor.lithos.master.life import Life  # not before: a process that executes itself again needs none of it
+        from manor.lithos.master.lifecycle import (
+            Life,  # not before: a process that executes itself again needs none of it
+        )
 
         know_structs()
         take_short_turns()

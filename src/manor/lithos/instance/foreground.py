@@ -13,7 +13,7 @@ from typing import Final
 from manor.container.launch import Container, send_signal
 from manor.container.terminal import SharedTerminal
 from manor.kernel import pidfds, process
-from manor.lithos.files.state import Ending, finished, read_life
+from manor.lithos.formats.state import Ending, finished, read_life
 
 PASSED_ON: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 DEADLY: Final = (signal.SIGINT, signal.SIGTERM)

@@ -18,8 +18,8 @@ from manor.container.launch import INIT, INIT_INSIDE
 from manor.kernel import cgroups, mounts
 from manor.kernel.files import UNFINISHED
 from manor.lithos.errors import Fatal
-from manor.lithos.files.places import MasterConfig, Places
-from manor.lithos.rules.report import find_programs
+from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.validation.report import find_programs
 
 # The hierarchies in which every instance has a group of its own; v2 has one for all of them.
 CONTROLLERS: Final = ("cpu", "cpuacct", "memory", "pids", "blkio", "freezer", "name")

@@ -18,9 +18,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import links, namespaces
+from manor.kernel import namespaces, netlink
 from manor.lithos.errors import Fatal, StartRefused
-from manor.lithos.files.places import MasterConfig
+from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.log import log
 
 INNER_LINK: Final = "eth0"
@@ -57,9 +57,9 @@ def make_bridge(config: MasterConfig) -> None:
         if FORWARDING.read_text().strip() != "1":
             FORWARDING.write_text("1")
         _write_rules(config)
-        if name not in links.link_names():
+        if name not in netlink.link_names():
             with contextlib.suppress(FileExistsError):  # a lithos_cmd was faster
-                links.create_bridge(name, f"{first}/{addresses.prefixlen}", mac=_mac(first))
+                netlink.create_bridge(name, f"{first}/{addresses.prefixlen}", mac=_mac(first))
     except OSError as error:
         raise Fatal(f"cannot make the bridge {name}: {error.strerror or error}") from error
 
@@ -97,9 +97,9 @@ def _write_rules_if_gone(config: MasterConfig) -> None:
 
 def remove_bridge(config: MasterConfig) -> None:
     """With its rules, where it exists."""
-    if config.bridge in links.link_names():
+    if config.bridge in netlink.link_names():
         with contextlib.suppress(OSError):
-            links.delete_link(config.bridge)
+            netlink.delete_link(config.bridge)
             _nft(f"delete table ip {config.bridge}")
 
 
@@ -118,7 +118,7 @@ def make_network(config: MasterConfig) -> tuple[int, str]:
     """A network namespace behind the bridge: its descriptor, and its address. Raises StartRefused, OSError."""
     addresses = ipaddress.IPv4Network(config.bridge_addresses)
     gateway = addresses[1]
-    taken = set(links.link_names())
+    taken = set(netlink.link_names())
     network = namespaces.new_network_namespace()
     try:
         for number in range(int(gateway) + 1, int(addresses.broadcast_address)):
@@ -126,11 +126,11 @@ def make_network(config: MasterConfig) -> tuple[int, str]:
             if name in taken:
                 continue
             try:
-                links.create_veth(name, "eth0", network, config.bridge, isolated=True)
+                netlink.create_veth(name, "eth0", network, config.bridge, isolated=True)
             except FileExistsError:  # another start was faster
                 continue
             address = ipaddress.IPv4Address(number)
-            links.configure(
+            netlink.configure(
                 network, INNER_LINK, f"{address}/{addresses.prefixlen}", mac=_mac(address), gateway=str(gateway)
             )
             return network, str(address)

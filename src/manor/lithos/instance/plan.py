@@ -10,10 +10,10 @@ from typing import Final, Literal
 
 from manor.container.plan import Mount, Plan, capability_mask
 from manor.kernel.id_map import IdMap
-from manor.lithos.files.container import SYSTEMD_VARIABLES, Persistent, Readonly, Secrets, Statedir, Tmpfs
+from manor.lithos.formats.container import SYSTEMD_VARIABLES, Persistent, Readonly, Secrets, Statedir, Tmpfs
 from manor.lithos.instance.host import CONSOLE, NOTIFY_DIRECTORY
-from manor.lithos.rules.facts import Instance, PlannedVolume
-from manor.lithos.rules.volumes import volume_above
+from manor.lithos.validation.results import Instance, PlannedVolume
+from manor.lithos.validation.volumes import volume_above
 
 UMASK: Final = 0o022
 HOSTS: Final = "/etc/hosts"

@@ -15,8 +15,8 @@ from typing import Final
 
 from manor.kernel import cgroups, pidfds, syscalls
 from manor.lithos.errors import StartRefused
-from manor.lithos.files.state import Record
-from manor.lithos.rules.facts import Address, Port
+from manor.lithos.formats.state import Record
+from manor.lithos.validation.results import Address, Port
 
 FIRST_INHERITED: Final = 3
 

@@ -19,27 +19,27 @@ from typing import Final
 
 import msgspec
 
-from manor.container import filters, system_calls
+from manor.container import seccomp, seccomp_allowlist
 from manor.container.launch import Container, LaunchFailed, Surroundings
 from manor.container.launch import launch as launch_container
 from manor.kernel import cgroups, process
 from manor.kernel.files import remove_tree
-from manor.kernel.inside import open_beneath_no_symlinks
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
-from manor.lithos.files.container import Persistent, Secrets, Statedir
-from manor.lithos.files.output import JOURNAL
-from manor.lithos.files.state import Record, RecordStore
-from manor.lithos.files.words import InstanceName
+from manor.lithos.formats.container import Persistent, Secrets, Statedir
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.output import JOURNAL
+from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
-from manor.lithos.instance.logs import open_log, write_line
+from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF, Prepared, container_plan
 from manor.lithos.log import log
-from manor.lithos.rules.facts import Instance, PlannedVolume, start_line
-from manor.lithos.rules.image import image_findings, is_regular_in_image
-from manor.lithos.rules.report import RESOLVED_CONF, only_loopback
-from manor.lithos.rules.secrets import BadSecret, Keys, decrypt, read_keys, secret_variables
-from manor.lithos.rules.settle import has_secrets
-from manor.lithos.rules.volumes import volume_above
+from manor.lithos.validation.image import image_findings, is_regular_in_image
+from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
+from manor.lithos.validation.resolve import has_secrets
+from manor.lithos.validation.results import Instance, PlannedVolume, start_line
+from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, read_keys, secret_variables
+from manor.lithos.validation.volumes import volume_above
 
 CONTROL_BACKLOG: Final = 8
 USUAL_CPU_SHARES: Final = 1024  # of every group: no wish that could remain unfulfilled
@@ -348,13 +348,13 @@ def _filters(request: Request, directory: Path) -> list[str]:
     profile, wanted = request.instance.limits.seccomp_profile, []
     try:
         if profile == "default":
-            wanted.append(filters.filter_file(system_calls.DEFAULT_PROFILE, directory))
+            wanted.append(seccomp.filter_file(seccomp_allowlist.DEFAULT_PROFILE, directory))
         elif profile != "unconfined":
-            wanted.append(filters.filter_file(filters.read_profile(Path(profile)), directory))
-    except filters.BadProfile as error:
+            wanted.append(seccomp.filter_file(seccomp.read_profile(Path(profile)), directory))
+    except seccomp.BadProfile as error:
         raise StartRefused(f"`seccomp-profile`: {error}") from error
     if request.interactive:
-        wanted.append(filters.filter_file(filters.NO_TYPING, directory))
+        wanted.append(seccomp.filter_file(seccomp.NO_TYPING, directory))
     return wanted
 
 

@@ -22,23 +22,23 @@ from manor.kernel import cgroups, pidfds, process
 from manor.kernel.files import remove_tree
 from manor.lithos import events as e
 from manor.lithos.errors import StartRefused
-from manor.lithos.files.output import JOURNAL
-from manor.lithos.files.sandbox import SandboxConfig
-from manor.lithos.files.state import InstanceStatus, Record, RecordStore, finished, read_life
-from manor.lithos.files.words import InstanceName
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.output import JOURNAL
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, finished, read_life
+from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host
-from manor.lithos.instance.logs import open_log, write_line
+from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.notify import NotifySockets
-from manor.lithos.instance.probes import Prober
 from manor.lithos.instance.sockets import SharedSockets, open_listening
 from manor.lithos.instance.start import Request, Started, end_all, find_main_process, is_alive, remove, start
 from manor.lithos.log import LEVELS, log
-from manor.lithos.master.begin import RESTART_SIGNALS, STOP_SIGNALS, block_signals
-from manor.lithos.master.keeper import FileKeeper
+from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
+from manor.lithos.master.file_watcher import FileKeeper
 from manor.lithos.master.publish import Metrics, StatusPublisher, notify, watchdog_interval_s
 from manor.lithos.master.threads import in_thread
-from manor.lithos.rules.facts import Instance, Wanted
 from manor.lithos.supervisor import Supervisor
+from manor.lithos.validation.results import Instance, Wanted
 
 STARTS_AT_ONCE_MAX: Final = 8
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60

@@ -14,10 +14,10 @@ from typing import Any, Final
 import msgspec
 
 from manor.kernel.files import write_whole
-from manor.lithos.files.processes import ProcessEntry, config_log_document
-from manor.lithos.files.state import InstanceStatus, MasterStatus
+from manor.lithos.formats.processes import ProcessEntry, config_log_document
+from manor.lithos.formats.state import InstanceStatus, MasterStatus
 from manor.lithos.log import log
-from manor.lithos.master.begin import MULTIPROC_DIR
+from manor.lithos.master.bootstrap import MULTIPROC_DIR
 
 # --- status.json ------------------------------------------------------------------------------------------------------
 

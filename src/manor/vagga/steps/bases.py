@@ -11,23 +11,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 from manor.config.units import Length, Pattern
-from manor.kernel import inside
+from manor.kernel import rooted_paths
 from manor.kernel.files import write_whole
-from manor.vagga import archives
-from manor.vagga.downloads import Fetcher, url_counts
 from manor.vagga.errors import PreparationError
-from manor.vagga.files import ProjectFiles
-from manor.vagga.layers import copy_one, walk_files
-from manor.vagga.paths import InsidePath, normal
-from manor.vagga.selection import parse_rules
+from manor.vagga.image_store.build_state import Distribution
+from manor.vagga.image_store.layers import copy_one, walk_files
+from manor.vagga.image_store.store import locked, refuse_link
+from manor.vagga.inputs import archives
+from manor.vagga.inputs.downloads import Fetcher, url_counts
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.file_selection import parse_rules
+from manor.vagga.inputs.path_rules import InsidePath, normal
 from manor.vagga.settings import mirror_problem
-from manor.vagga.state import Distribution
 from manor.vagga.steps.packages import host_apt_options, prepare_apt
 from manor.vagga.steps.step import Counts, Problems, Step
-from manor.vagga.store import locked, refuse_link
 
 if TYPE_CHECKING:
-    from manor.vagga.guest import Guest
+    from manor.vagga.steps.build_root import Guest
 
 DEBIAN_KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 DEBIAN_NAMES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "armhf", "i686": "i386"}
@@ -200,7 +200,7 @@ class Image(Step, frozen=True):
         return str(fetcher.image(self.reference))
 
     def build(self, guest: Guest) -> None:
-        from manor.vagga.oci import read_layout
+        from manor.vagga.image_store.oci_layout import read_layout
 
         layout = read_layout(Path(guest.fetch()))
         newest = 0
@@ -280,7 +280,7 @@ def _place_in(image: Path, path: str) -> Path:
     """A path of another image; its last part is not followed."""
     if normal(path) == "/":
         return image
-    with inside.open_parent_inside(image, path) as (parent, name):
+    with rooted_paths.open_parent_inside(image, path) as (parent, name):
         place = Path(os.readlink(f"/proc/self/fd/{parent}")) / name
     place.lstat()
     return place

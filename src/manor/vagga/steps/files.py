@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Pattern
 from manor.vagga.errors import PreparationError
-from manor.vagga.files import BLOCK_BYTES, Found, ProjectFiles
-from manor.vagga.paths import InsidePath, ProjectPath, below_work, normal
-from manor.vagga.steps.programs import Id
+from manor.vagga.inputs.file_digests import BLOCK_BYTES, Found, ProjectFiles
+from manor.vagga.inputs.path_rules import InsidePath, ProjectPath, below_work, normal
+from manor.vagga.steps.shell import Id
 from manor.vagga.steps.step import Counts, Problems, Selecting, Step, content_fields
 
 if TYPE_CHECKING:
-    from manor.vagga.guest import Guest
+    from manor.vagga.steps.build_root import Guest
 
 CacheName = Annotated[str, Pattern("[A-Za-z0-9_][A-Za-z0-9._-]*", "write letters, digits, `.`, `-` and `_`")]
 

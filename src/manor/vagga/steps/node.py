@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 import msgspec
 
 from manor.config.units import Length
-from manor.kernel import inside
+from manor.kernel import rooted_paths
 from manor.vagga.errors import UnknownVersion
-from manor.vagga.files import ProjectFiles
-from manor.vagga.paths import ProjectPath
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.path_rules import ProjectPath
 from manor.vagga.steps.packages import install_packages
 from manor.vagga.steps.step import Counts, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.guest import Guest
+    from manor.vagga.steps.build_root import Guest
 
 CACHE: Final = "/run/vagga/npm"
 MODULES: Final = "/usr/lib/node_modules"
@@ -105,7 +105,7 @@ def installed_modules(root: Path) -> str:
         for module in [f"{name}/{inner}" for inner in _names(root, f"{MODULES}/{name}")] if name[0] == "@" else [name]:
             # It is whatever somebody has put there.
             with contextlib.suppress(OSError, msgspec.MsgspecError, AttributeError):
-                text = inside.read_inside(root, f"{MODULES}/{module}/package.json", PACKAGE_BYTES_MAX)
+                text = rooted_paths.read_inside(root, f"{MODULES}/{module}/package.json", PACKAGE_BYTES_MAX)
                 described = msgspec.json.decode(text)
                 found.append(f"{described.get('name')}@{described.get('version')}\n")
     return "".join(sorted(found))
@@ -113,6 +113,6 @@ def installed_modules(root: Path) -> str:
 
 def _names(root: Path, path: str) -> list[str]:
     with contextlib.suppress(OSError), contextlib.ExitStack() as held:
-        held.callback(os.close, directory := inside.open_inside(root, path, os.O_RDONLY | os.O_DIRECTORY))
+        held.callback(os.close, directory := rooted_paths.open_inside(root, path, os.O_RDONLY | os.O_DIRECTORY))
         return os.listdir(directory)
     return []

@@ -17,17 +17,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from manor.kernel import inside
+from manor.kernel import rooted_paths
 from manor.kernel.files import remove_tree
-from manor.vagga.downloads import Fetcher, url_counts, url_problem
 from manor.vagga.errors import PreparationError, StepFailed
-from manor.vagga.files import ProjectFiles
-from manor.vagga.state import Distribution
+from manor.vagga.image_store.build_state import Distribution
+from manor.vagga.image_store.store import locked
+from manor.vagga.inputs.downloads import Fetcher, url_counts, url_problem
+from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.step import Counts, Problems, Step
-from manor.vagga.store import locked
 
 if TYPE_CHECKING:
-    from manor.vagga.guest import Guest
+    from manor.vagga.steps.build_root import Guest
 
 LISTS: Final = "/var/lib/apt/lists"
 ARCHIVES: Final = "/var/cache/apt/archives"
@@ -71,7 +71,7 @@ class Repo(Step, frozen=True, kw_only=True):
         there = distribution(guest)
         suite, _, component = (self.repository or "").rpartition("/")
         if there.name == "alpine":
-            text = inside.read_inside(guest.root, "/etc/apk/repositories", 1 << 16).decode()
+            text = rooted_paths.read_inside(guest.root, "/etc/apk/repositories", 1 << 16).decode()
             mirror = text.split("/v")[0].strip()
             line = self.url or f"{mirror}/{suite or there.release}/{component}"
             guest.write("/etc/apk/repositories", f"{text.rstrip()}\n{line}\n".encode())
@@ -275,7 +275,7 @@ def _clean(guest: Guest) -> None:
 def _found_distribution(guest: Guest) -> Distribution:
     values: dict[str, str] = {}
     with contextlib.suppress(OSError):
-        text = inside.read_inside(guest.root, "/etc/os-release", 1 << 16).decode(errors="replace")
+        text = rooted_paths.read_inside(guest.root, "/etc/os-release", 1 << 16).decode(errors="replace")
         values = {key: value.strip("\"'") for key, _, value in (line.partition("=") for line in text.splitlines())}
     name = values.get("ID", "")
     if name not in (*MIRRORS, "alpine"):

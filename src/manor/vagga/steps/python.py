@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
 
 from manor.config.units import Length
-from manor.kernel import inside
+from manor.kernel import rooted_paths
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed
-from manor.vagga.files import ProjectFiles
-from manor.vagga.paths import ProjectPath
-from manor.vagga.selection import parse_rules
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.file_selection import parse_rules
+from manor.vagga.inputs.path_rules import ProjectPath
 from manor.vagga.steps.packages import install_packages
 from manor.vagga.steps.step import Counts, Step, content_fields
 
 if TYPE_CHECKING:
-    from manor.vagga.guest import Guest
+    from manor.vagga.steps.build_root import Guest
 
 UV: Final = "/run/vagga/uv"
 UV_CACHE: Final = "/run/vagga/uv-cache"
@@ -176,7 +176,7 @@ def _located(guest: Guest, python: str) -> str:
     """The interpreter with its directory: uv takes a bare `python3` for a wish to have some Python 3."""
     for directory in guest.environment()["PATH"].split(":") if "/" not in python else ():
         try:
-            inside.stat_inside(guest.root, f"{directory}/{python}")
+            rooted_paths.stat_inside(guest.root, f"{directory}/{python}")
             return f"{directory}/{python}"
         except OSError:
             continue

@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Mode, Pattern, Range
-from manor.vagga import archives
-from manor.vagga.downloads import Fetcher, url_counts, url_problem
-from manor.vagga.files import ProjectFiles
-from manor.vagga.layers import walk_files
-from manor.vagga.paths import InsidePath, normal
+from manor.vagga.image_store.layers import walk_files
+from manor.vagga.inputs import archives
+from manor.vagga.inputs.downloads import Fetcher, url_counts, url_problem
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.path_rules import InsidePath, normal
 from manor.vagga.steps.step import Counts, Problems, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.guest import Guest
+    from manor.vagga.steps.build_root import Guest
 
 Sum = Annotated[str, Pattern("[0-9a-f]{8,64}", "give 8 to 64 small hex digits of the SHA-256")]
 

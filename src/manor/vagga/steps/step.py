@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 import msgspec
 
 from manor.vagga.errors import warn
-from manor.vagga.files import Found, ProjectFiles
-from manor.vagga.selection import Selection, parse_rules
+from manor.vagga.inputs.file_digests import Found, ProjectFiles
+from manor.vagga.inputs.file_selection import Selection, parse_rules
 
 if TYPE_CHECKING:
-    from manor.vagga.downloads import Fetcher
-    from manor.vagga.guest import Guest
+    from manor.vagga.inputs.downloads import Fetcher
+    from manor.vagga.steps.build_root import Guest
 
 Counts: TypeAlias = dict[str, Any]
 Problems: TypeAlias = Iterator[tuple[tuple[str | int, ...], str]]

@@ -10,13 +10,13 @@ from urllib.parse import quote, urlencode
 
 import aiohttp
 
-from manor.http.doorkeeper import ON_BEHALF_OF, on_behalf_of
+from manor.http.auth import ON_BEHALF_OF, on_behalf_of
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.http.routes import Handler
-from manor.verwalter.leading.network import Peers
-from manor.verwalter.leading.node import Node
+from manor.verwalter.election.network import Peers
+from manor.verwalter.election.node import Node
 
 WITHIN_S: Final = 130.0  # an action may wait two minutes
 LOOK_EVERY_S: Final = 0.25  # while an answer is awaited: does the other one still live?

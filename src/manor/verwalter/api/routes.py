@@ -11,15 +11,15 @@ import aiohttp
 
 from manor.http.routes import Route
 from manor.http.service import Service
-from manor.verwalter.api.acting import Acting, SigningIn
+from manor.verwalter.api.actions import Acting, SigningIn
 from manor.verwalter.api.forwarding import Cantal, Forwarding, blocking
-from manor.verwalter.api.looking import Looking
-from manor.verwalter.api.reading_logs import ReadingLogs
-from manor.verwalter.applying.deployer import Deployer
-from manor.verwalter.deciding.reports import REPORT_BYTES_MAX
-from manor.verwalter.deciding.rounds import Rounds
-from manor.verwalter.leading.network import Peers
-from manor.verwalter.leading.node import Node
+from manor.verwalter.api.logs import ReadingLogs
+from manor.verwalter.api.queries import Looking
+from manor.verwalter.election.network import Peers
+from manor.verwalter.election.node import Node
+from manor.verwalter.render.deployer import Deployer
+from manor.verwalter.scheduler.reports import REPORT_BYTES_MAX
+from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 
 

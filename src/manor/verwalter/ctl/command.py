@@ -98,34 +98,34 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
 
     node = {"metavar": "NODE", "help": "another node than the one asked"}
     directory = {"type": Path, "metavar": "DIR", "help": "another scheduler than the one in force"}
-    sub("status", "showing", "a node in short: leader, schedule, roles, errors")
-    sub("nodes", "showing", "all nodes, with what they report")
-    sub("roles", "showing", "roles with their nodes, versions and troubles")
-    sub("election", "showing", "the state of the election and its last changes")
-    sub("failed", "showing", "what is wrong anywhere")
-    sub("plan", "showing", "what the next round would change", scheduler=directory)
-    sub("explain", "showing", "why each instance is where it is, or is not", "ROLE", node=node)
-    sub("schedule", "showing", "print the schedule; `list`, `diff [A [B]]`, `restore HASH`", "[WHAT]", "[FROM]", "[TO]",
+    sub("status", "queries", "a node in short: leader, schedule, roles, errors")
+    sub("nodes", "queries", "all nodes, with what they report")
+    sub("roles", "queries", "roles with their nodes, versions and troubles")
+    sub("election", "queries", "the state of the election and its last changes")
+    sub("failed", "queries", "what is wrong anywhere")
+    sub("plan", "queries", "what the next round would change", scheduler=directory)
+    sub("explain", "queries", "why each instance is where it is, or is not", "ROLE", node=node)
+    sub("schedule", "queries", "print the schedule; `list`, `diff [A [B]]`, `restore HASH`", "[WHAT]", "[FROM]", "[TO]",
         role={"metavar": "R", "help": "only this role"}, node={"metavar": "N", "help": "only this node"})  # fmt: skip
-    sub("history", "showing", "rounds: `list`, `show ID`, `replay ID`", "WHAT", "[ID]", scheduler=directory)
-    sub("shadow", "showing", "schedulers that run beside: `list`, `diff NAME`", "WHAT", "[NAME]")
-    sub("deployments", "showing", "when what was rendered, and what it printed", "[ROLE]",
+    sub("history", "queries", "rounds: `list`, `show ID`, `replay ID`", "WHAT", "[ID]", scheduler=directory)
+    sub("shadow", "queries", "schedulers that run beside: `list`, `diff NAME`", "WHAT", "[NAME]")
+    sub("deployments", "queries", "when what was rendered, and what it printed", "[ROLE]",
         n={"type": int, "default": 20, "metavar": "LINES", "help": "how many; 20"},
         f={"action": "store_true", "help": "follow"}, node=node)  # fmt: skip
-    sub("update", "telling", "`start VERSION`, `pause`, `resume`, `revert`, `proceed`, `force VERSION`", "ROLE", "WHAT",
+    sub("update", "actions", "`start VERSION`, `pause`, `resume`, `revert`, `proceed`, `force VERSION`", "ROLE", "WHAT",
         "[VERSION]")  # fmt: skip
-    sub("scale", "telling", "set a number of instances, or `auto`", "ROLE", "DAEMON", "COUNT")
-    sub("restart", "telling", "roll out the present version anew", "ROLE")
-    sub("auto-update", "telling", "follow the newest version: `on` or `off`", "ROLE", "ON")
-    sub("run", "telling", "run a command of a role once", "ROLE", "COMMAND", "[ARGS…]", node=node)
-    sub("node", "telling", "`drain`, `maintenance`, `active` or `forget` a node", "NAME", "WHAT",
+    sub("scale", "actions", "set a number of instances, or `auto`", "ROLE", "DAEMON", "COUNT")
+    sub("restart", "actions", "roll out the present version anew", "ROLE")
+    sub("auto-update", "actions", "follow the newest version: `on` or `off`", "ROLE", "ON")
+    sub("run", "actions", "run a command of a role once", "ROLE", "COMMAND", "[ARGS…]", node=node)
+    sub("node", "actions", "`drain`, `maintenance`, `active` or `forget` a node", "NAME", "WHAT",
         deadline={"type": duration, "metavar": "D", "help": "of draining; then everything leaves at once"},
         until={"type": duration, "metavar": "D", "help": "how long the maintenance lasts"})  # fmt: skip
-    sub("action", "telling", "send any action: JSON or @FILE", "DOCUMENT")
-    sub("rerender", "telling", "run the commands of roles again", "[ROLES…]",
+    sub("action", "actions", "send any action: JSON or @FILE", "DOCUMENT")
+    sub("rerender", "actions", "run the commands of roles again", "[ROLES…]",
         node={"metavar": "NODE", "help": "there only"})  # fmt: skip
-    sub("forget-role", "telling", "what the role left behind on a node is taken care of", "ROLE", node=node)
-    sub("resign", "telling", "have another node lead")
+    sub("forget-role", "actions", "what the role left behind on a node is taken care of", "ROLE", node=node)
+    sub("resign", "actions", "have another node lead")
     sub("validate", "offline", "check a configuration directory", "[DIRECTORY]")
     sub("run-scheduler", "offline", "run a scheduler once, print its schedule and log", "DIRECTORY",
         input={"type": Path, "required": True, "metavar": "FILE", "help": "as `history show` gives it"})  # fmt: skip
@@ -134,12 +134,12 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
         minutes={"type": float, "default": 10.0, "metavar": "M", "help": "of virtual time; 10"},
         scenario={"type": Path, "metavar": "FILE", "help": "what happens to an election"},
         cluster={"type": Path, "metavar": "FILE", "help": "what happens to a policy"})  # fmt: skip
-    sub("token", "token_file", "`create NAME --role R`, `list`, `revoke NAME`", "WHAT", "[NAME]",
+    sub("token", "credentials", "`create NAME --role R`, `list`, `revoke NAME`", "WHAT", "[NAME]",
         role={"choices": ("viewer", "operator", "deployer", "admin")},
         ttl={"type": duration, "metavar": "D", "help": "how long it is good, such as 30d; for ever"},
         roles_allowed={"action": "append", "default": [], "metavar": "PATTERN", "help": "of an operator"},
         file={"type": Path, "metavar": "F", "help": "/etc/manor/tokens.yaml"})  # fmt: skip
-    sub("key", "token_file", "`generate`: a new cluster key", "WHAT",
+    sub("key", "credentials", "`generate`: a new cluster key", "WHAT",
         file={"type": Path, "metavar": "F", "help": "append it there instead of printing it"})  # fmt: skip
     sub("fake-cantal", "offline", "answer as cantal would, for tests",
         peers={"nargs": "+", "default": [], "metavar": "NAME[@IP]"}, count={"type": int, "default": 0, "metavar": "N"},

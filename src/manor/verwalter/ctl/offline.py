@@ -19,7 +19,7 @@ LINES_BEFORE_A_PROBLEM: Final = 40
 
 
 def validate(session: Session, options: Options) -> None:
-    from manor.verwalter.checking import find_problems
+    from manor.verwalter.config_check import find_problems
 
     problems = list(find_problems(Path(options.directory or "/etc/verwalter")))
     if session.json:
@@ -32,9 +32,9 @@ def validate(session: Session, options: Options) -> None:
 
 def run_scheduler(session: Session, options: Options) -> None:
     """In a process with limits, as the daemon does. `--input` may also be a whole round."""
-    from manor.verwalter.deciding.engines import SchedulerFailed, SchedulerLoadFailed, read_sources
-    from manor.verwalter.deciding.runner import Runner
     from manor.verwalter.schedule import hash_of, take_apart
+    from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, read_sources
+    from manor.verwalter.scheduler.runner import Runner
     from manor.verwalter.settings import Settings
 
     try:
@@ -85,7 +85,7 @@ def simulate(session: Session, options: Options) -> None:
 
 
 def _simulate_election(session: Session, options: Options) -> None:
-    from manor.verwalter.leading import scenario, simulation
+    from manor.verwalter.election import scenario, simulation
 
     if options.scenario is not None:
         happens = scenario.read_scenario(options.scenario)
@@ -110,8 +110,8 @@ def _simulate_election(session: Session, options: Options) -> None:
 
 def _simulate_policy(session: Session, options: Options) -> None:
     """What changed when; at the end the longest time below the wanted count."""
-    from manor.verwalter.deciding.engines import SchedulerFailed, SchedulerLoadFailed, load, read_sources
-    from manor.verwalter.deciding.playing import Play, read_cluster
+    from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, load, read_sources
+    from manor.verwalter.scheduler.simulation import Play, read_cluster
 
     below_since: dict[str, int] = {}
     longest: dict[str, int] = {}

@@ -1,0 +1,412 @@
+"""Queries about the whole cluster, from any node. Start reading here.
+
+Theory of operation. A query is walked once without data, which tells its parts that nodes can answer for themselves.
+Each available member whose name the query allows gets these in one request; this node answers its own. The answers are
+merged and the query is evaluated on them. Up to 64 members are asked directly; of more, one of each of ceil(sqrt(N))
+groups asks and merges the rest of its group.
+
+Who does not answer in time is missing, which the answer says, and is left out for some seconds. While nobody asks there
+are no connections between agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import msgspec
+
+from manor.cantal.compression import Damaged
+from manor.cantal.fanout import node
+from manor.cantal.fanout.messages import (
+    ANSWER_BYTES_MAX,
+    CONTENT_TYPE,
+    PATH,
+    AskedPart,
+    Missing,
+    NodeAnswer,
+    Opened,
+    Question,
+    decode_answer,
+    encode,
+    opened,
+    table_of,
+)
+from manor.cantal.fanout.split import INSTANCE, Answers, Nowhere, Part, Plan, may_match, merge
+from manor.cantal.promql.arrays import Labels, Samples
+from manor.cantal.promql.diagnostics import Notes, OutOfTime, QueryFailed
+from manor.cantal.promql.engine import Answer, Evaluation, Steps
+from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse, pinned, written
+from manor.cantal.store.store import Store
+from manor.trust.errors import BadSeal
+from manor.trust.keys import PurposeKeys
+from manor.trust.requests import sign
+
+DIRECT_MAX: Final = 64
+ANSWER_WITHIN_S: Final = 3.0
+SHARE_OF_TIME: Final = 0.8  # of what is left, for the members asked
+CONNECT_WITHIN_S: Final = 1.0
+LEFT_OUT_S: Final = 10.0  # who did not answer
+FAIR_S: Final = 1.5  # who had less time to answer is not left out: one hasty question must not cost all others a node
+IDLE_S: Final = 60.0
+NAMED_MAX: Final = 20
+
+_log = logging.getLogger(__name__)
+
+
+class Member(NamedTuple):
+    """Another node of the cluster, as gossip knows it."""
+
+    id: str
+    name: str
+    address: str  # IP:PORT; empty if it is not known for sure
+    state: str  # alive, suspect, dead
+    state_age_s: float
+
+    @property
+    def available(self) -> bool:
+        return self.state in ("alive", "suspect")
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """This node."""
+
+    id: str
+    name: str
+    interval_ms: int
+    keep_history_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """An answer, and whose data it lacks."""
+
+    answer: Answer
+    missing: list[Missing] = field(default_factory=list)
+
+
+class Cluster:
+    """Asks this node and all others."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        store: Store,
+        worker: node.Worker,
+        *,
+        members: Callable[[], Sequence[Member]],
+        keys: Callable[[], PurposeKeys | None],
+        processes: Callable[[], Any],
+    ) -> None:
+        self.counts: Counter[str] = Counter()  # node requests by result
+        self._identity = identity
+        self._store = store
+        self._worker = worker
+        self._members = members
+        self._keys = keys
+        self._processes = processes
+        self._silent_until: dict[str, float] = {}
+        self._session: aiohttp.ClientSession | None = None
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+    @property
+    def size(self) -> int:
+        """How many nodes there are, this one included."""
+        return 1 + len(self._members())
+
+    # -- questions of people -------------------------------------------------------------------------------------------
+
+    async def query(
+        self, expression: Expression, steps: Steps, *, timeout_s: float, lookback: int | None = None
+    ) -> Outcome:
+        """Raises QueryFailed, OutOfTime, BadQuery."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        members, notes = self._asked(lambda name: may_match(expression, name))
+        expression = pinned(expression, steps.start, steps.end)
+        if not members:
+            answer = await self._worker.run(
+                lambda check: node.evaluate(
+                    self._store, expression, steps,
+                    lookback=lookback, subquery_step=self._identity.interval_ms, check=check,
+                ),
+                deadline,
+            )  # fmt: skip
+            return Outcome(answer)
+        question = Question(kind="steps", lookback=lookback, subquery_step=self._identity.interval_ms)
+        if isinstance(expression, Selector) and expression.range_ms is not None:
+            return await self._raw(expression, steps, question, members, notes, deadline)
+        plan = Plan()
+        Evaluation(Nowhere(), steps, subquery_step_ms=self._identity.interval_ms, known=plan.known).answer(expression)
+        parts = list(plan.parts)
+        asked = tuple(AskedPart(written(part.expression), part.start, part.end, part.step) for part in parts)
+        answers, missing = await self._gather(msgspec.structs.replace(question, parts=asked), members, deadline)
+
+        def finish(check: Callable[[], None]) -> Answer:
+            merged = {
+                part: merge(part, [answer.vectors[place] for answer in answers]) for place, part in enumerate(parts)
+            }
+            evaluation = Evaluation(
+                Nowhere(), steps,
+                subquery_step_ms=self._identity.interval_ms, known=Answers(merged).known, check=check,
+            )  # fmt: skip
+            return evaluation.answer(expression)
+
+        answer = await self._worker.run(finish, deadline)
+        _add_notes(answer.notes, answers, notes)
+        return Outcome(answer, missing)
+
+    async def _raw(
+        self,
+        selector: Selector,
+        steps: Steps,
+        question: Question,
+        members: Sequence[Member],
+        notes: Notes,
+        deadline: float,
+    ) -> Outcome:
+        part = AskedPart(written(selector), steps.start, steps.start, 1)
+        question = msgspec.structs.replace(question, kind="samples", parts=(part,))
+        answers, missing = await self._gather(question, members, deadline)
+        labels: list[Labels] = []
+        blocks: list[Samples] = []
+        for series, samples in (found for answer in answers for found in answer.samples):
+            labels += series
+            blocks.append(samples)
+        _add_notes(notes, answers, notes)
+        return Outcome(Answer((labels, blocks), notes), missing)
+
+    async def collect(
+        self, question: Question, allowed: Callable[[str], bool], timeout_s: float
+    ) -> tuple[list[Any], list[Missing]]:
+        """The `data` of each node, for questions that are no queries. Raises QueryFailed."""
+        members, _ = self._asked(allowed)
+        answers, missing = await self._gather(question, members, asyncio.get_running_loop().time() + timeout_s)
+        return [one.answer.data for one in answers], missing
+
+    def _asked(self, allowed: Callable[[str], bool]) -> tuple[list[Member], Notes]:
+        """Other members that a question is about; of two with one name the one with the smaller id."""
+        notes = Notes()
+        names = {self._identity.name: self._identity.id}
+        found = []
+        for member in sorted(self._members(), key=lambda one: one.id):
+            if not allowed(member.name):
+                continue
+            if member.available and names.setdefault(member.name, member.id) != member.id:
+                notes.warnings[f"two nodes are called {member.name}; {member.id} was not asked"] = None
+                continue
+            found.append(member)
+        return found, notes
+
+    # -- asking --------------------------------------------------------------------------------------------------------
+
+    async def _gather(
+        self, question: Question, members: Sequence[Member], deadline: float
+    ) -> tuple[list[Opened], list[Missing]]:
+        """This node's answer first, then those of the others. Raises QueryFailed if the query itself is at fault."""
+        now = asyncio.get_running_loop().time()
+        missing = [
+            Missing(one.id, one.name, one.state, f"{one.state} for {one.state_age_s:.0f} s")
+            for one in members
+            if not one.available and one.state_age_s < self._identity.keep_history_s
+        ]
+        silent = [one for one in members if one.available and self._silent_until.get(one.id, 0) > now]
+        missing += [Missing(one.id, one.name, one.state, "did not answer a moment ago") for one in silent]
+        unmet = [one for one in members if one.available and not one.address]
+        missing += [Missing(one.id, one.name, one.state, "has not answered this node yet") for one in unmet]
+        asked = [one for one in members if one.available and one not in silent and one.address]
+        groups = [[one] for one in asked]
+        if len(asked) > DIRECT_MAX:
+            count = math.ceil(math.sqrt(len(asked)))
+            groups = [asked[i::count] for i in range(count)]
+        own, results = await asyncio.gather(
+            self._own_answer(question, deadline),
+            asyncio.gather(*(self._ask_group(question, group, deadline) for group in groups)),
+        )
+        try:
+            answers = [await asyncio.to_thread(opened, own, question)]
+        except Damaged as error:
+            raise QueryFailed("the query has too many values at once; fewer series or steps would be right") from error
+        for found, lost in results:
+            missing += lost
+            answers += [found] if found is not None else []
+        for one in answers:
+            if one.answer.error is not None:
+                raise _ERRORS.get(one.answer.error[0], QueryFailed)(one.answer.error[1])
+            missing += one.answer.missing
+        return answers, missing
+
+    async def _own_answer(self, question: Question, deadline: float) -> NodeAnswer:
+        return await self._worker.run(
+            lambda check: node.answer(self._store, question, self._processes, check), deadline
+        )
+
+    async def _ask_group(
+        self, question: Question, group: list[Member], deadline: float
+    ) -> tuple[Opened | None, list[Missing]]:
+        """A random member asks the others; if it fails, another one tries."""
+        group = random.sample(group, len(group))
+        lost: list[Missing] = []
+        for _ in range(2 if len(group) > 1 else 1):
+            first, *rest = group
+            relayed = msgspec.structs.replace(question, relay=tuple(one.id for one in rest))
+            answer = await self._ask(relayed, first, deadline)
+            if isinstance(answer, Opened):
+                return answer, lost
+            lost.append(answer)
+            group = rest
+        return None, [*lost, *(Missing(one.id, one.name, one.state, "its relay did not answer") for one in group)]
+
+    async def _ask(self, question: Question, member: Member, deadline: float) -> Opened | Missing:
+        loop = asyncio.get_running_loop()
+        seconds = min(ANSWER_WITHIN_S, (deadline - loop.time()) * SHARE_OF_TIME)
+        body = encode(
+            msgspec.structs.replace(
+                question, now=int(time.time() * 1000), time_left=int(seconds * 1000 * SHARE_OF_TIME)
+            )
+        )
+        headers, nonce, keys = {"Content-Type": CONTENT_TYPE}, b"", self._keys()
+        if keys is not None:
+            headers["Authorization"] = sign(
+                keys, method="POST", path=PATH, body=body, node_id=self._identity.id, to=member.id, now=time.time()
+            )
+            nonce = bytes.fromhex(headers["Authorization"].split(":")[1])
+        reason, result = "", "failed"
+        try:
+            async with (
+                asyncio.timeout(seconds),
+                self._connections().post(
+                    f"http://{member.address}{PATH}", data=body, headers=headers, allow_redirects=False
+                ) as response,  # or whoever answers there could have us connect anywhere
+            ):
+                content = await _read(response.content)
+                if response.status != 200:
+                    raise Damaged(f"status {response.status}: {content[:200].decode(errors='replace')}")
+            plain = content if keys is None else keys.open(nonce, content)
+            answer = await asyncio.to_thread(lambda: opened(decode_answer(plain), question))
+            if answer.answer.error is not None and answer.answer.error[0] != "execution":
+                raise Damaged(answer.answer.error[1])  # such as too little time: not the query's fault
+            self.counts["success"] += 1
+            return answer
+        except TimeoutError:
+            reason, result = f"no answer in {seconds:.2g} s", "timeout"
+            if seconds >= FAIR_S:
+                self._silent_until[member.id] = loop.time() + LEFT_OUT_S
+        except (aiohttp.ClientError, OSError) as error:
+            reason = f"unreachable: {getattr(error, 'strerror', None) or type(error).__name__}"
+            self._silent_until[member.id] = loop.time() + CONNECT_WITHIN_S
+        except (Damaged, BadSeal) as error:
+            reason = str(error)
+        self.counts[result] += 1
+        _log.info("asking.missing node=%s reason=%s", member.name, reason)
+        return Missing(member.id, member.name, member.state, reason)
+
+    def _connections(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            connector = aiohttp.TCPConnector(limit=DIRECT_MAX, keepalive_timeout=IDLE_S)
+            times = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_WITHIN_S)
+            self._session = aiohttp.ClientSession(connector=connector, timeout=times, auto_decompress=False)
+        return self._session
+
+    # -- questions of other nodes --------------------------------------------------------------------------------------
+
+    async def answer(self, question: Question) -> NodeAnswer:
+        """For this node and those it is to ask."""
+        deadline = asyncio.get_running_loop().time() + min(question.time_left / 1000, ANSWER_WITHIN_S)
+        question, skew = self._by_own_clock(question)
+        own = await self._own_answer(msgspec.structs.replace(question, relay=()), deadline)
+        if skew:
+            text = f"the clock of {self._identity.name} differs by {skew / 1000:.1f} s"
+            own = msgspec.structs.replace(own, warnings=(*own.warnings, text))
+        known = {one.id: one for one in self._members()}
+        behind = [known[one] for one in question.relay if one in known]
+        if not behind or own.error is not None:
+            return own
+        plain = msgspec.structs.replace(question, relay=())
+        results = await asyncio.gather(*(self._ask(plain, member, deadline) for member in behind))
+        others = [result for result in results if isinstance(result, Opened)]
+        missing = [result for result in results if isinstance(result, Missing)]
+        return await asyncio.to_thread(lambda: _joined(question, [opened(own, question), *others], missing))
+
+    def _by_own_clock(self, question: Question) -> tuple[Question, int]:
+        """A node whose clock is wrong has its samples at wrong times: it looks where they are."""
+        skew = int(time.time() * 1000) - question.now
+        if abs(skew) <= self._identity.interval_ms or question.kind not in ("steps", "samples"):
+            return question, 0
+        parts = tuple(
+            msgspec.structs.replace(part, start=part.start + skew, end=part.end + skew) for part in question.parts
+        )
+        return msgspec.structs.replace(question, parts=parts), skew
+
+
+_ERRORS: Final[dict[str, type[QueryFailed] | type[BadQuery]]] = {
+    "timeout": OutOfTime,
+    "execution": QueryFailed,
+    "bad_data": BadQuery,
+}
+
+
+def _joined(question: Question, found: Sequence[Opened], missing: Sequence[Missing]) -> NodeAnswer:
+    """Several answers as one, as if one node had all the series."""
+    answers = [one.answer for one in found]
+    error = next((answer.error for answer in answers if answer.error is not None), None)
+    parts: list[tuple[Any, ...]] = []
+    if error is None and question.kind == "steps":
+        for place, asked in enumerate(question.parts):
+            part = Part(parse(asked.text), asked.start, asked.end, asked.step)
+            merged = merge(part, [one.vectors[place] for one in found])
+            parts.append((table_of(merged),))
+    elif question.kind == "samples":
+        parts = [tuple(table for answer in answers for part in answer.parts for table in part)]
+    data: Any = None
+    if question.kind == "series":
+        data = [labels for answer in answers for labels in answer.data or []]
+    elif question.kind == "metadata":
+        data = {name: meaning for answer in answers for name, meaning in (answer.data or {}).items()}
+    return NodeAnswer(
+        parts=tuple(parts),
+        data=data,
+        error=error,
+        missing=(*missing, *(one for answer in answers for one in answer.missing)),
+        warnings=tuple(dict.fromkeys(text for answer in answers for text in answer.warnings)),
+        infos=tuple(dict.fromkeys(text for answer in answers for text in answer.infos)),
+    )
+
+
+def _add_notes(into: Notes, answers: Sequence[Opened], notes: Notes) -> None:
+    into.warnings |= notes.warnings
+    for one in answers:
+        into.warnings |= dict.fromkeys(one.answer.warnings)
+        into.infos |= dict.fromkeys(one.answer.infos)
+
+
+def told(missing: Sequence[Missing], members: int) -> str:
+    """The warning: `missing 2 of 5 nodes: beta (dead for 40 s), gamma (no answer in 3 s)`."""
+    named = ", ".join(f"{one.name} ({one.reason})" for one in missing[:NAMED_MAX])
+    more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
+    return f"missing {len(missing)} of {members} nodes: {named}{more}"
+
+
+async def _read(content: aiohttp.StreamReader) -> bytes:
+    pieces, size = [], 0
+    async for piece in content.iter_any():
+        size += len(piece)
+        if size > ANSWER_BYTES_MAX:
+            raise Damaged(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
+        pieces.append(piece)
+    return b"".join(pieces)
+
+
+__all__ = ["INSTANCE", "Cluster", "Identity", "Member", "Outcome", "told"]

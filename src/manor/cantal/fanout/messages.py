@@ -1,0 +1,193 @@
+"""What travels between nodes: one question, one answer. Each question says everything; nobody remembers any of it.
+
+Both are CBOR maps; large ones are packed. With a cluster key the question is signed and the answer sealed: see
+`cluster.py`. An answer that makes no sense costs only the node that gave it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+import cbor2
+import msgspec
+import numpy as np
+
+from manor.cantal.compression import Damaged, deflate, inflate, pack, unpack
+from manor.cantal.promql.arrays import Labels, Samples, Vector
+
+T = TypeVar("T")
+
+VERSION: Final = 1
+PATH: Final = "/v1/node/query"
+CONTENT_TYPE: Final = "application/cbor"
+PACKED_ABOVE_BYTES: Final = 4096
+QUESTION_BYTES_MAX: Final = 1 << 20
+ANSWER_BYTES_MAX: Final = 64 << 20
+UNPACKED_BYTES_MAX: Final = 256 << 20
+ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
+
+
+class AskedPart(msgspec.Struct, frozen=True):
+    """A text of PromQL, evaluated at steps."""
+
+    text: str
+    start: int
+    end: int
+    step: int
+
+    @property
+    def steps(self) -> int:
+        return (self.end - self.start) // self.step + 1
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True):
+    """What one node asks another. Times in ms."""
+
+    kind: str  # steps, samples, series, metadata, processes
+    parts: tuple[AskedPart, ...] = ()
+    lookback: int | None = None
+    subquery_step: int = 2_000
+    now: int = 0  # clock of the asker
+    time_left: int = 10_000  # until the answer is worthless
+    relay: tuple[str, ...] = ()  # ids of members to be asked and merged as well
+    limit: int = 0
+    version: int = VERSION
+
+
+class Table(msgspec.Struct, frozen=True):
+    """A vector or samples: texts once, series as numbers into them, values packed like a chunk."""
+
+    texts: tuple[str, ...]
+    series: tuple[tuple[int, ...], ...]  # name, text, name, text ...
+    unnamed: bytes
+    values: bytes  # empty: no series
+    times: tuple[int, ...] = ()  # of samples
+
+
+class Missing(msgspec.Struct, frozen=True):
+    """A node without whose data an answer is."""
+
+    id: str
+    name: str
+    state: str
+    reason: str
+
+
+class NodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node says, or what it and those behind it say."""
+
+    parts: tuple[tuple[Table, ...], ...] = ()
+    data: Any = None  # of the other kinds
+    missing: tuple[Missing, ...] = ()
+    warnings: tuple[str, ...] = ()
+    infos: tuple[str, ...] = ()
+    error: tuple[str, str] | None = None  # type and text
+
+
+DATA: Final = {"series": list[Labels], "metadata": dict[str, tuple[str, str]], "processes": dict[str, Any]}
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """An answer, unpacked and found to be what was asked for."""
+
+    answer: NodeAnswer
+    vectors: list[Vector]  # of each part that was asked at steps
+    samples: list[tuple[list[Labels], Samples]]
+
+
+def encode(message: msgspec.Struct) -> bytes:
+    plain = cbor2.dumps(msgspec.to_builtins(message, builtin_types=(bytes,)), canonical=True)
+    return deflate(plain) if len(plain) > PACKED_ABOVE_BYTES else plain
+
+
+def decode_question(data: bytes) -> Question:
+    """Raises Damaged."""
+    return _decoded(data, QUESTION_BYTES_MAX * 16, Question)
+
+
+def decode_answer(data: bytes) -> NodeAnswer:
+    """Raises Damaged."""
+    return _decoded(data, UNPACKED_BYTES_MAX, NodeAnswer)
+
+
+def _decoded(data: bytes, most: int, kind: type[T]) -> T:
+    plain = inflate(data, most) if data.startswith(ZSTD_MAGIC) else data
+    try:
+        return msgspec.convert(cbor2.loads(plain), kind)
+    except Exception as error:  # whatever the decoder thinks of foreign bytes
+        raise Damaged(f"no message of this kind: {error}") from error
+
+
+def table_of(vector: Vector) -> Table:
+    """One table for a vector."""
+    texts, series = _numbered(vector.labels)
+    values = b""
+    if vector.values.size:
+        values = pack(np.ascontiguousarray(vector.values), None if vector.present.all() else vector.present)
+    return Table(texts, series, np.packbits(vector.unnamed).tobytes(), values)
+
+
+def opened(answer: NodeAnswer, question: Question) -> Opened:
+    """Raises Damaged for all that can be wrong with an answer, so that it costs nobody else's."""
+    found = Opened(answer, [], [])
+    if answer.error is not None:
+        return found
+    room = UNPACKED_BYTES_MAX
+    try:
+        if question.kind == "steps":
+            for part, (table,) in zip(question.parts, answer.parts, strict=True):
+                found.vectors.append(_vector(table, part.steps, room))
+                room -= found.vectors[-1].values.nbytes
+        elif question.kind == "samples":
+            for _, tables in zip(question.parts, answer.parts, strict=True):
+                for table in tables:
+                    found.samples.append(_samples(table, room))
+                    room -= found.samples[-1][1].values.nbytes
+        else:
+            msgspec.convert(answer.data, DATA[question.kind])
+    except (ValueError, IndexError, msgspec.ValidationError) as error:
+        raise Damaged(f"no answer to this question: {error}") from error
+    return found
+
+
+def _vector(table: Table, steps: int, most: int) -> Vector:
+    labels = _labels(table)
+    if not table.values:
+        return Vector([], np.zeros((0, steps)), np.zeros((0, steps), bool), np.zeros(0, bool))
+    values, present = unpack(table.values, most)
+    if values.shape != (len(labels), steps):
+        raise Damaged(f"{values.shape} values for {len(labels)} series at {steps} steps")
+    unnamed = np.unpackbits(np.frombuffer(table.unnamed, np.uint8), count=len(labels)).astype(bool)
+    return Vector(labels, values, np.ones(values.shape, bool) if present is None else present, unnamed)
+
+
+def tables_of(labels: list[Labels], blocks: list[Samples]) -> tuple[Table, ...]:
+    """Samples as they are: a table for each block of series."""
+    found, first = [], 0
+    for block in blocks:
+        texts, series = _numbered(labels[first : first + len(block.values)])
+        first += len(block.values)
+        if block.values.size:
+            packed = pack(np.ascontiguousarray(block.values), block.present)
+            found.append(Table(texts, series, b"", packed, tuple(block.times.tolist())))
+    return tuple(found)
+
+
+def _samples(table: Table, most: int) -> tuple[list[Labels], Samples]:
+    labels, (values, present) = _labels(table), unpack(table.values, most)
+    if values.shape != (len(labels), len(table.times)):
+        raise Damaged(f"{values.shape} values for {len(labels)} series at {len(table.times)} ticks")
+    return labels, Samples(np.array(table.times, np.int64), values, present)
+
+
+def _numbered(labels: Any) -> tuple[tuple[str, ...], tuple[tuple[int, ...], ...]]:
+    texts: dict[str, int] = {}
+    series = tuple(tuple(texts.setdefault(text, len(texts)) for pair in one for text in pair) for one in labels)
+    return tuple(texts), series
+
+
+def _labels(table: Table) -> list[Labels]:
+    pairs = [[table.texts[number] for number in numbers] for numbers in table.series]
+    return [tuple(zip(one[::2], one[1::2], strict=True)) for one in pairs]

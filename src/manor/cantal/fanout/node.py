@@ -1,0 +1,161 @@
+"""What this node answers for itself: queries in worker threads, a few at a time, each within its limits."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+
+import numpy as np
+
+from manor.cantal import exposition
+from manor.cantal.fanout.messages import AskedPart, NodeAnswer, Question, table_of, tables_of
+from manor.cantal.promql.arrays import Labels, Vector, empty
+from manor.cantal.promql.diagnostics import OutOfTime, QueryFailed
+from manor.cantal.promql.engine import SUBQUERY_STEPS_MAX, Answer, Evaluation, Steps
+from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse
+from manor.cantal.store.store import Store
+
+T = TypeVar("T")
+
+AT_ONCE: Final = 4  # queries under way; others wait, and their time runs
+SERIES_MAX: Final = 50_000
+
+
+class Worker:
+    """Threads for queries. What is asked has a deadline on the event loop's clock."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()  # queries by result
+        self.seconds = 0.0
+        self._free = asyncio.Semaphore(AT_ONCE)
+        self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="query")
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def run(self, work: Callable[[Callable[[], None]], T], deadline: float) -> T:
+        """`work` gets a function to call now and then, which raises OutOfTime. Raises what it raises."""
+        late = OutOfTime("query timed out in expression evaluation")
+        ends_at = time.monotonic() + deadline - asyncio.get_running_loop().time()
+
+        def check() -> None:
+            if time.monotonic() > ends_at:
+                raise late
+
+        def timed() -> T:
+            began = time.thread_time()
+            try:
+                return work(check)
+            finally:
+                self.seconds += time.thread_time() - began
+
+        result = "success"
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._free.acquire()
+            try:
+                return await asyncio.get_running_loop().run_in_executor(self._threads, timed)
+            finally:
+                self._free.release()
+        except TimeoutError as error:
+            result = "timeout"
+            raise late from error
+        except (QueryFailed, BadQuery) as error:
+            result = "timeout" if isinstance(error, OutOfTime) else "error"
+            raise
+        finally:
+            self.counts[result] += 1
+
+
+def evaluate(
+    store: Store,
+    expression: Expression,
+    steps: Steps,
+    *,
+    lookback: int | None,
+    subquery_step: int,
+    check: Callable[[], None],
+) -> Answer:
+    """On this node's series. Raises QueryFailed."""
+    evaluation = Evaluation(store.view(lookback), steps, subquery_step_ms=subquery_step, check=check)
+    return evaluation.answer(expression)
+
+
+def part_value(
+    store: Store, part: AskedPart, question: Question, check: Callable[[], None]
+) -> tuple[Vector, Evaluation]:
+    """A part of a larger query, with names that are still to be dropped."""
+    steps = Steps(part.start, part.end, part.step)
+    view = store.view(question.lookback)
+    evaluation = Evaluation(view, steps, subquery_step_ms=question.subquery_step, check=check)
+    value = evaluation.partial(parse(part.text))
+    return (value if isinstance(value, Vector) else empty(len(steps.times()))), evaluation
+
+
+def answer(store: Store, question: Question, processes: Callable[[], Any], check: Callable[[], None]) -> NodeAnswer:
+    """Any question but for relayed members. Errors of the query itself are in the answer."""
+    try:
+        if question.kind == "steps":
+            if not all(part.step > 0 and part.steps <= SUBQUERY_STEPS_MAX + 1 for part in question.parts):
+                raise QueryFailed(f"the question has no steps, or more than {SUBQUERY_STEPS_MAX}")
+            found = [part_value(store, part, question, check) for part in question.parts]
+            notes = [evaluation.notes for _, evaluation in found]
+            return NodeAnswer(
+                parts=tuple((table_of(vector),) for vector, _ in found),
+                warnings=tuple(text for one in notes for text in one.warnings),
+                infos=tuple(text for one in notes for text in one.infos),
+            )
+        if question.kind == "samples":
+            part = question.parts[0]
+            steps = Steps(part.start, part.start)
+            raw = evaluate(
+                store, parse(part.text), steps,
+                lookback=question.lookback, subquery_step=question.subquery_step, check=check,
+            )  # fmt: skip
+            assert isinstance(raw.value, tuple)
+            return NodeAnswer(parts=(tables_of(list(raw.value[0]), raw.value[1]),))
+        if question.kind == "series":
+            return NodeAnswer(data=series_of(store, question.parts))
+        if question.kind == "metadata":
+            return NodeAnswer(data=metadata(store))
+        if question.kind == "processes":
+            return NodeAnswer(data=processes())
+    except OutOfTime as error:
+        return NodeAnswer(error=("timeout", str(error)))
+    except QueryFailed as error:
+        return NodeAnswer(error=("execution", str(error)))
+    except BadQuery as error:
+        return NodeAnswer(error=("bad_data", str(error)))
+    return NodeAnswer(error=("unknown", f"no question of kind `{question.kind}`"))
+
+
+def series_of(store: Store, parts: Sequence[AskedPart]) -> list[Labels]:
+    """Series that had a sample between start and end of a part; all, if there is none."""
+    found: dict[Labels, None] = {}
+    view = store.view()
+    for part in parts:
+        selector = parse(part.text) if part.text else Selector(())
+        assert isinstance(selector, Selector)
+        selected = view.select(selector.matchers, 1, part.start, part.end)
+        if len(selected.labels) > SERIES_MAX:
+            raise QueryFailed(f"more than {SERIES_MAX} series match; fewer would be right")
+        if part.start <= (int(view.times[0]) if len(view.times) else 0):
+            found.update(dict.fromkeys(selected.labels))  # the whole window: whatever is known has a sample in it
+            continue
+        for rows, samples in selected.blocks():
+            present = np.ones(samples.values.shape, bool) if samples.present is None else samples.present
+            some = np.flatnonzero(present.any(axis=1)).tolist()
+            found.update({selected.labels[rows][row]: None for row in some})
+    return list(found)
+
+
+def metadata(store: Store) -> dict[str, list[str]]:
+    """Family -> type and help."""
+    table = store.table
+    meanings = dict(table.meanings)
+    families = {exposition.family_of(name, meanings) for name in table.texts("__name__")}
+    return {family: list(exposition.meaning_of(family, meanings)) for family in sorted(families)}

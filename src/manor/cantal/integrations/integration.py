@@ -1,0 +1,121 @@
+"""What the kinds share: options, secrets that stand in files, and the way of samples into the next tick."""
+
+from __future__ import annotations
+
+import re
+import ssl
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Final
+
+import aiohttp
+import msgspec
+import numpy as np
+
+from manor.cantal.promql.arrays import Floats, Labels
+from manor.cantal.sources.readers import NO_COLUMNS, Outlet, Tick
+from manor.cantal.store.series import Columns, Meaning
+from manor.config.units import Check
+
+OUR_LABELS: Final = frozenset({"instance", "target", "container", "sandbox", "process", "instance_name"})
+SECRET_BYTES_MAX: Final = 65_536
+
+_LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
+
+
+def _labels_problem(labels: Mapping[str, str]) -> str | None:
+    for name in labels:
+        if not _LABEL.fullmatch(name) or name.startswith("__"):
+            return f"`{name}` is no name of a label; letters, digits and `_` would be right"
+        if name in OUR_LABELS:
+            return f"`{name}` is set by the agent; any other name would be right"
+    return None
+
+
+def url_problem(url: str) -> str | None:
+    if not re.fullmatch(r"https?://[^/@\s]+(/\S*)?", url):
+        return f"`{url}` is no address; one such as `http://127.0.0.1:9187/metrics` would be right"
+    return None
+
+
+ExtraLabels = Annotated[dict[str, str], Check(_labels_problem)]
+
+
+class BasicAuth(msgspec.Struct, frozen=True, kw_only=True):
+    username: str
+    password_file: str
+
+
+class Tls(msgspec.Struct, frozen=True, kw_only=True):
+    ca_file: str | None = None
+    cert_file: str | None = None
+    key_file: str | None = None
+    insecure: bool = False
+
+    def context(self) -> ssl.SSLContext:
+        """Raises OSError: a file cannot be used."""
+        context = ssl.create_default_context(cafile=self.ca_file)
+        if self.cert_file is not None:
+            context.load_cert_chain(self.cert_file, self.key_file)
+        if self.insecure:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        return context
+
+
+class Access(msgspec.Struct, frozen=True, kw_only=True):
+    """Secrets for one request, read from their files now. Raises OSError."""
+
+    basic_auth: BasicAuth | None = None
+    bearer_token_file: str | None = None
+    tls: Tls | None = None
+
+    def headers(self) -> dict[str, str]:
+        if self.basic_auth is not None:
+            password = _secret(self.basic_auth.password_file)
+            return {"Authorization": aiohttp.BasicAuth(self.basic_auth.username, password, "utf-8").encode()}
+        if self.bearer_token_file is not None:
+            return {"Authorization": f"Bearer {_secret(self.bearer_token_file)}"}
+        return {}
+
+    def ssl(self) -> ssl.SSLContext | bool:
+        return self.tls.context() if self.tls is not None else True
+
+
+def _secret(path: str) -> str:
+    with Path(path).open(encoding="utf-8") as file:
+        return file.read(SECRET_BYTES_MAX).strip()
+
+
+class Inbox:
+    """Series of one origin, on their way from the event loop to the next tick."""
+
+    def __init__(self, period: int = 1) -> None:
+        self._period = period  # ticks between two readings
+        self._lock = threading.Lock()
+        self._outlet = Outlet()
+        self._columns = NO_COLUMNS
+        self._waiting: tuple[Columns, Floats, Mapping[str, Meaning]] | None = None
+        self._has_ended = False
+
+    def put(self, labels: Sequence[Labels], values: Iterable[float], meanings: Mapping[str, Meaning]) -> None:
+        """All series there are now; those that were there before and are not here end."""
+        if tuple(labels) != self._columns.labels:
+            self._columns = Columns(labels, self._period)
+        with self._lock:
+            self._waiting = self._columns, np.array(list(values), np.float64), meanings
+
+    def end(self) -> None:
+        """Nobody will put any more."""
+        self._has_ended = True
+
+    def scan(self, tick: Tick) -> bool:
+        """In the scan thread. False when it has ended."""
+        with self._lock:
+            waiting, self._waiting = self._waiting, None
+        if waiting is not None:
+            self._outlet.put(tick, waiting[0], waiting[1])
+            tick.table.meanings |= {name: one for name, one in waiting[2].items() if name not in tick.table.meanings}
+        if self._has_ended:
+            self._outlet.end(tick)
+        return not self._has_ended

@@ -1,0 +1,152 @@
+"""`NAME.scrape.yaml`: targets that speak Prometheus's text format, asked now and then."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, Final
+from urllib.parse import urljoin, urlsplit
+
+import aiohttp
+import msgspec
+
+from manor.cantal import exposition
+from manor.cantal.integrations.integration import Access, BasicAuth, ExtraLabels, Inbox, Tls, url_problem
+from manor.cantal.promql.arrays import Labels
+from manor.cantal.promql.syntax import BadQuery, compiled
+from manor.cantal.store.series import Meaning, labels_of
+from manor.config.units import Check, Duration, Length, Range
+
+BYTES_MAX: Final = 16 << 20
+REDIRECTS_MAX: Final = 3
+RENAMED: Final = frozenset({"instance", "job", "target"})
+
+log = logging.getLogger(__name__)
+
+
+def _targets_problem(targets: tuple[str, ...]) -> str | None:
+    return next((problem for problem in map(url_problem, targets) if problem), None)
+
+
+def _patterns_problem(patterns: tuple[str, ...]) -> str | None:
+    for pattern in patterns:
+        try:
+            compiled(pattern)
+        except BadQuery:
+            return f"`{pattern}` is no pattern of RE2; `http_.*` would be right"
+    return None
+
+
+class ScrapeConfig(msgspec.Struct, frozen=True, kw_only=True):
+    targets: Annotated[tuple[str, ...], Length(1, 1000), Check(_targets_problem)]
+    job: str | None = None
+    interval: Annotated[Duration, Range(0.2, 300)] = 10.0
+    timeout: Annotated[Duration, Range(0.1, 300)] = 5.0
+    labels: ExtraLabels = msgspec.field(default_factory=dict)
+    keep: Annotated[tuple[str, ...], Check(_patterns_problem)] = ()
+    max_series: Annotated[int, Range(1, 1_000_000)] = 5000
+    basic_auth: BasicAuth | None = None
+    bearer_token_file: str | None = None
+    tls: Tls | None = None
+
+    def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        if self.timeout >= self.interval:
+            yield ("timeout",), f"not shorter than the interval; less than {self.interval:g} s would be right"
+
+
+class FetchFailed(Exception):
+    """A whole fetch is worth nothing; the text says why."""
+
+
+class Target:
+    """One address, and how it went last."""
+
+    def __init__(self, name: str, config: ScrapeConfig, url: str, interval_ms: int) -> None:
+        self.url = url
+        self.file = name
+        self.last_error: str | None = None
+        ticks = max(1, math.ceil(config.interval * 1000 / interval_ms))
+        self.series, self.health = Inbox(ticks), Inbox(ticks)
+        self._config = config
+        self._interval_s = ticks * interval_ms / 1000
+        self._keep = [compiled(pattern) for pattern in config.keep]
+        self._labels = {**config.labels, "job": config.job or name, "target": urlsplit(url).netloc}
+        # its own moment between two ticks, the same after each start
+        self._phase_s = zlib.crc32(url.encode()) / 2**32 * self._interval_s
+
+    async def run(self, session: aiohttp.ClientSession) -> None:
+        """Until cancelled."""
+        try:
+            while True:
+                now = time.time()
+                await asyncio.sleep(self._interval_s - (now - self._phase_s) % self._interval_s)
+                await self.fetch(session)
+        finally:
+            self.series.end()
+            self.health.end()
+
+    async def fetch(self, session: aiohttp.ClientSession) -> None:
+        """Ask once; what came, or that nothing came, is in the next tick."""
+        began, count = time.monotonic(), 0
+        try:
+            async with asyncio.timeout(self._config.timeout):
+                text, openmetrics = await self._text(session)
+                meanings, found = await asyncio.to_thread(self._read, text, openmetrics)
+            count = len(found)
+            self.series.put([labels for labels, _ in found], [value for _, value in found], meanings)
+            self.last_error = None
+        except (FetchFailed, aiohttp.ClientError, OSError, ValueError) as error:  # the last: a secret, a redirection
+            self.series.put([], [], {})
+            reason = f"no answer within {self._config.timeout:g} s" if isinstance(error, TimeoutError) else str(error)
+            if self.last_error is None:
+                log.warning("scrape.failed target=%s reason=%s", self.url, reason)
+            self.last_error = reason or type(error).__name__
+        health = {
+            "up": float(self.last_error is None),
+            "scrape_duration_seconds": time.monotonic() - began,
+            "scrape_samples_scraped": float(count),
+        }
+        self.health.put([labels_of(name, self._labels) for name in health], health.values(), {})
+
+    async def _text(self, session: aiohttp.ClientSession) -> tuple[str, bool]:
+        config, url = self._config, self.url
+        access = Access(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
+        headers = {"Accept": f"{exposition.OPENMETRICS};q=0.8,{exposition.TEXT};q=0.5"} | access.headers()
+        for _ in range(REDIRECTS_MAX):
+            async with session.get(url, headers=headers, allow_redirects=False, ssl=access.ssl()) as answer:
+                if 300 <= answer.status < 400:
+                    url = urljoin(url, answer.headers.get("Location", ""))
+                    if urlsplit(url).netloc != urlsplit(self.url).netloc:
+                        raise FetchFailed("it sends us to another host")
+                    continue
+                if answer.status != 200:
+                    raise FetchFailed(f"status {answer.status}")
+                pieces, size = [], 0
+                async for piece in answer.content.iter_any():
+                    size += len(piece)
+                    if size > BYTES_MAX:
+                        raise FetchFailed(f"more than {BYTES_MAX} bytes")
+                    pieces.append(piece)
+                is_open = "openmetrics" in answer.headers.get("Content-Type", "")
+                return b"".join(pieces).decode("utf-8", "replace"), is_open
+        raise FetchFailed("too many redirects")
+
+    def _read(self, text: str, openmetrics: bool) -> tuple[Mapping[str, Meaning], list[tuple[Labels, float]]]:
+        try:
+            meanings, samples = exposition.read(text, openmetrics=openmetrics)
+        except exposition.BadExposition as error:
+            raise FetchFailed(f"not Prometheus's text format: {error}") from error
+        if self._keep:
+            samples = [one for one in samples if any(pattern.fullmatch(one.name) for pattern in self._keep)]
+        if len(samples) > self._config.max_series:
+            raise FetchFailed(f"{len(samples)} series; max-series allows {self._config.max_series}")
+        return meanings, [(self._named(one), one.value) for one in samples]
+
+    def _named(self, sample: Any) -> Labels:
+        taken = self._labels.keys() | RENAMED
+        own = {f"exported_{name}" if name in taken else name: text for name, text in sample.labels.items()}
+        return labels_of(sample.name, {**own, **self._labels})

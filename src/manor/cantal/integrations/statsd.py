@@ -1,0 +1,164 @@
+"""`NAME.statsd.yaml`: a port for StatsD packets, as gunicorn and many others send them.
+
+Lines `NAME:VALUE|TYPE[|@RATE][|#tag:value,...]`. Counters stay counters, gauges gauges; times become classic
+histograms, because buckets can be added up over nodes and quantiles cannot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import math
+import re
+import time
+from bisect import bisect_left
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Annotated, Final
+
+import msgspec
+
+from manor.cantal.exposition import number
+from manor.cantal.integrations.integration import ExtraLabels, Inbox
+from manor.cantal.promql.arrays import Labels
+from manor.cantal.store.series import Meaning, labels_of
+from manor.config.units import Duration, Range
+
+BUCKETS: Final = (  # as prometheus_client has them
+    0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0, float("inf")
+)  # fmt: skip
+
+LISTEN_AGAIN_S: Final = 1.0
+
+log = logging.getLogger(__name__)
+
+_LINE = re.compile(r"([^:|]+):([^|]+)\|(c|g|ms|h|d)((?:\|[@#][^|]*)*)")
+
+
+class StatsdConfig(msgspec.Struct, frozen=True, kw_only=True):
+    host: str = "127.0.0.1"
+    port: Annotated[int, Range(1, 65_535)] = 8125
+    job: str | None = None
+    labels: ExtraLabels = msgspec.field(default_factory=dict)
+    max_series: Annotated[int, Range(1, 1_000_000)] = 5000
+    expire: Annotated[Duration, Range(1, 86_400)] = 600.0
+
+
+class BadLine(ValueError):
+    """No line of StatsD."""
+
+
+@dataclass(slots=True)
+class Metric:
+    """One name with its labels."""
+
+    kind: str  # counter, gauge, histogram
+    seen_at: float
+    value: float = 0.0
+    counts: list[float] = field(default_factory=list)  # of each bucket
+
+    def take(self, value: float, times: float, *, relative: bool) -> None:
+        if self.kind == "counter":
+            self.value += value * times
+        elif self.kind == "gauge":
+            self.value = self.value + value if relative else value
+        else:
+            self.value += value * times
+            self.counts[bisect_left(BUCKETS, value)] += times
+
+
+class Statsd(asyncio.DatagramProtocol):
+    """The port. Bad lines are counted, never answered."""
+
+    def __init__(self, name: str, config: StatsdConfig) -> None:
+        self.inbox = Inbox()
+        self.bad_lines = 0
+        self._config = config
+        self._labels = {**config.labels, "job": config.job or name}
+        self._metrics: dict[tuple[str, Labels], Metric] = {}
+
+    def datagram_received(self, data: bytes, _address: object) -> None:
+        for line in data.decode("utf-8", "replace").splitlines():
+            try:
+                self.take(line, time.monotonic())
+            except ValueError:
+                self.bad_lines += 1
+
+    def take(self, line: str, now: float) -> None:
+        """Raises ValueError."""
+        found = _LINE.fullmatch(line.strip())
+        if found is None:
+            raise BadLine(line)
+        name, values, type_, rest = found.groups()
+        name = re.sub(r"[^a-zA-Z0-9_:]", "_", name)
+        name = f"_{name}" if name[0].isdigit() else name
+        parts = rest.split("|")[1:]
+        rate = next((float(part[1:]) for part in parts if part.startswith("@")), 1.0)
+        if not 0 < rate <= 1:
+            raise BadLine(line)
+        pairs = [tag.partition(":") for part in parts if part.startswith("#") for tag in part[1:].split(",") if tag]
+        tags = {re.sub(r"[^a-zA-Z0-9_]", "_", label): text for label, _, text in pairs}
+        tags = {f"exported_{label}" if label in (*self._labels, "instance") else label: t for label, t in tags.items()}
+        kind = {"c": "counter", "g": "gauge"}.get(type_, "histogram")
+        for text in values.split(":"):
+            value = float(text) / (1000 if type_ == "ms" else 1)
+            if not math.isfinite(value):  # a counter would never come back from there
+                raise BadLine(line)
+            metric = self._metric(kind, labels_of(name, {**tags, **self._labels}), now)
+            if metric is not None:
+                metric.take(value, 1 / rate, relative=text[0] in "+-")
+
+    def _metric(self, kind: str, labels: Labels, now: float) -> Metric | None:
+        metric = self._metrics.get((kind, labels))
+        if metric is None:
+            size = sum(len(one.counts) + 2 if one.kind == "histogram" else 1 for one in self._metrics.values())
+            if size + (len(BUCKETS) + 2 if kind == "histogram" else 1) > self._config.max_series:
+                return None
+            metric = self._metrics[kind, labels] = Metric(kind, now, counts=[0.0] * len(BUCKETS))
+        metric.seen_at = now
+        return metric
+
+    async def run(self, interval_s: float) -> None:
+        """Until cancelled: listen, and hand over what has come twice a tick."""
+        try:
+            with contextlib.closing(await self._listening()):
+                while True:
+                    await asyncio.sleep(interval_s / 2)
+                    self.publish(time.monotonic())
+        finally:
+            self.inbox.end()
+
+    async def _listening(self) -> asyncio.DatagramTransport:
+        """The port may be taken for a moment: by ourselves, with what the file said before."""
+        loop, place = asyncio.get_running_loop(), (self._config.host, self._config.port)
+        for tries in itertools.count():
+            try:
+                return (await loop.create_datagram_endpoint(lambda: self, local_addr=place))[0]
+            except OSError as error:
+                if tries == 1:
+                    log.warning("statsd.cannot_listen host=%s port=%d reason=%s: trying again", *place, error)
+            await asyncio.sleep(LISTEN_AGAIN_S)
+        raise AssertionError
+
+    def publish(self, now: float) -> None:
+        oldest = now - self._config.expire
+        self._metrics = {key: metric for key, metric in self._metrics.items() if metric.seen_at >= oldest}
+        found = [sample for (_, labels), metric in self._metrics.items() for sample in _samples(labels, metric)]
+        meanings = {dict(labels)["__name__"]: Meaning(kind) for kind, labels in self._metrics}
+        self.inbox.put([labels for labels, _ in found], [value for _, value in found], meanings)
+
+
+def _samples(labels: Labels, metric: Metric) -> Iterable[tuple[Labels, float]]:
+    if metric.kind != "histogram":
+        yield labels, metric.value
+        return
+    pairs = dict(labels)
+    name = pairs.pop("__name__")
+    upto = 0.0
+    for bound, count in zip(BUCKETS, metric.counts, strict=True):
+        upto += count
+        yield labels_of(f"{name}_bucket", pairs, le=number(bound)), upto
+    yield labels_of(f"{name}_sum", pairs), metric.value
+    yield labels_of(f"{name}_count", pairs), upto

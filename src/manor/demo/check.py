@@ -1,0 +1,342 @@
+"""`manor demo --check`: use the cluster, change it, break things around it, and measure what its users would notice."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Any
+
+from manor.cli.packages import find_packages
+from manor.config.errors import ManorError
+from manor.demo import load_generator
+from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
+from manor.demo.playground import Playground
+from manor.demo.wait import wait_until
+
+LOAD_RATE = 20.0  # requests a second, all balancers together
+LOAD_SECONDS_MAX = 600.0
+WORKERS_SCALED = 6
+WORKERS_AT_REST = 4  # the least that the roles file wants
+WITHIN_S = 180.0
+HALF_A_VISIT = """\
+import time
+from django.db import transaction
+from guestbook.views import count_visit
+with transaction.atomic():
+    count_visit()
+    print("the row is held", flush=True)
+    time.sleep(60)
+"""
+
+
+class CheckFailed(ManorError):
+    """rolling update: 3 of 512 requests failed; the first: ..."""
+
+
+@dataclass(slots=True)
+class Figures:
+    """What was measured, in the order of measuring; the table at the end."""
+
+    report: Callable[[str], None]  # told of each as it comes
+    rows: list[tuple[str, str]] = field(default_factory=list)
+
+    def add(self, what: str, value: str) -> None:
+        self.rows.append((what, value))
+        self.report(f"{what}: {value}")
+
+    def seconds(self, what: str, value: float, wanted: float | None = None) -> None:
+        """wanted: what an idle machine like this should not exceed."""
+        self.add(what, f"{value:.1f} s" + ("" if wanted is None else f" (wanted: {wanted:g} s)"))
+
+
+class Check:
+    """The steps in their order. Each leaves the cluster whole for the next."""
+
+    def __init__(
+        self, book: GuestBook, playground: Playground, figures: Figures, report: Callable[[str], None]
+    ) -> None:
+        self.book = book
+        self.playground = playground
+        self.cluster = book.cluster
+        self.report = report
+        self.figures = figures
+
+    def run(self) -> None:
+        self.sign_on_one_node_and_read_on_another()
+        self.elect_a_first_leader()
+        self.scale_up()
+        self.ship_a_release()
+        self.follow_the_logs()
+        self.use_a_shell()
+        self.ship_a_broken_release()
+        self.upgrade_the_package()
+        self.kill_the_leaders_verwalter()
+        if len(self.cluster.names) >= 3:  # a survivor must still have a majority
+            victim = next(name for name in reversed(self.cluster.names) if name != DATABASE_NODE)
+            self.kill_a_node(victim)
+            self.bring_it_back(victim)
+            self.cut_the_network()
+        self.scale_on_load()  # the last: from then on the number of workers changes by itself
+
+    def sign_on_one_node_and_read_on_another(self) -> None:
+        first, last = self.cluster.names[0], self.cluster.names[-1]
+        text = f"Signed at {time.time():.3f}"
+        load_generator.sign_book(self.cluster.address(first), "Ann", text)
+        if text not in load_generator.read_book(self.cluster.address(last)):
+            raise CheckFailed(f"an entry signed on {first} is not in the book read on {last}")
+        self.report(f"an entry signed through {first} is read through {last}")
+
+    def elect_a_first_leader(self) -> None:
+        """All of them stop and start at once, as after a power cut; the site goes on meanwhile."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda name: self.cluster.run(name, "systemctl", "stop", "verwalter"), self.cluster.names))
+            began = time.monotonic()
+            list(pool.map(lambda name: self.cluster.run(name, "systemctl", "start", "verwalter"), self.cluster.names))
+        self.wait("a first leader", self.book.leader)
+        self.figures.seconds("every verwalter started anew: one leads", time.monotonic() - began, 3.5)
+
+    def scale_up(self) -> None:
+        began = time.monotonic()
+        self.scale(WORKERS_SCALED)
+        self.wait(f"{WORKERS_SCALED} ready workers", lambda: len(self.book.ready("site")) == WORKERS_SCALED)
+        with self.load() as load:
+            self.wait(f"all {WORKERS_SCALED} workers serve", lambda: len(load.tally.instances) >= WORKERS_SCALED)
+        self.figures.seconds(f"workers scaled to {WORKERS_SCALED}, all seen serving", time.monotonic() - began, 4)
+
+    def scale(self, count: int | str) -> None:
+        self.book.act(role="site", action="scale", daemon="web", count=count)
+
+    def ship_a_release(self) -> None:
+        self.book.change("2")
+        took_s, tally = self.under_load(self.deploy_and_replace)
+        self.figures.seconds("a new release: built, delivered, all workers replaced", took_s)
+        self.tell_load("the release", tally)
+        if tally.versions != {"1", "2"}:
+            raise CheckFailed(f"a new release: requests saw {sorted(tally.versions)}, `1` and `2` expected")
+        self.expect_release("2")
+        began = time.monotonic()
+        if "nothing has changed" not in self.book.deploy("site"):
+            raise CheckFailed("`manor deploy` delivered the same release once more")
+        self.figures.seconds("`manor deploy` again: nothing has changed", time.monotonic() - began)
+
+    def deploy_and_replace(self) -> None:
+        old = self.book.role("site")["version"]
+        self.book.deploy("site", "--no-follow")
+        began = time.monotonic()
+
+        def is_done() -> bool:
+            role = self.book.role("site")
+            return role["version"] != old and role["update"] is None and role["ready"] >= role["wanted"]
+
+        self.wait("all workers are replaced", is_done)
+        self.figures.seconds(f"rolling update of {WORKERS_SCALED} workers", time.monotonic() - began, 25)
+        self.wait("the old ones have left", lambda: len(self.workers()) == WORKERS_SCALED)
+
+    def follow_the_logs(self) -> None:
+        """Every instance is told to say something."""
+        wanted = self.workers()
+        with self.book.following("site") as lines:
+            began = time.monotonic()
+            for name, pid in wanted.items():
+                self.cluster.run(name.split()[0], "kill", "-HUP", str(pid))
+            for line in lines:
+                said = line.partition(" | ")
+                if "hup" in said[2]:
+                    wanted.pop(said[0], None)
+                if not wanted:
+                    break
+            else:
+                raise CheckFailed(f"`manor logs -f` ended and has not shown {', '.join(wanted)}")
+        self.figures.seconds("a line of every worker in `manor logs -f`", time.monotonic() - began)
+
+    def workers(self) -> dict[str, Any]:
+        return {name: pid for name, pid in self.pids().items() if " site/" in name}
+
+    def use_a_shell(self) -> None:
+        """A command of the image, at a terminal; and one that the image does not have."""
+        began = time.monotonic()
+        self.book.talk(
+            ["run", "site", "manage", "shell"], ">>> ", "print(6 * 7, 'is the answer')\n", "42 is the answer"
+        )
+        self.figures.seconds(
+            "an interactive shell in a worker's image, until it has answered", time.monotonic() - began
+        )
+        try:
+            self.book.manor("run", "site", "bash", directory=self.book.project)
+        except StepFailed as error:
+            if "has no command `bash`" in str(error):
+                return
+            raise
+        raise CheckFailed("`manor run` ran a command that the image does not declare")
+
+    def ship_a_broken_release(self) -> None:
+        self.book.change("broken")
+        try:
+            took_s, tally = self.under_load(self.fail_to_deploy)
+        finally:
+            self.book.change("2")
+        self.figures.seconds("a broken release: noticed and turned back", took_s)
+        self.tell_load("the broken release", tally)
+        self.expect_release("2")
+
+    def fail_to_deploy(self) -> None:
+        try:
+            self.book.deploy("site")
+        except StepFailed as error:
+            if "this release is broken on purpose" not in str(error):
+                raise CheckFailed(f"a broken release: its own last words are missing: {error}") from error
+            self.report("refused, with the last words of the broken release")
+            return
+        raise CheckFailed("a broken release: `manor deploy` took it for good")
+
+    def scale_on_load(self) -> None:
+        """Visitors come to a site at rest. The roles file says how many requests a second one worker takes."""
+        self.scale(WORKERS_AT_REST)
+        self.wait("the site at rest", lambda: len(self.workers()) == WORKERS_AT_REST == len(self.book.ready("site")))
+        self.scale("auto")
+        began = time.monotonic()
+        with self.load(rate=LOAD_RATE * 8) as load:
+            self.wait(
+                "more workers serve",
+                lambda: len(self.book.ready("site")) > WORKERS_AT_REST and load.tally.requests > 0,
+            )
+            self.figures.seconds("load step until more workers are ready", time.monotonic() - began, 8)
+
+    def upgrade_the_package(self) -> None:
+        """The same package once more, as an upgrade installs it: no container may notice."""
+        before = self.pids()
+        took_s, tally = self.under_load(self.install_again)
+        self.figures.seconds("package upgraded on all nodes, one after the other", took_s)
+        self.tell_load("the upgrade", tally)
+        after = self.pids()
+        if changed := [name for name, pid in before.items() if after.get(name) != pid]:
+            raise CheckFailed(f"the upgrade: {', '.join(changed)} did not go on")
+
+    def install_again(self) -> None:
+        package = find_packages()[0].path
+        for name in self.cluster.names:
+            shutil.copyfile(package, self.cluster.file(name, "/var/tmp/manor.deb"))
+            self.cluster.run(name, "dpkg", "--install", "/var/tmp/manor.deb", timeout_s=WITHIN_S)
+            self.wait("one leader", self.book.leader)
+
+    def pids(self) -> dict[str, Any]:
+        return {f"{node} {one['name']}": one["pid"] for node, one in self.book.instances()}
+
+    def kill_the_leaders_verwalter(self) -> None:
+        old = self.wait("a leader", self.book.election)
+        others = [name for name in self.cluster.names if name != old[0]]
+        self.cluster.run(old[0], "systemctl", "kill", "--signal=KILL", "verwalter")
+        began = time.monotonic()
+        if others:
+            new = self.wait("a new leader", lambda: self.book.elected_after(old, others))
+            self.figures.seconds(f"leader's verwalter killed on {old[0]}: {new} leads", time.monotonic() - began, 2)
+        self.wait("one leader again", self.book.leader)
+
+    def leader_other_than(self, old: str, asked: list[str]) -> str:
+        leader = self.book.leader(asked)
+        if leader == old:
+            raise NotYet(f"{old} is still taken for the leader")
+        return leader
+
+    def kill_a_node(self, victim: str) -> None:
+        survivors = [name for name in self.cluster.names if name != victim]
+        began = time.monotonic()
+        self.cluster.kill_node(victim)
+        for what, condition in {
+            "cantal says so": lambda: not any(self.book.sees(victim, on=name) for name in survivors),
+            "a survivor leads": lambda: self.leader_other_than(victim, survivors),
+            "nginx asks it no more": lambda: not any(self.balances(victim, on=name) for name in survivors),
+            "its workers run elsewhere": lambda: self.book.is_whole("site", survivors),
+            "the site answers on all survivors": lambda: self.book.site_answers(survivors),
+        }.items():
+            self.wait(f"after the death of {victim}: {what}", condition)
+            limit = 8 if "nginx" in what else None
+            self.figures.seconds(f"{victim} killed: {what}", time.monotonic() - began, limit)
+
+    def balances(self, victim: str, *, on: str) -> bool:
+        return f"server {victim}:" in self.cluster.file(on, "/etc/guestbook/balancer/nginx.conf").read_text()
+
+    def bring_it_back(self, victim: str) -> None:
+        began = time.monotonic()
+        self.cluster.start_node(victim)
+        self.wait_until_whole()
+        self.figures.seconds(f"{victim} started again: one leader, site answers there", time.monotonic() - began)
+
+    def cut_the_network(self) -> None:
+        serving = {name.partition(" ")[0] for name in self.book.ready("site")}
+        victim = min(serving - {DATABASE_NODE})
+        others = [name for name in self.cluster.names if name != victim]
+        with self.half_a_visit(victim):
+            began = time.monotonic()
+            self.cluster.cut(victim)
+        try:
+            self.wait(f"{victim} is seen cut off", lambda: not any(self.book.sees(victim, on=name) for name in others))
+            self.wait("a leader among the others", lambda: self.leader_other_than(victim, others))
+            self.wait("the site answers there", lambda: self.book.site_answers(others))
+            self.figures.seconds(f"{victim} cut off: noticed, site answers elsewhere", time.monotonic() - began)
+        finally:
+            self.cluster.heal(victim)
+        began = time.monotonic()
+        self.wait_until_whole()
+        self.figures.seconds(f"{victim} connected again: one leader, site answers there", time.monotonic() - began)
+
+    def half_a_visit(self, victim: str) -> subprocess.Popen[str]:
+        """The database waits for the other half, and all other visitors for the same row. It ends with the network."""
+        command = shlex.join(["lithos_cmd", "site", "manage", "shell", "-v0", "-c", HALF_A_VISIT])
+        visit = subprocess.Popen(
+            [*self.cluster.ssh, victim, command], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+        )
+        assert visit.stdout is not None
+        if "held" not in visit.stdout.readline():
+            raise CheckFailed(f"`lithos_cmd site manage shell` on {victim}: exit status {visit.wait()}")
+        return visit
+
+    def wait_until_whole(self) -> None:
+        names = self.cluster.names
+        self.wait(
+            "all nodes see all others",
+            lambda: all(self.book.sees(other, on=name) for name in names for other in names if other != name),
+        )
+        self.wait("one leader for all", lambda: self.book.leader(names))
+        self.wait("the site answers everywhere", lambda: self.book.site_answers(names))
+
+    # --- what the steps share -----------------------------------------------------------------------------------
+
+    def wait(self, what: str, condition: Callable[[], Any]) -> Any:
+        return wait_until(what, condition, within_s=WITHIN_S)[0]
+
+    def load(self, rate: float = LOAD_RATE) -> load_generator.SteadyLoad:
+        hosts = [self.cluster.address(name) for name in self.cluster.names]
+        return load_generator.SteadyLoad(hosts, rate=rate, seconds_max=LOAD_SECONDS_MAX)
+
+    def under_load(self, work: Callable[[], object]) -> tuple[float, load_generator.Tally]:
+        with self.load() as load:
+            began = time.monotonic()
+            work()
+            took_s = time.monotonic() - began
+            return took_s, load.stop()
+
+    def tell_load(self, during: str, tally: load_generator.Tally) -> None:
+        self.figures.add(f"requests during {during}, failed", f"{tally.requests}, {tally.failed}")
+        self.figures.seconds(f"slowest request during {during}", tally.slowest_s)
+        if tally.failed:
+            first = tally.failures[0]
+            raise CheckFailed(f"{during}: {tally.failed} of {tally.requests} requests failed; the first: {first}")
+
+    def expect_release(self, version: str) -> None:
+        """On every node; a worker that leaves may finish what it has."""
+
+        def only_this() -> bool:
+            versions = {
+                str(load_generator.who_answers(self.cluster.address(name))["version"]) for name in self.cluster.names
+            }
+            if versions != {version}:
+                raise NotYet(f"releases {', '.join(sorted(versions))} answer")
+            return True
+
+        self.wait(f"release {version} everywhere", only_this)

@@ -1,0 +1,274 @@
+"""The tutorial's site on a cluster of this machine, brought there as people do it: `manor setup`, `manor deploy`.
+
+Every method is one step, waits until it has worked, and raises ManorError where it has not.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pty
+import re
+import select
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from manor.cli.clusters import CANTAL_PORT, SSH_VARIABLE, VERWALTER_PORT, act, home
+from manor.config.errors import ManorError
+from manor.demo import load_generator
+from manor.demo.cluster import Cluster
+from manor.http.client import Client
+from manor.kernel.files import remove_tree
+
+CHECKOUT: Final = Path(__file__).resolve().parents[3]
+EXAMPLE: Final = CHECKOUT / "examples/django"
+COMMANDS: Final = Path(sys.executable).parent
+NAME: Final = "demo"  # what `manor --cluster` calls it
+DATABASE_NODE: Final = "node1"
+SECRETS: Final = ("deploy/secrets", "database/secrets")
+COMMAND_TIMEOUT_S: Final = 1800.0
+ANSWER_WITHIN_S: Final = 180.0
+LAST_LINES: Final = 12  # of a command that failed
+ACTION_TIMEOUT_S: Final = 130.0  # the answer may take two minutes
+Report = Callable[[str], None]
+
+
+class StepFailed(ManorError):
+    """manor setup: exit status 1: ..."""
+
+
+class NotYet(ManorError):
+    """What is waited for is not so yet; the text says what there is instead."""
+
+
+class GuestBook:
+    """One cluster with the guest book on it."""
+
+    def __init__(self, cluster: Cluster, project: Path, report: Report) -> None:
+        self.cluster = cluster
+        self.project = project
+        self.report = report
+        self.kept = project.with_name("keys")  # of the sandboxes, so that a second run has nothing to build
+        self._running: set[subprocess.Popen[str]] = set()
+
+    # --- what a person does -------------------------------------------------------------------------------------
+
+    def copy_project(self) -> None:
+        """A working copy of the example, so that nothing is written into the checkout; layers are kept between runs."""
+        self.project.mkdir(parents=True, exist_ok=True)
+        for entry in sorted(EXAMPLE.iterdir()):
+            target = self.project / entry.name
+            if entry.is_dir() and entry.name != ".vagga":
+                remove_tree(target)
+                shutil.copytree(entry, target, ignore=shutil.ignore_patterns("__pycache__", ".vagga"))
+            elif entry.is_file():
+                shutil.copy2(entry, target)
+        text = (self.project / "manor.yaml").read_text()
+        (self.project / "manor.yaml").write_text(f"cluster: {NAME}\n" + re.sub(r"(?m)^cluster:.*\n", "", text))
+
+    def change(self, version: str) -> None:
+        """What a developer does between two releases. `broken` never becomes ready."""
+        program = f'"""The release of the site."""\n\nVERSION = "{version}"\n'
+        if version == "broken":
+            program += 'raise RuntimeError("this release is broken on purpose")\n'
+        (self.project / "mysite/version.py").write_text(program)
+
+    def setup(self, *hosts: str) -> None:
+        keys = home() / "clusters" / NAME / "keys"
+        if not keys.exists():
+            keys.mkdir(mode=0o700, parents=True)
+            for path in self.kept.glob("*.key"):
+                shutil.copy2(path, keys)
+        self.manor("setup", *hosts, "--cluster", NAME, "--etc", str(self.project / "nodes"))
+
+    def write_secrets(self) -> None:
+        """Encrypted for the sandboxes' keys that `manor setup` has made; both are kept between runs."""
+        keys = home() / "clusters" / NAME / "keys"
+        kept = {path.name: path.read_bytes() for path in self.kept.glob("*.key")}
+        complete = all((self.kept / part).is_dir() for part in SECRETS)
+        if not complete or {path.name: path.read_bytes() for path in keys.iterdir()} != kept:
+            remove_tree(self.kept)
+            shutil.copytree(keys, self.kept)
+            self.run([str(self.project / "make-secrets"), NAME])
+            for part in SECRETS:
+                shutil.copytree(self.project / part, self.kept / part)
+        for part in SECRETS:
+            shutil.copytree(self.kept / part, self.project / part, dirs_exist_ok=True)
+
+    def deploy(self, *words: str) -> str:
+        return self.manor("deploy", *words, directory=self.project)
+
+    @contextlib.contextmanager
+    def following(self, role: str) -> Iterator[Iterator[str]]:
+        """The lines of `manor logs -f`, for at most three minutes."""
+        words = ["timeout", "180", str(COMMANDS / "manor"), "logs", "--cluster", NAME, "-f", role]
+        with subprocess.Popen(words, env=self.environment, stdout=subprocess.PIPE, text=True) as running:
+            assert running.stdout is not None
+            try:
+                yield iter(running.stdout)
+            finally:
+                running.terminate()
+
+    def talk(self, words: Sequence[str], prompt: str, text: str, answer: str) -> None:
+        """At a terminal in which a manor command runs, answer its prompt; until it answers. Raises StepFailed."""
+        ours, theirs = pty.openpty()
+        said, typed = "", False
+        with open(ours, "r+b", buffering=0) as terminal, subprocess.Popen(
+            [str(COMMANDS / "manor"), *words], cwd=self.project, env=self.environment,
+            stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True,
+        ) as running:  # fmt: skip
+            os.close(theirs)
+            deadline = time.monotonic() + ANSWER_WITHIN_S
+            while answer not in said and time.monotonic() < deadline:
+                if select.select([terminal], [], [], 1.0)[0]:
+                    try:
+                        said += terminal.read(4096).decode(errors="replace")
+                    except OSError:  # it has ended
+                        break
+                if prompt in said and not typed:
+                    typed = True
+                    terminal.write(text.encode())
+            running.terminate()
+        if answer not in said:
+            raise StepFailed(f"manor {' '.join(words)}: has not answered: {' / '.join(said.splitlines()[-3:])}")
+
+    def manor(self, *words: str, directory: Path | None = None) -> str:
+        return self.run([str(COMMANDS / "manor"), *words], directory)
+
+    @property
+    def environment(self) -> dict[str, str]:
+        return build_environment() | {SSH_VARIABLE: " ".join(self.cluster.ssh)}
+
+    def run(self, words: Sequence[str], directory: Path | None = None) -> str:
+        """A command on this computer; each of its lines as it comes, since a first build takes minutes."""
+        with subprocess.Popen(
+            words,
+            cwd=directory,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+        ) as running:
+            said: list[str] = []
+            assert running.stdout is not None
+            self._running.add(running)
+            for line in running.stdout:
+                if line.strip():
+                    said.append(line.rstrip())
+                    self.report(said[-1])
+            status = running.wait(COMMAND_TIMEOUT_S)
+            self._running.discard(running)
+        if status != 0:
+            command, last = " ".join([Path(words[0]).name, *words[1:2]]), " / ".join(said[-LAST_LINES:])
+            raise StepFailed(f"{command}: exit status {status}: {last}")
+        return "\n".join(said)
+
+    def stop_commands(self) -> None:
+        for running in tuple(self._running):
+            running.terminate()
+
+    # --- looking at it ------------------------------------------------------------------------------------------
+
+    @property
+    def token(self) -> str | None:
+        path = home() / "clusters" / NAME / "token"
+        return path.read_text().strip() if path.exists() else None
+
+    def verwalter(self, name: str) -> Client:
+        return self.cluster.agent(name, VERWALTER_PORT, self.token)
+
+    def cantal(self, name: str) -> Client:
+        return self.cluster.agent(name, CANTAL_PORT, self.token)
+
+    def living(self) -> list[str]:
+        return [name for name in self.cluster.names if self.cluster.is_alive(name)]
+
+    def leader(self, among: Sequence[str] | None = None) -> str:
+        """The node that all asked ones agree is the leader."""
+        return self.election(among)[0]
+
+    def election(self, among: Sequence[str] | None = None) -> tuple[str, int]:
+        """The leader, and the epoch that began with its election: the same node may win the next one."""
+        found = set()
+        for name in among or self.living():
+            status = self.verwalter(name).get("/v1/status")
+            if status["leader"] is None:
+                raise NotYet(f"{name} knows no leader")
+            found.add((str(status["leader"]["hostname"]), int(status["epoch"])))
+        if len(found) != 1:
+            raise NotYet(f"several leaders: {', '.join(f'{name} in epoch {epoch}' for name, epoch in sorted(found))}")
+        return found.pop()
+
+    def elected_after(self, old: tuple[str, int], among: Sequence[str]) -> str:
+        new = self.election(among)
+        if new == old:
+            raise NotYet(f"{old[0]} is still taken for the leader")
+        return new[0]
+
+    def act(self, **action: object) -> None:
+        """An action of the scheduler; any node takes it. Raises StepFailed when it is refused."""
+        agent = self.cluster.agent(self.living()[0], VERWALTER_PORT, self.token, answer_within_s=ACTION_TIMEOUT_S)
+        answer = act(agent, **action)
+        if not answer.get("ok"):
+            raise StepFailed(f"action {action}: {answer}")
+
+    def role(self, name: str, on: str | None = None) -> Mapping[str, Any]:
+        found: Mapping[str, Any] = self.verwalter(on or self.living()[0]).get("/v1/roles").get(name) or {}
+        return found
+
+    def instances(self, nodes: Sequence[str] | None = None) -> Iterator[tuple[str, Mapping[str, Any]]]:
+        """What lithos says runs: node, entry of status.json."""
+        for name in nodes or self.living():
+            document = json.loads(self.cluster.file(name, "/run/lithos/status.json").read_bytes())
+            for instance in document["instances"]:
+                yield name, instance
+
+    def is_whole(self, role: str, nodes: Sequence[str] | None = None) -> bool:
+        """Does as much of it run as the scheduler wants just now, on these nodes alone?"""
+        wanted = self.role(role).get("wanted") or 0
+        return 0 < wanted <= len(self.ready(role, nodes))
+
+    def ready(self, sandbox: str, nodes: Sequence[str] | None = None) -> list[str]:
+        return [
+            f"{node} {instance['name']}"
+            for node, instance in self.instances(nodes)
+            if instance["name"].startswith(f"{sandbox}/") and instance["state"] == "ready"
+        ]
+
+    def sees(self, other: str, on: str) -> bool:
+        """Does cantal of a node say that another is there?"""
+        peers = self.cantal(on).get("/v1/peers")["peers"]
+        return any(peer["available"] for peer in peers if peer["hostname"] == other)
+
+    def site_answers(self, nodes: Sequence[str]) -> bool:
+        for name in nodes:
+            load_generator.read_book(self.cluster.address(name))
+        return True
+
+
+def build_package() -> None:
+    """What `manor setup` installs; nothing is done if it is as new as the source."""
+    done = subprocess.run([sys.executable, CHECKOUT / "packaging/build_deb.py"], capture_output=True, text=True)
+    if done.returncode != 0:
+        raise StepFailed(f"cannot build the package: {(done.stderr.splitlines() or ['no message'])[-1]}")
+
+
+def forget() -> None:
+    """What `manor setup` keeps of the demo's cluster."""
+    remove_tree(home() / "clusters" / NAME)
+
+
+def build_environment() -> dict[str, str]:
+    """Where the environment names a bundle of certificates (TLS is intercepted there), images are built with it."""
+    environment = dict(os.environ)
+    if bundle := environment.get("SSL_CERT_FILE"):
+        environment.setdefault("VAGGA_SETTINGS", json.dumps({"ca-bundle": bundle}))
+    return environment

@@ -1,0 +1,119 @@
+"""A node: a bare Debian machine in all but hardware, made of namespaces, with a disk that outlives them.
+
+Theory of operation. systemd is process 1 of the node and starts its sshd; whoever wants something of the node goes that
+way, as on any machine. Killing process 1 ends everything in it at once, which is how a machine loses power; `poweroff`
+inside does it gently. The disk is a directory, copied from a base.
+
+The kernel is the host's. So the node has devices of its own (systemd makes links in `/dev`), sees `/sys` and most of
+`/proc/sys` read-only, and process 1 lacks the rights to set clocks, load modules or touch hardware. This guards against
+accidents, not against root. Two things would not work without care. A process in a user namespace may mount a `proc`
+only where another one is fully visible, and the covers over `/proc/sys` hide parts: a second, uncovered one lies where
+only root looks. And every control group hierarchy is mounted anew, showing the node's own part only; otherwise two
+nodes' containers of one name would share a group.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.kernel import netlink, pidfds, process
+
+INNER_LINK = "eth0"
+BOOT_TIMEOUT_S = 120.0
+DEATH_TIMEOUT_S = 120.0
+
+
+class NodeFailed(ManorError):
+    """node1 did not start: mount of /usr: invalid argument"""
+
+
+class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """All that a node is, before and after it runs."""
+
+    name: str
+    address: str  # IPv4 with its prefix length
+    mac: str  # always the same: neighbours remember it for longer than a start takes
+    directory: str  # absolute; `disk` in it is the node's root
+    cgroup: str  # absolute, below the root of every hierarchy
+    host_link: str  # the outer end of its network link
+    kept: dict[str, str] = {}  # directory in the node -> directory of the host, which outlives the cluster
+
+    @property
+    def disk(self) -> Path:
+        return Path(self.directory) / "disk"
+
+
+class Running(msgspec.Struct, frozen=True):
+    """Identifies the PID 1 of a node that was started, safe against reuse of the number."""
+
+    pid: int  # on the host
+    start_time: int  # clock ticks since boot, field 22 of /proc/PID/stat
+
+
+def make_disk(spec: NodeSpec, base: Path, *, hosts: str, authorized_key: str) -> None:
+    """Copy the base and give the machine what is its own: name, id, host key, and who may come in as root."""
+    disk = spec.disk
+    disk.parent.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["cp", "-a", "--reflink=auto", str(base), str(disk)], check=True)
+    (disk / "etc/machine-id").write_text(os.urandom(16).hex() + "\n")
+    (disk / "etc/hostname").write_text(spec.name + "\n")
+    (disk / "etc/hosts").write_text(hosts)
+    (disk / "etc/dpkg/dpkg.cfg.d/demo").write_text("force-unsafe-io\n")  # it need not survive a crash of the host
+    resolver = Path("/etc/resolv.conf")
+    (disk / "etc/resolv.conf").write_text(resolver.read_text() if resolver.exists() else "")
+    keys = disk / "root/.ssh"
+    keys.mkdir(mode=0o700, exist_ok=True)
+    (keys / "authorized_keys").write_text(authorized_key)
+    host_key = disk / "etc/ssh/ssh_host_ed25519_key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", spec.name, "-f", str(host_key)], check=True)
+
+
+def boot(spec: NodeSpec, bridge: str) -> Running:
+    """Start a node from its disk, its network plugged into the bridge.
+
+    Raises:
+        NodeFailed: with the last line the starting process printed.
+    """
+    command = [sys.executable, "-m", "manor.demo.boot", msgspec.json.encode(spec).decode()]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as starter:
+        assert starter.stdout is not None
+        told = starter.stdout.readline()
+        if told:
+            pid = int(json.loads(told)["pid"])
+            with open(f"/proc/{pid}/ns/net", "rb") as network:
+                netlink.create_veth(spec.host_link, INNER_LINK, network.fileno(), bridge)
+                netlink.configure(network.fileno(), INNER_LINK, spec.address, mac=spec.mac)
+        _, said = starter.communicate(timeout=BOOT_TIMEOUT_S)
+    if starter.returncode != 0:
+        raise NodeFailed(f"node {spec.name} did not start: {(said.strip().splitlines() or ['no message'])[-1]}")
+    return Running(pid, process.start_time(pid))
+
+
+def is_alive(running: Running) -> bool:
+    try:
+        # A zombie is dead: its parent, the machine's init, may take a moment to collect it.
+        return process.start_time(running.pid) == running.start_time and process.state(running.pid) not in "ZX"
+    except OSError:
+        return False
+
+
+def kill(running: Running) -> None:
+    """Take the power away: every process of the node dies without warning. Returns when they are gone."""
+    if not is_alive(running):
+        return
+    pidfd = pidfds.open_pidfd(running.pid)
+    try:
+        pidfds.send_signal(pidfd, signal.SIGKILL)
+        if not pidfds.wait_readable(pidfd, DEATH_TIMEOUT_S):
+            raise NodeFailed(f"process {running.pid} of a node did not die within {DEATH_TIMEOUT_S:.0f} s")
+    finally:
+        os.close(pidfd)

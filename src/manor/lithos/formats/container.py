@@ -1,0 +1,273 @@
+"""A container config: a file inside the image that says how one process runs. Untrusted by the host."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from typing import Annotated, ClassVar, Final, Literal
+
+import msgspec
+
+from manor.config.units import AbsolutePath, Check, Duration, Mode, Pattern, Range, Size
+from manor.lithos.formats.field_types import (
+    NO_LIMIT,
+    Id,
+    IpAddress,
+    OptionPath,
+    PlainAbsolute,
+    Span,
+    Timeout,
+    normal,
+    span_up_to,
+)
+
+
+def _nul_problem(text: str) -> str | None:
+    return "a NUL byte cannot be handed to a process; take it out" if "\0" in text else None
+
+
+Text = Annotated[str, Check(_nul_problem)]
+
+# --- variables --------------------------------------------------------------------------------------------------------
+
+
+class TcpPortVariable(msgspec.Struct, frozen=True, kw_only=True, tag="TcpPort"):
+    """A decimal port number; with `activation: systemd` also a listening socket handed over."""
+
+    activation: Literal["none", "systemd"] = "none"
+
+
+class ChoiceVariable(msgspec.Struct, frozen=True, kw_only=True, tag="Choice"):
+    content: ClassVar[str] = "choices"
+    choices: tuple[Text, ...]
+
+
+class NameVariable(msgspec.Struct, frozen=True, kw_only=True, tag="Name"):
+    """Letters, digits, `-` and `_`."""
+
+
+class DottedNameVariable(msgspec.Struct, frozen=True, kw_only=True, tag="DottedName"):
+    """Labels joined by single dots."""
+
+
+VariableType = TcpPortVariable | ChoiceVariable | NameVariable | DottedNameVariable
+
+# --- volumes ----------------------------------------------------------------------------------------------------------
+
+Secret = str | tuple[str, ...]
+"""Armored age text, or several of which the first that can be decrypted counts."""
+
+VolumeMode = Annotated[Mode, Range(0, 0o1777)]
+
+
+class Readonly(msgspec.Struct, frozen=True, kw_only=True, tag="Readonly"):
+    """`!Readonly /virtual/path`"""
+
+    content: ClassVar[str] = "path"
+    path: PlainAbsolute
+
+
+class Persistent(msgspec.Struct, frozen=True, kw_only=True, tag="Persistent"):
+    """`!Persistent {path: /db, mkdir: true}`: a directory of the host, writable."""
+
+    path: PlainAbsolute = "/"
+    mkdir: bool = False
+    mode: VolumeMode = 0o777
+    user: Id = 0
+    group: Id = 0
+
+
+class Tmpfs(msgspec.Struct, frozen=True, kw_only=True, tag="Tmpfs"):
+    """`!Tmpfs {size: 100Mi}`: new and empty for each container."""
+
+    size: Annotated[Size, Range(1, NO_LIMIT)] = 100 * 2**20
+    mode: VolumeMode = 0o777
+
+
+class Statedir(msgspec.Struct, frozen=True, kw_only=True, tag="Statedir"):
+    """`!Statedir`: the state dir of the container, or a directory below it."""
+
+    path: PlainAbsolute = "/"
+    mode: VolumeMode = 0o777
+    user: Id = 0
+    group: Id = 0
+
+
+class Secrets(msgspec.Struct, frozen=True, kw_only=True, tag="Secrets"):
+    """`!Secrets {tls.key: TEXT}`: files with the decrypted texts."""
+
+    content: ClassVar[str] = "files"
+    files: dict[Annotated[str, Pattern(r"(?!\.{1,2}$)[^/\0]{1,255}", "write a file name without `/`")], Secret]
+
+
+Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets
+
+RESERVED_PLACES: Final = ("/proc", "/sys", "/dev")
+
+
+def reserved_place(path: str) -> str | None:
+    """The directory of the system that a normal path is, or lies in."""
+    return next((place for place in RESERVED_PLACES if path == place or path.startswith(f"{place}/")), None)
+
+
+def _mount_point_problem(path: str) -> str | None:
+    if "\0" in path:
+        return _nul_problem(path)
+    if not path.startswith("/"):
+        return f"mount point `{path}` is relative; write an absolute path"
+    if ".." in path.split("/"):
+        return f"mount point `{path}` has `..`; write the path itself"
+    place = normal(path)
+    if place == "/" or (reserved_place(place) and place != "/dev/shm"):
+        return f"mount point `{path}` is reserved; mount at another place"
+    return None
+
+
+# --- probes -----------------------------------------------------------------------------------------------------------
+
+PROBE_KINDS: Final = ("tcp", "http", "exec", "notify", "file")
+
+PortText = Annotated[str, Pattern(r"\d{1,5}|@\{[^}]*\}", "write a port 1..65535 or `@{variable}`")]
+ProbeSeconds = Annotated[Duration, Range(0.01, 86400)]
+
+
+class HttpProbe(msgspec.Struct, frozen=True, kw_only=True):
+    """Succeeds when a response with one of the status codes arrives. No redirect is followed."""
+
+    port: PortText
+    path: Annotated[str, Pattern(r"/\S*", "write a path that starts with `/`, without blanks")] = "/"
+    status: tuple[Annotated[Span, span_up_to(599)], ...] = (Span(200, 399),)
+    host: Annotated[str, Pattern(r"[^\s/]+", "write a host name for the Host header")] | None = None
+
+
+class Probe(msgspec.Struct, frozen=True, kw_only=True):
+    """Exactly one of the five kinds, and its times."""
+
+    tcp: PortText | None = None
+    http: HttpProbe | None = None
+    exec: tuple[str, ...] | None = None
+    notify: Literal["systemd"] | None = None
+    file: PlainAbsolute | None = None
+    timeout: ProbeSeconds = 1.0
+    interval: ProbeSeconds | None = None
+    failures: Annotated[int, Range(1, 1_000_000)] = 3
+    deadline: ProbeSeconds = 60.0
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        given = [kind for kind in PROBE_KINDS if getattr(self, kind) is not None]
+        if len(given) != 1:
+            found = " and ".join(f"`{kind}`" for kind in given) or "none"
+            yield (), f"a probe has exactly one of {', '.join(PROBE_KINDS)}; found {found}"
+        if self.exec is not None and (not self.exec or not self.exec[0].startswith("/")):
+            yield ("exec",), "the command is a list whose first item is an absolute path"
+        if self.port is not None and self.port.isdecimal() and not 1 <= int(self.port) <= 65535:
+            yield self.port_path, f"port {self.port} does not exist; ports are 1..65535"
+
+    @property
+    def port(self) -> str | None:
+        """The port of a tcp or http probe, as written."""
+        return self.http.port if self.http is not None else self.tcp
+
+    @property
+    def port_path(self) -> OptionPath:
+        return ("http", "port") if self.http is not None else ("tcp",)
+
+    def describe(self) -> str:
+        """What an error message calls this probe."""
+        kind = next(kind for kind in PROBE_KINDS if getattr(self, kind) is not None)
+        value = self.http.port + self.http.path if self.http else getattr(self, kind)
+        return f"{kind} probe {value if isinstance(value, str) else json.dumps(value)}"
+
+
+# --- the file ---------------------------------------------------------------------------------------------------------
+
+SYSTEMD_VARIABLES: Final = ("LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PID")
+
+
+class TcpPort(msgspec.Struct, frozen=True, kw_only=True):
+    """One item of `tcp-ports`: a listening socket the process finds at descriptor `fd`."""
+
+    fd: Annotated[int, Range(0, NO_LIMIT)]
+    host: IpAddress = "0.0.0.0"
+    listen_backlog: Annotated[int, Range(0, 2**31 - 1)] = 128
+    reuse_port: bool = False
+    set_non_block: bool = False
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        if self.fd in (1, 2):
+            yield ("fd",), f"fd {self.fd} is standard output or error; use 0 or a number from 3 up"
+
+
+def _variable_problem(name: str) -> str | None:
+    if not name or "=" in name or "\0" in name:
+        return f"`{name}` cannot name an environment variable; leave out `=` and NUL"
+    return None
+
+
+EnvironmentName = Annotated[str, Check(_variable_problem)]
+SecretEnviron = dict[EnvironmentName, Secret]
+
+
+class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """A file such as /config/web.yaml in an image."""
+
+    kind: Literal["Daemon", "Command", "CommandOrDaemon"] = "Daemon"
+    variables: dict[str, VariableType] = {}
+    executable: AbsolutePath
+    arguments: tuple[Text, ...] = ()
+    environ: dict[EnvironmentName, Text] = {}
+    secret_environ: SecretEnviron = {}
+    secret_environ_file: str | None = None
+    workdir: AbsolutePath = "/"
+    user_id: Id | None = None
+    group_id: Id | None = None
+    volumes: dict[Annotated[str, Check(_mount_point_problem)], Volume] = {}
+    tcp_ports: dict[str, TcpPort] = {}
+    memory_limit: Annotated[int, Range(1, NO_LIMIT)] | None = None
+    memory_high: Annotated[int, Range(1, NO_LIMIT)] | None = None
+    cpu_shares: Annotated[int, Range(2, 262_144)] = 1024
+    cpu_quota: Annotated[float, Range(0.01, 1_000_000)] | None = None
+    io_weight: Annotated[int, Range(1, 10_000)] | None = None
+    fileno_limit: Annotated[int, Range(1, NO_LIMIT)] = 1024
+    restart_timeout: Timeout = 1.0
+    kill_timeout: Timeout = 5.0
+    stop_signal: Literal["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"] = "TERM"
+    pre_stop_delay: Timeout = 0.0
+    readiness: Probe | None = None
+    health: Probe | None = None
+    normal_exit_codes: tuple[Annotated[int, Range(0, 255)], ...] = ()
+    restart_process_only: bool = False
+    interactive: bool = False
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        if self.secret_environ and self.secret_environ_file is not None:
+            yield ("secret_environ_file",), "`secret-environ` is given too; write the secrets in one place"
+        for name in self.variables:
+            if ":" in name:
+                yield ("variables", name), f"variable `{name}` has a colon, which is kept for built-in variables"
+        seen: set[str] = set()
+        for path in self.volumes:
+            if normal(path) in seen:
+                yield ("volumes", path), f"mount point `{path}` is given twice"
+            seen.add(normal(path))
+
+    @property
+    def socket_activated(self) -> tuple[str, ...]:
+        """The variables whose ports are handed over by systemd's convention, in order of their descriptors."""
+        names = (n for n, kind in self.variables.items() if getattr(kind, "activation", "none") == "systemd")
+        return tuple(sorted(names))
+
+    @property
+    def probes(self) -> Iterator[tuple[str, Probe]]:
+        """By the name of their option."""
+        for option, probe in (("readiness", self.readiness), ("health", self.health)):
+            if probe is not None:
+                yield option, probe
+
+    @property
+    def wants_notify_socket(self) -> bool:
+        return any(probe.notify is not None for _, probe in self.probes)
+
+
+PID_VARIABLE: Final = re.compile(r"@\{\s*lithos:pid\s*\}")

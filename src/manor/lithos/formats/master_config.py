@@ -1,0 +1,134 @@
+"""master.yaml: where lithos finds and keeps everything on this machine."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from manor.config.units import AbsolutePath, Check, Pattern
+from manor.lithos.formats.field_types import OptionPath
+
+DEFAULT_MASTER_CONFIG: Final = Path("/etc/lithos/master.yaml")
+PREFIX_MIN, PREFIX_MAX = 8, 28
+
+LogLevel = Annotated[
+    str, Pattern(r"(?i:error|warn|warning|info|debug|trace)", "write error, warn, info, debug or trace")
+]
+Facility = Literal[
+    "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp",
+    "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
+]  # fmt: skip
+
+
+def _network_problem(text: str) -> str | None:
+    try:
+        prefix = ipaddress.IPv4Network(text).prefixlen
+    except ValueError as error:
+        return f"{error}; write an IPv4 network such as 10.214.0.0/16"
+    if not PREFIX_MIN <= prefix <= PREFIX_MAX:
+        return f"the prefix is /{prefix}; write one from /{PREFIX_MIN} to /{PREFIX_MAX}"
+    return None
+
+
+LinkName = Annotated[
+    str, Pattern(r"[A-Za-z][A-Za-z0-9_.-]{0,14}", "write a letter and up to 14 of letters, digits, `_.-`")
+]
+
+
+class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """master.yaml. Paths are as written; `Places` resolves them."""
+
+    sandboxes_dir: str = "sandboxes"
+    processes_dir: str = "processes"
+    runtime_dir: AbsolutePath = "/run/lithos"
+    state_dir: str = "state"
+    log_dir: AbsolutePath = "/var/log/lithos"
+    log_level: LogLevel = "warn"
+    syslog_facility: Facility | None = None
+    cgroup_name: str = "lithos.slice"
+    bridge: LinkName = "lithos0"
+    bridge_addresses: Annotated[str, Check(_network_problem)] = "10.214.0.0/16"
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        parts = self.cgroup_name.split("/")
+        if "" in parts or ".." in parts or "." in parts:
+            yield ("cgroup_name",), f"`{self.cgroup_name}` is no group below the root; write names joined by `/`"
+
+
+class Places(msgspec.Struct, frozen=True, kw_only=True):
+    """Every path of one master, absolute. Made once from the master config and the directory it lies in."""
+
+    config_file: Path
+    sandboxes: Path
+    processes: Path
+    runtime: Path
+    state: Path
+    logs: Path
+
+    @classmethod
+    def of(cls, config: MasterConfig, config_file: Path) -> Places:
+        base = config_file.absolute().parent
+        runtime = Path(config.runtime_dir)
+        return cls(
+            config_file=config_file.absolute(),
+            sandboxes=base / config.sandboxes_dir,
+            processes=base / config.processes_dir,
+            runtime=runtime,
+            state=runtime / config.state_dir,
+            logs=Path(config.log_dir),
+        )
+
+    @property
+    def pid_file(self) -> Path:
+        return self.runtime / "master.pid"
+
+    @property
+    def status_file(self) -> Path:
+        return self.runtime / "status.json"
+
+    @property
+    def metrics(self) -> Path:
+        return self.runtime / "metrics"
+
+    @property
+    def records(self) -> Path:
+        return self.runtime / "containers"
+
+    @property
+    def notify(self) -> Path:
+        return self.runtime / "notify"
+
+    @property
+    def devices(self) -> Path:
+        """What all containers see as /dev."""
+        return self.runtime / "dev"
+
+    @property
+    def filters(self) -> Path:
+        return self.runtime / "filters"
+
+    @property
+    def output(self) -> Path:
+        """What processes write: a directory a sandbox."""
+        return self.logs / "output"
+
+    def files_of(self, container_id: str) -> Path:
+        """`pid`, `life`, `control`, `hosts`, `resolv.conf` and `secrets` of one container."""
+        return self.records / container_id
+
+    def state_of(self, container_id: str) -> Path:
+        return self.state / container_id
+
+    def sandbox_file(self, sandbox: str) -> Path:
+        return self.sandboxes / f"{sandbox}.yaml"
+
+    def processes_file(self, sandbox: str) -> Path:
+        return self.processes / f"{sandbox}.yaml"
+
+    def config_log(self, sandbox: str) -> Path:
+        """The history of a processes file."""
+        return self.logs / f"config/{sandbox}.log"

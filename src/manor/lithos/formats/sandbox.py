@@ -1,0 +1,81 @@
+"""A sandbox file: the limits under which one application runs. Trusted, written by who maintains the machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from manor.config.units import AbsolutePath, Pattern, Range, Size
+from manor.container.plan import CAPABILITIES
+from manor.lithos.formats.field_types import (
+    NO_LIMIT,
+    Id,
+    IdMapEntry,
+    IdRanges,
+    IpAddress,
+    OptionPath,
+    PlainAbsolute,
+    PortRanges,
+    id_map_problems,
+)
+
+OUTPUT_BYTES_MIN: Final = 65_536
+
+
+class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """SANDBOXES_DIR/NAME.yaml"""
+
+    image_dir: AbsolutePath = "/var/lib/lithos/containers"
+    image_dir_levels: Annotated[int, Range(1, 16)] = 1
+    used_images_list: AbsolutePath | None = None
+    auto_clean: bool = True
+    readonly_paths: dict[PlainAbsolute, PlainAbsolute] = {}
+    writable_paths: dict[PlainAbsolute, PlainAbsolute] = {}
+    allow_users: IdRanges = ()
+    default_user: Id | None = None
+    allow_groups: IdRanges = ()
+    default_group: Id | None = None
+    uid_map: tuple[IdMapEntry, ...] = ()
+    gid_map: tuple[IdMapEntry, ...] = ()
+    allow_tcp_ports: PortRanges = ()
+    network: Literal["host", "bridged"] = "host"
+    resolv_conf: AbsolutePath = "/etc/resolv.conf"
+    hosts_file: AbsolutePath = "/etc/hosts"
+    additional_hosts: dict[Annotated[str, Pattern(r"\S+", "write a host name without blanks")], IpAddress] = {}
+    secrets_private_key: AbsolutePath | None = None
+    output_to: Literal["files", "journal"] = "files"
+    output_size: Annotated[Size, Range(OUTPUT_BYTES_MIN, NO_LIMIT)] = 10 * 2**20
+    output_count: Annotated[int, Range(0, 100)] = 5
+    pids_limit: Annotated[int, Range(1, NO_LIMIT)] | None = 2048
+    seccomp_profile: Annotated[
+        str, Pattern(r"default|unconfined|/.+", "write default, unconfined or an absolute path")
+    ] = "default"
+    capabilities: Any = ()
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        yield from id_map_problems("uid_map", self.uid_map)
+        yield from id_map_problems("gid_map", self.gid_map)
+        if bool(self.uid_map) != bool(self.gid_map):
+            given, missing = ("uid-map", "gid-map") if self.uid_map else ("gid-map", "uid-map")
+            yield (given.replace("-", "_"),), f"`{given}` stands without `{missing}`; give both"
+        if self.capabilities == "all":
+            return
+        names = self.capabilities if isinstance(self.capabilities, list | tuple) else [None]
+        if not all(isinstance(name, str) for name in names):
+            yield ("capabilities",), "capabilities are a list of names or `all`"
+            return
+        for index, name in enumerate(names):
+            if _capability(name) not in CAPABILITIES:
+                yield ("capabilities", index), f"unknown capability `{name}`; see capabilities(7)"
+
+    @property
+    def kept_capabilities(self) -> tuple[str, ...]:
+        """Names without `CAP_`, sorted."""
+        names = set(CAPABILITIES) if self.capabilities == "all" else {_capability(name) for name in self.capabilities}
+        return tuple(sorted(names))
+
+
+def _capability(name: str) -> str:
+    return name.upper().removeprefix("CAP_")

@@ -1,0 +1,176 @@
+"""Files that processes change, and what follows: logs get their times and are rotated, lives are read.
+
+All is learnt from inotify. A log's watch fires once and is armed again 2 s later: who is quiet costs nothing, and who
+writes without pause costs one look every 2 s. What cannot be watched, since other programs of root or a container have
+all that the kernel allows, is looked at every 2 s.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from manor.kernel import cgroups, inotify
+from manor.lithos.formats.output import JOURNAL
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.state import Record
+from manor.lithos.instance.log_rotation import is_large, note_time, rotate_open
+from manor.lithos.log import log
+from manor.lithos.master.threads import in_thread
+
+LOOK_EVERY_S: Final = 2.0
+LIFE_EVERY_S: Final = 0.1
+
+
+@dataclass(slots=True)
+class _Kept:
+    """The log of one container that runs."""
+
+    log: Path
+    limits: SandboxConfig
+    cgroup: str
+    watch: int | None = None
+    noted: int = -1  # its length when it was last looked at
+    timer: asyncio.TimerHandle | None = None
+
+
+class FileKeeper:
+    """The files of all containers that run. spawn: begins work that may take long, by container id."""
+
+    def __init__(self, layout: cgroups.Layout, spawn: Callable[[str, Coroutine[Any, Any, None]], None]) -> None:
+        self._layout = layout
+        self._spawn = spawn
+        self._watches: inotify.Watches | None = None
+        self._told = False
+        self._by_watch: dict[int, Callable[[], None]] = {}
+        self._logs: dict[str, _Kept] = {}
+        self._lives: dict[str, int | asyncio.TimerHandle] = {}
+
+    def begin(self, record: Record, limits: SandboxConfig, life: Path, life_changed: Callable[[], None]) -> None:
+        """A container runs. life_changed: called when its main process is another one."""
+        if record.restart_process_only:
+            self._watch_life(record.id, life, life_changed)
+        if record.output not in (None, JOURNAL):
+            kept = self._logs[record.id] = _Kept(Path(str(record.output)), limits, record.cgroup)
+            self._look(record.id, kept)
+
+    def end(self, container_id: str) -> None:
+        """It has ended, and its last lines are written."""
+        watch = self._lives.pop(container_id, None)
+        if isinstance(watch, asyncio.TimerHandle):
+            watch.cancel()
+        elif watch is not None:
+            self._forget(watch)
+        if (kept := self._logs.pop(container_id, None)) is not None:
+            if kept.watch is not None:
+                self._forget(kept.watch)
+            if kept.timer is not None:
+                kept.timer.cancel()
+            self._note(kept)
+
+    def close(self) -> None:
+        """Nothing is looked at any more."""
+        for container_id in [*self._logs, *self._lives]:
+            self.end(container_id)
+        if self._watches is not None:
+            asyncio.get_running_loop().remove_reader(self._watches.fd)
+            self._watches.close()
+
+    def _watch(self, path: Path, mask: int, then: Callable[[], None]) -> int | None:
+        """None when it cannot be, which is told once."""
+        try:
+            if self._watches is None:
+                self._watches = inotify.Watches()
+                asyncio.get_running_loop().add_reader(self._watches.fd, self._changed)
+            number = self._watches.add(path, mask)
+        except OSError as error:
+            if not self._told:
+                log.error("cannot watch %s: %s; see fs.inotify in sysctl", path, error.strerror)
+            self._told = True
+            return None
+        self._by_watch[number] = then
+        return number
+
+    def _forget(self, watch: int) -> None:
+        assert self._watches is not None
+        self._watches.remove(watch)
+        self._by_watch.pop(watch, None)
+
+    def _changed(self) -> None:
+        assert self._watches is not None
+        for number in self._watches.read():
+            if (then := self._by_watch.get(number)) is not None:
+                then()
+
+    def _watch_life(self, container_id: str, life: Path, changed: Callable[[], None]) -> None:
+        """Seen at once when it changes, and then not for a moment: processes may end without pause."""
+        loop = asyncio.get_running_loop()
+
+        def fired() -> None:
+            self._by_watch.pop(watch or 0, None)
+            self._lives[container_id] = loop.call_later(LIFE_EVERY_S, again)
+            changed()
+
+        def again() -> None:
+            self._watch_life(container_id, life, changed)
+            changed()
+
+        watch = self._watch(life, inotify.MODIFY | inotify.ONESHOT, fired)
+        self._lives[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
+
+    def _look(self, container_id: str, kept: _Kept) -> None:
+        """Note the time if it has grown, and look again; else wait until it does."""
+        if kept.watch is not None:
+            self._by_watch.pop(kept.watch, None)  # it has fired, and is gone
+            kept.watch = None
+        if self._note(kept):
+            kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
+            return
+        kept.watch = self._watch(kept.log, inotify.MODIFY | inotify.ONESHOT, partial(self._look, container_id, kept))
+        if kept.watch is None:
+            kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
+        elif self._length(kept) != kept.noted:  # just before we watched
+            self._forget(kept.watch)
+            self._look(container_id, kept)
+
+    def _look_again(self, container_id: str, kept: _Kept) -> None:
+        kept.timer = None
+        if is_large(kept.log, kept.limits.output_size):
+            self._spawn(container_id, self._rotate(container_id, kept))
+        else:
+            self._look(container_id, kept)
+
+    async def _rotate(self, container_id: str, kept: _Kept) -> None:
+        stop = partial(cgroups.freeze, kept.cgroup, at=self._layout)
+        go_on = partial(cgroups.thaw, kept.cgroup, at=self._layout)
+        try:
+            if await in_thread(lambda: rotate_open(kept.log, kept.limits, stop, go_on)):
+                kept.noted = 0
+            else:
+                log.warning("%s grows on: its processes cannot be stopped for a moment", kept.log)
+        except OSError as error:
+            log.error("cannot rotate %s: %s", kept.log, error.strerror)
+        if self._logs.get(container_id) is kept:
+            kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
+
+    def _note(self, kept: _Kept) -> bool:
+        """True if the log has changed since it was last looked at."""
+        if self._length(kept) == kept.noted:
+            return False
+        try:
+            kept.noted = note_time(kept.log)
+        except OSError as error:
+            kept.noted = self._length(kept)  # a full disk costs times
+            log.error("cannot write the times of %s: %s", kept.log, error.strerror)
+        return True
+
+    @staticmethod
+    def _length(kept: _Kept) -> int:
+        try:
+            return kept.log.stat().st_size
+        except OSError:
+            return 0

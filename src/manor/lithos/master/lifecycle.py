@@ -1,0 +1,231 @@
+"""One life of the master process, between two executions: what is set up before the loop and taken down after it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from manor.container.launch import parse_pids
+from manor.kernel import cgroups, process
+from manor.kernel.files import UNFINISHED
+from manor.lithos.errors import Fatal
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read_life, read_status
+from manor.lithos.instance.host import Host, is_on_tmpfs, join_group, leave_group, prepare, require_root, take_down
+from manor.lithos.instance.notify import NotifySockets
+from manor.lithos.instance.sockets import SharedSockets
+from manor.lithos.instance.start import end_all, is_alive, with_pids
+from manor.lithos.log import log, open_log
+from manor.lithos.master.bootstrap import PROCESS_NAME, read_master_config
+from manor.lithos.master.lock import MasterLock
+from manor.lithos.master.loop import Master, Outcome
+from manor.lithos.master.publish import Metrics, append_config, notify
+from manor.lithos.validation.machine_config import Configured, read_configured, wanted
+from manor.lithos.validation.report import find_programs
+from manor.lithos.validation.resolve import has_secrets
+from manor.lithos.validation.results import Wanted
+
+
+class Life:
+    """Made, then `live`; if that says so, `prepare_execution` and execute the program again."""
+
+    def __init__(self, config: MasterConfig, places: Places, *, log_stderr: bool, log_level: str | None) -> None:
+        """Everything whose failure is fatal."""
+        require_root(PROCESS_NAME)
+        process.set_child_subreaper()
+        process.set_name(PROCESS_NAME)
+        signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+        self._places = places
+        self._host = prepare(config, places)
+        open_log(config, places.logs, level=log_level, to_stderr=log_stderr, is_master=True)
+        try:
+            self._lock = MasterLock.take(places.pid_file)
+            for path in places.runtime.glob(f"{UNFINISHED}*"):  # a master was killed while it wrote
+                path.unlink(missing_ok=True)
+            join_group(self._host)
+        except Fatal as error:
+            log.error("Fatal error: %s", error)
+            raise
+        self._sockets = SharedSockets()
+        self._notices = NotifySockets(places.notify)
+        if not is_on_tmpfs(places.runtime):
+            log.warning("runtime-dir %s is not on tmpfs: no container with secrets can start", places.runtime)
+
+    def live(self) -> bool:
+        """Supervise; False after a clean stop, True when the process is to execute itself again."""
+        host = self._host
+        configured = read_configured(self._places)
+        _tell(configured, self._places)
+        for address in self._sockets.find_inherited():
+            log.info("Inherited the socket %s", address)
+        self._notices.find_inherited()
+        groups = self._groups()
+        records, leftovers = self._take_over()
+        aims = wanted(configured, [record for record in records if record.boot_id == process.boot_id()])
+        self._clear_groups(groups, aims)
+        self._make_ready(configured)
+        metrics = Metrics(self._places.metrics)
+        master = Master(
+            host,
+            aims,
+            metrics=metrics,
+            sockets=self._sockets,
+            notices=self._notices,
+            earlier=self._earlier(),
+            bridged=_has_bridge(configured),
+            check_restart=self._check_restart,
+        )
+        outcome = asyncio.run(master.run(records, leftovers))
+        if outcome is Outcome.RESTART:
+            return True
+        log.warning("Stopped")
+        metrics.remove()
+        nobody_left = take_down(host)
+        if nobody_left and _has_bridge(configured):
+            from manor.lithos.instance.network import remove_bridge
+
+            remove_bridge(host.config)
+        leave_group(host, and_remove=nobody_left)
+        self._lock.release()
+        with contextlib.suppress(OSError):
+            self._places.metrics.rmdir()
+        return False
+
+    def prepare_execution(self) -> None:
+        """Sockets and the lock go along. Signals are blocked by now, and stay so until the fresh loop takes them."""
+        notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        self._sockets.let_inherit()
+        self._notices.let_inherit()
+        self._lock.let_inherit()
+
+    def _check_restart(self) -> None:
+        """Can a fresh process use the configuration as it is now, and find our containers? Raises Fatal or NotFound."""
+        _, places = read_master_config(self._places.config_file)
+        if places.records != self._places.records:
+            what = f"`runtime-dir` was {self._places.runtime}, where the containers that run are known"
+            raise Fatal(f"{what}; stop lithos and start it, or change it back")
+        find_programs()
+
+    def _make_ready(self, configured: Configured) -> None:
+        """Make the bridge, and import what starts will need: an upgrade of the package must not mix two versions."""
+        import manor.container.plan
+
+        entries = [entry for one in configured.sandboxes.values() for entry in one.entries.values()]
+        if any(entry.container is not None and has_secrets(entry.container.value) for entry in entries):
+            import pyrage
+
+            assert pyrage
+        if _has_bridge(configured):
+            from manor.lithos.instance.network import make_bridge
+
+            try:
+                make_bridge(self._host.config)
+            except Fatal as error:
+                log.error("%s", error)  # starts that need it fail, and say so
+        assert manor.container.plan
+
+    def _earlier(self) -> dict[str, InstanceStatus]:
+        """What the master before has published, unless that was another boot or a clean end."""
+        try:
+            status = read_status(self._places.status_file)
+        except (OSError, ValueError) as error:
+            log.warning("%s", error)
+            return {}
+        if status is None or status.boot_id != process.boot_id():
+            return {}
+        return {one.name: one for one in status.instances}
+
+    # --- what earlier masters and commands have left -----------------------------------------------------------------
+
+    def _take_over(self) -> tuple[list[Record], list[Path]]:
+        """The records of containers that we supervise or remove, and directories that belong to none.
+
+        First it is listed, then the records are read: what a lithos_cmd begins meanwhile has its record before anything
+        else. Nothing is removed here: that may take long, or fail, and the supervision must begin.
+        """
+        places = self._places
+        directories = [
+            path for above in (places.state, places.records, places.notify) for path in above.iterdir() if path.is_dir()
+        ]
+        records, errors = RecordStore(places.records).read_all()
+        for error in errors:
+            log.error("%s", error)
+        known = {record.id for record in records}
+        leftovers = [directory for directory in directories if directory.name not in known]
+        return list(self._ours(records)), leftovers
+
+    def _ours(self, records: Iterable[Record]) -> Iterator[Record]:
+        """But for those of a lithos_cmd that lives."""
+        boot_id = process.boot_id()
+        for record in records:
+            if record.boot_id != boot_id:
+                yield msgspec.structs.replace(record, state="ended")
+            elif record.owner == "master":
+                yield record if record.init_pid is not None else _completed(record, self._host)
+            elif not any(
+                is_alive(*one)
+                for one in ((record.init_pid, record.init_start_time), (record.owner_pid, record.owner_start_time))
+            ):
+                end_all(record, self._host)
+                yield msgspec.structs.replace(record, state="ended")
+
+    def _groups(self) -> set[str]:
+        """The control groups of instances that there are."""
+        above = (hierarchy / self._host.config.cgroup_name for hierarchy in self._host.layout.hierarchies)
+        return {path.name for directory in above for path in directory.glob("*:*.scope")}
+
+    def _clear_groups(self, groups: set[str], aims: Wanted) -> None:
+        """Kill what runs in a group of no container. The group stays while its instance is configured."""
+        records = RecordStore(self._places.records).read_all()[0]
+        groups -= {InstanceName.parse(record.name).cgroup for record in records}
+        configured = {InstanceName.parse(name).cgroup for name in (*aims.instances, *aims.broken)}
+        for name in sorted(groups):
+            path = self._host.cgroup_path(name)
+            with contextlib.suppress(OSError):
+                if cgroups.processes(path, recursive=True, at=self._host.layout):
+                    log.warning("Killing what runs in the control group %s of no container", path)
+                    cgroups.kill_all(path, at=self._host.layout)
+                if name not in configured and not aims.keeps(name.partition(":")[0]):
+                    cgroups.remove(path, at=self._host.layout)
+
+
+def _has_bridge(configured: Configured) -> bool:
+    documents = (one.document for one in configured.sandboxes.values())
+    return any(document is not None and document.value.network == "bridged" for document in documents)
+
+
+def _tell(configured: Configured, places: Places) -> None:
+    """Every problem once per life of the master, and the processes files into their history."""
+    if configured.error is not None:
+        log.error("%s; nothing is started or stopped", configured.error)
+    for sandbox in configured.sandboxes.values():
+        for problem in sandbox.all_errors:
+            log.error("%s", problem)
+        for problem in sandbox.all_warnings:
+            log.warning("%s", problem)
+        if sandbox.processes is not None:
+            try:
+                append_config(places.config_log(sandbox.name), sandbox.processes.value)
+            except OSError as error:
+                log.error("cannot write %s: %s", places.config_log(sandbox.name), error.strerror)
+
+
+def _completed(record: Record, host: Host) -> Record:
+    """Its master died while it was started. What has got as far as running its program is taken over."""
+    files = host.places.files_of(record.id)
+    try:
+        pid = parse_pids((files / "pid").read_bytes())[0]
+        if read_life(files / "life") is None or pid is None:
+            return record
+        if pid not in cgroups.processes(record.cgroup, recursive=True, at=host.layout):
+            return record
+        return msgspec.structs.replace(with_pids(record, pid), state="running")
+    except (FileNotFoundError, ProcessLookupError):
+        return record

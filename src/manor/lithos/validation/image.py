@@ -1,0 +1,133 @@
+"""What only this machine can say of an instance: image, volumes, mount points, executable (rules V9, V10 and V12).
+
+Asked by the checker, and again before each start: what was there may be gone. What is found here is not relied upon:
+the launcher opens every source by itself, and the working directory is entered when the host is out of reach.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.container.launch import open_source
+from manor.kernel.rooted_paths import open_inside, stat_inside
+from manor.lithos.formats.container import Persistent, Readonly, Statedir, Tmpfs, reserved_place
+from manor.lithos.formats.field_types import normal
+from manor.lithos.validation.results import Finding, HostPart, Instance, PlannedVolume, container
+from manor.lithos.validation.volumes import volume_above
+
+NEEDED_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
+
+
+def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
+    """Errors and warnings of one instance.
+
+    Missing host directories are errors only if it is to start now: they may come with the first start of a database.
+    """
+    for needed in NEEDED_DIRECTORIES:
+        if not _is_directory(instance.image, needed):  # bubblewrap would follow a link, and sees the host
+            yield container((), f"the image has no directory `{needed}`, or a link; make it when the image is built")
+    for volume in instance.volumes:
+        yield from _volume_findings(instance, volume, starting=starting)
+    yield from _workdir_findings(instance)
+    yield from _executable_findings(instance)
+
+
+def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: bool) -> Iterator[Finding]:
+    path = ("volumes", volume.mount_point)
+    if volume.host is not None:
+        makes = isinstance(volume.volume, Persistent) and volume.volume.mkdir
+        try:
+            os.close(open_source((volume.host.base, volume.host.beneath)))
+        except FileNotFoundError:
+            if not makes:
+                advice = "make it" if isinstance(volume.volume, Readonly) else "make it, or say `mkdir: true`"
+                text = f"volume `{volume.mount_point}`: `{volume.host.path}` does not exist on the host; {advice}"
+                yield container(path, text, warning=not starting)
+        except OSError as error:
+            text = f"volume `{volume.mount_point}`: `{volume.host.path}`: {error.strerror}; no link may be in it"
+            yield container(path, text)
+    if volume.mount_point == "/dev/shm":
+        return  # the directory is ours
+    above = volume_above(instance.volumes, volume.mount_point)
+    if above is not None and isinstance(above.volume, Tmpfs | Statedir):
+        return  # made with the volume, which is new
+    if above is None:
+        there = _is_own_directory(instance.image, volume.mount_point)
+    else:
+        there = above.host is not None and _is_in(above.host, volume.mount_point.removeprefix(above.mount_point))
+    if not there:
+        text = f"mount point `{volume.mount_point}` does not exist in the image; make it when the image is built"
+        yield container(path, text)
+
+
+def _workdir_findings(instance: Instance) -> Iterator[Finding]:
+    path = normal(instance.container.workdir)
+    above = volume_above(instance.volumes, path, or_at=True)
+    if (place := reserved_place(path)) and above is None:
+        yield container("workdir", f"working directory `{path}` lies in `{place}`; name one of image or volumes")
+        return
+    if above is None:
+        there = _is_own_directory(instance.image, path)
+    else:
+        beneath = path.removeprefix(above.mount_point)
+        there = not beneath or (above.host is not None and _is_in(above.host, beneath))
+    if not there:
+        yield container("workdir", f"working directory `{path}` does not exist in image or volumes; make it")
+
+
+def _executable_findings(instance: Instance) -> Iterator[Finding]:
+    path = normal(instance.container.executable)
+    if volume_above(instance.volumes, path) is not None:
+        return
+    try:
+        found = stat_inside(instance.image, path)
+    except OSError as error:
+        yield container("executable", f"`{path}`: {error.strerror} in the image; name a program that is there")
+        return
+    if not stat.S_ISREG(found.st_mode) or not found.st_mode & 0o111:
+        yield container("executable", f"`{path}` is not an executable file; name one, or set its mode in the image")
+
+
+def is_regular_in_image(image: Path, path: str) -> bool:
+    """Is it a regular file of the image, in a directory that is none by a link?"""
+    try:
+        parent = stat_inside(image, os.path.dirname(path), follow=False)
+        return stat.S_ISDIR(parent.st_mode) and stat.S_ISREG(stat_inside(image, path, follow=False).st_mode)
+    except OSError:
+        return False
+
+
+def _is_directory(root: Path, path: str) -> bool:
+    """Is it one by itself, not by a link?"""
+    try:
+        return stat.S_ISDIR(stat_inside(root, path, follow=False).st_mode)
+    except OSError:
+        return False
+
+
+def _is_own_directory(image: Path, path: str) -> bool:
+    """Is it a directory of the image, and no way into /dev, /proc or /sys?"""
+    try:
+        fd = open_inside(image, path, os.O_PATH | os.O_DIRECTORY)
+    except OSError:
+        return False
+    try:
+        return not reserved_place(os.readlink(f"/proc/self/fd/{fd}").removeprefix(os.path.realpath(image)))
+    finally:
+        os.close(fd)
+
+
+def _is_in(host: HostPart, beneath: str) -> bool:
+    """Is there a directory below a volume's own, on a way without links?"""
+    try:
+        fd = open_source((host.base, f"{host.beneath}/{beneath}"))
+    except OSError:
+        return False
+    try:
+        return stat.S_ISDIR(os.fstat(fd).st_mode)
+    finally:
+        os.close(fd)

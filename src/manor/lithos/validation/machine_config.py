@@ -1,0 +1,278 @@
+"""Everything the config files of one machine say, with every problem at its place: the checker's and master's view.
+
+read_configured(places) -> Configured -> wanted(configured, records) -> what the supervisor is given
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from manor.config.errors import Position
+from manor.config.loader import ConfigError, Document, Problem
+from manor.lithos import process_config
+from manor.lithos.formats.container import ContainerConfig
+from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_below, normal
+from manor.lithos.formats.master_config import Places
+from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, entry_of_instance
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.state import Record
+from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, settle
+from manor.lithos.validation.results import Broken, Finding, In, Instance, Wanted
+
+
+@dataclass(slots=True)
+class ConfiguredEntry:
+    """One entry of a processes file. container is None when the image or its config cannot be had."""
+
+    name: InstanceName  # of instance 0, for messages
+    entry: ProcessEntry
+    container: Document[ContainerConfig] | None = None
+    instances: list[Instance] = field(default_factory=list)
+    errors: list[Problem] = field(default_factory=list)
+    warnings: list[Problem] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class ConfiguredSandbox:
+    """One sandbox and its processes. A document that is None has its problems in `errors`.
+
+    objections: for the checker only; the master goes on in spite of them.
+    """
+
+    name: str
+    document: Document[SandboxConfig] | None = None
+    processes: Document[ProcessesConfig] | None = None
+    entries: dict[str, ConfiguredEntry] = field(default_factory=dict)
+    errors: list[Problem] = field(default_factory=list)
+    warnings: list[Problem] = field(default_factory=list)
+    objections: list[Problem] = field(default_factory=list)
+
+    @property
+    def all_errors(self) -> list[Problem]:
+        entries = (problem for entry in self.entries.values() for problem in entry.errors)
+        return [*self.errors, *entries, *self.objections]
+
+    @property
+    def all_warnings(self) -> list[Problem]:
+        return [*self.warnings, *(problem for entry in self.entries.values() for problem in entry.warnings)]
+
+
+@dataclass(slots=True)
+class Configured:
+    """All sandboxes by name; error: the directory of them cannot be read."""
+
+    sandboxes: dict[str, ConfiguredSandbox] = field(default_factory=dict)
+    error: Problem | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Alternate:
+    """A processes file to be looked at instead of the one of a sandbox."""
+
+    sandbox: str
+    file: str
+    text: bytes
+
+
+def read_configured(places: Places, alternate: Alternate | None = None, *, only: str | None = None) -> Configured:
+    """Read every file; nothing raises, every problem is kept where it belongs. only: the processes of one sandbox."""
+    configured = Configured()
+    try:
+        names = process_config.sandbox_names(places.sandboxes)
+    except OSError as error:
+        what = f"cannot read the directory of sandboxes: {error.strerror}"
+        text = f"{what}; check `sandboxes-dir` of {places.config_file}"
+        configured.error = Problem(Position(str(places.sandboxes), 1, 1), text, "Decode Error")
+        return configured
+    for name in names:
+        sandbox = configured.sandboxes[name] = ConfiguredSandbox(name)
+        try:
+            sandbox.document = process_config.read_sandbox(places.sandbox_file(name), warn=sandbox.warnings.append)
+        except ConfigError as error:
+            sandbox.errors += error.problems
+            continue
+        if only in (None, name):
+            _read_processes(sandbox, places, alternate if alternate and alternate.sandbox == name else None)
+    _check_keys(configured.sandboxes.values())
+    _check_paths(configured.sandboxes.values())
+    if only is None:
+        _check_order(configured)
+    return configured
+
+
+def _read_processes(sandbox: ConfiguredSandbox, places: Places, alternate: Alternate | None) -> None:
+    file, warn = places.processes_file(sandbox.name), sandbox.warnings.append
+    if alternate is None and not file.exists():  # the sandbox runs nothing yet
+        return
+    try:
+        if alternate is not None:
+            sandbox.processes = process_config.parse_processes(alternate.text, alternate.file, warn=warn)
+        else:
+            sandbox.processes = process_config.read_processes(file, warn=warn)
+    except ConfigError as error:
+        sandbox.errors += error.problems
+        return
+    for process, entry in sorted(sandbox.processes.value.items()):
+        sandbox.entries[process] = _read_entry(sandbox, process, entry)
+
+
+def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -> ConfiguredEntry:
+    assert sandbox.document is not None and sandbox.processes is not None
+    limits = sandbox.document.value
+    is_command = entry.kind == "Command"
+    name = InstanceName(sandbox.name, f"{COMMAND_PREFIX}{process}" if is_command else process, 0)
+    configured = ConfiguredEntry(name, entry)
+    problem, image = image_name_problem(entry.image, limits.image_dir_levels), Path(limits.image_dir, entry.image)
+    if problem is None and not image.is_dir():
+        problem = f"image `{entry.image}` does not exist in {limits.image_dir}; deliver it, or name one that is there"
+    if problem is not None:
+        configured.errors.append(sandbox.processes.problem((process, "image"), problem))
+        return configured
+    try:
+        configured.container = process_config.read_container(image, entry.config, warn=configured.warnings.append)
+    except ConfigError as error:
+        configured.errors += (p._replace(text=f"{p.text} (for `{name.entry}`)") for p in error.problems)
+        return configured
+    for index in range(1 if is_command else entry.instances):
+        name = InstanceName(sandbox.name, name.process, index)
+        instance, findings = settle(name, entry, limits, configured.container.value, image)
+        if index == 0 or instance is None:
+            for finding in findings:
+                target = configured.warnings if finding.warning else configured.errors
+                if (found := positioned(finding, sandbox, configured)) not in target:
+                    target.append(found)
+        if instance is None:
+            break
+        configured.instances.append(instance)
+    return configured
+
+
+def positioned(finding: Finding, sandbox: ConfiguredSandbox, entry: ConfiguredEntry) -> Problem:
+    """A finding at its place; one about a container config also says which entry it is about."""
+    document: Document[SandboxConfig] | Document[ProcessesConfig] | Document[ContainerConfig] | None = {
+        In.SANDBOX: sandbox.document,
+        In.PROCESSES: sandbox.processes,
+        In.CONTAINER: entry.container,
+    }[finding.file]
+    assert document is not None
+    text = finding.text if finding.file is In.PROCESSES else f"{finding.text} (for `{entry.name.entry}`)"
+    return document.problem(finding.path, text)
+
+
+def _check_keys(sandboxes: Iterable[ConfiguredSandbox]) -> None:
+    """A key that two sandboxes share would let each read the other's secrets."""
+    owners: dict[Path, ConfiguredSandbox] = {}
+    for sandbox in sandboxes:
+        key = None if sandbox.document is None else sandbox.document.value.secrets_private_key
+        if key is None:
+            continue
+        other = owners.setdefault(Path(key).resolve(), sandbox)
+        if other is sandbox:
+            continue
+        for one, another in ((sandbox, other), (other, sandbox)):
+            assert one.document is not None
+            text = f"the key {key} is named by sandbox `{another.name}` too; make one for each"
+            problem = one.document.problem(("secrets_private_key",), text)
+            one.objections.append(problem)
+            for entry in one.entries.values():
+                if entry.container is not None and has_secrets(entry.container.value):
+                    entry.errors.append(problem)
+
+
+def _check_paths(sandboxes: Iterable[ConfiguredSandbox]) -> None:
+    """What lies in a directory that another sandbox writes to could be replaced there by a link to anywhere."""
+    known = [(sandbox, sandbox.document.value, sandbox.document) for sandbox in sandboxes if sandbox.document]
+    for sandbox, limits, document in known:
+        for option in ("writable_paths", "readonly_paths"):
+            for key, path in getattr(limits, option).items():
+                for other, theirs, _ in known:
+                    above = (base for base in map(normal, theirs.writable_paths.values()) if base != normal(path))
+                    if other is not sandbox and any(is_below(normal(path), base) for base in above):
+                        text = f"{path} lies in a directory that sandbox `{other.name}` writes to; move it out of there"
+                        sandbox.objections.append(document.problem((option, key), text))
+
+
+# --- `after` (rule V6) ------------------------------------------------------------------------------------------------
+
+
+def _check_order(configured: Configured) -> None:
+    waits = {
+        entry.name.entry: tuple(full_name(sandbox.name, reference) for reference in entry.entry.after)
+        for sandbox in configured.sandboxes.values()
+        for entry in sandbox.entries.values()
+        if entry.entry.kind == "Daemon"
+    }
+    reported: set[str] = set()
+    for name in sorted(waits):
+        sandbox, process = configured.sandboxes[name.partition("/")[0]], name.partition("/")[2]
+        assert sandbox.processes is not None
+        for index, awaited in enumerate(waits[name]):
+            if awaited not in waits:
+                text = f"`{awaited}` is no Daemon of these files; name one that is, or leave it out"
+                sandbox.objections.append(sandbox.processes.problem((process, "after", index), text))
+        cycle = cycle_through(name, waits)
+        if cycle and not reported & set(cycle):  # told once, at its first entry by name
+            reported |= set(cycle)
+            text = f"`after` goes in a circle: {' after '.join(cycle)}; break it somewhere"
+            place = (process, "after", waits[name].index(cycle[1]))
+            sandbox.objections.append(sandbox.processes.problem(place, text))
+
+
+def cycle_through(start: str, waits: Mapping[str, Sequence[str]]) -> list[str]:
+    """The way from an entry back to itself, both ends included; empty if there is none."""
+    stack: list[list[str]] = [[start]]
+    seen: set[str] = set()
+    while stack:
+        path = stack.pop()
+        for awaited in sorted(waits.get(path[-1], ())):
+            if awaited == start:
+                return [*path, start]
+            if awaited not in seen:
+                seen.add(awaited)
+                stack.append([*path, awaited])
+    return []
+
+
+# --- for the supervisor -----------------------------------------------------------------------------------------------
+
+
+def wanted(configured: Configured, records: Iterable[Record]) -> Wanted:
+    """What errors stop and what they leave alone: nothing that runs is ever stopped by an error in a file."""
+    if configured.error is not None:
+        return Wanted(kept=None)
+    instances: dict[str, Instance] = {}
+    broken: dict[str, Broken] = {}
+    kept = set()
+    for sandbox in configured.sandboxes.values():
+        if sandbox.document is None or (sandbox.processes is None and sandbox.errors):
+            kept.add(sandbox.name)
+        if sandbox.document is not None and sandbox.processes is None and sandbox.errors:
+            instances.update(_by_records(sandbox.name, sandbox.document.value, records))
+        for entry in sandbox.entries.values():
+            if entry.entry.kind == "Daemon" and not entry.errors:
+                instances.update({str(instance.name): instance for instance in entry.instances})
+            elif entry.entry.kind == "Daemon":
+                for index in range(entry.entry.instances):
+                    name = InstanceName(sandbox.name, entry.name.process, index)
+                    broken[str(name)] = Broken(entry.entry.image, entry.entry.config, str(entry.errors[0]))
+    return Wanted(instances=instances, broken=broken, kept=frozenset(kept))
+
+
+def _by_records(sandbox: str, limits: SandboxConfig, records: Iterable[Record]) -> Iterator[tuple[str, Instance]]:
+    """The processes file is broken: what runs is also restarted, as its record says it was started."""
+    for record in records:
+        try:
+            name = InstanceName.parse(record.name)
+            if name.sandbox != sandbox or record.owner != "master":
+                continue
+            entry = entry_of_instance(record.config)
+            if image_name_problem(entry.image, limits.image_dir_levels) is not None:
+                continue
+            image = Path(limits.image_dir, entry.image)
+            instance, _ = settle(name, entry, limits, process_config.read_container(image, entry.config).value, image)
+        except (ValueError, ConfigError):
+            continue  # it runs on like the rest of its sandbox, and is not started again
+        if instance is not None:
+            yield record.name, instance

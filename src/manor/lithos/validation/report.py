@@ -1,0 +1,138 @@
+"""What lithos_check and lithos_switch say: every file, every rule, and this machine. Problems are data here."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from manor.config.loader import ConfigError, Problem
+from manor.container.launch import BWRAP, INIT
+from manor.lithos import process_config
+from manor.lithos.errors import Fatal, NotFound
+from manor.lithos.formats.master_config import Places
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.validation.image import image_findings
+from manor.lithos.validation.machine_config import (
+    Alternate,
+    ConfiguredEntry,
+    ConfiguredSandbox,
+    positioned,
+    read_configured,
+)
+from manor.lithos.validation.resolve import own_findings
+from manor.lithos.validation.results import Finding, sandbox
+from manor.lithos.validation.secrets import secret_findings
+
+RELAXATIONS: Final = ("seccomp_profile", "capabilities", "pids_limit", "network")
+LOOPBACK: Final = ("127.", "::1")
+RESOLVED_CONF: Final = Path("/run/systemd/resolve/resolv.conf")  # what systemd-resolved itself asks
+
+
+@dataclass(slots=True)
+class Report:
+    """Lines for people. sandboxes: name -> errors, so that a switch can tell its own from those of others."""
+
+    errors: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    sandboxes: dict[str, list[str]] = field(default_factory=dict)
+
+    @property
+    def all_errors(self) -> list[str]:
+        return [*self.errors, *(line for lines in self.sandboxes.values() for line in lines)]
+
+
+def find_programs() -> None:
+    """bubblewrap and init. Raises NotFound."""
+    for program, advice in ((BWRAP, "install the package `bubblewrap`"), (INIT, "install manor again")):
+        if shutil.which(program) is None:
+            raise NotFound(f"{program} is missing; {advice}")
+
+
+def check(places: Places, alternate: Alternate | None, say: Callable[[str], None]) -> Report:
+    """Everything that `lithos_tree` would meet. say: what was looked at."""
+    report = Report()
+    try:
+        find_programs()
+    except Fatal as error:
+        report.errors.append(str(error))
+    configured = read_configured(places, alternate)
+    if configured.error is not None:
+        report.errors.append(str(configured.error))
+    elif alternate is not None and alternate.sandbox not in configured.sandboxes:
+        file = places.sandbox_file(alternate.sandbox)
+        report.errors.append(f"there is no sandbox `{alternate.sandbox}`; make {file}")
+    for one in configured.sandboxes.values():
+        say(f"sandbox {one.name}: {places.sandbox_file(one.name)}")
+        errors, warnings = _check_sandbox(one, say)
+        report.sandboxes[one.name] = list(dict.fromkeys(map(str, errors)))
+        report.warnings += dict.fromkeys(map(str, warnings))
+    return report
+
+
+def _check_sandbox(one: ConfiguredSandbox, say: Callable[[str], None]) -> tuple[list[Problem], list[Problem]]:
+    errors, warnings = [*one.all_errors], [*one.all_warnings]
+    if one.document is not None:
+        limits = one.document.value
+        for name in RELAXATIONS:
+            if getattr(limits, name) != getattr(SandboxConfig(), name):
+                say(f"sandbox {one.name} relaxes or changes `{name.replace('_', '-')}`")
+        for finding in _sandbox_findings(limits):
+            (warnings if finding.warning else errors).append(one.document.problem(finding.path, finding.text))
+    for entry in one.entries.values():
+        if entry.container is not None:
+            say(f"container config of {entry.name.entry}: {entry.entry.config} in {entry.entry.image}")
+        for problem, is_warning in _host_problems(one, entry):
+            (warnings if is_warning else errors).append(problem)
+    return errors, warnings
+
+
+def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
+    for option in ("allow_users", "allow_groups"):
+        if not getattr(limits, option):
+            name = option.replace("_", "-")
+            yield sandbox((option,), f"`{name}` is empty; nothing can start, so list the ids that may be used")
+    if not Path(limits.image_dir).is_dir():
+        yield sandbox(("image_dir",), f"`image-dir` {limits.image_dir} is no directory", warning=True)
+    if limits.network == "bridged":
+        if shutil.which("nft") is None:
+            yield sandbox(("network",), "`bridged` needs the program nft; install the package `nftables`")
+        if only_loopback(limits.resolv_conf) and not RESOLVED_CONF.exists():
+            text = f"{limits.resolv_conf} names only servers on loopback, out of reach from a bridge; name another file"
+            yield sandbox(("resolv_conf",), text, warning=True)
+
+
+def only_loopback(resolv_conf: str) -> bool:
+    """Does it name servers, and none that another network could reach?"""
+    try:
+        words = [line.split() for line in Path(resolv_conf).read_text(errors="replace").splitlines()]
+    except OSError:
+        return False
+    servers = [line[1] for line in words if line[:1] == ["nameserver"] and len(line) > 1]
+    return bool(servers) and all(server.startswith(LOOPBACK) for server in servers)
+
+
+def _host_problems(one: ConfiguredSandbox, entry: ConfiguredEntry) -> Iterator[tuple[Problem, bool]]:
+    """Instances differ in nothing that the host could say, so the first stands for all."""
+    for instance in entry.instances[:1]:
+        for findings in (
+            image_findings(instance, starting=False),
+            secret_findings(instance.container, instance.limits),
+        ):
+            for finding in findings:
+                yield positioned(finding, one, entry), finding.warning
+
+
+def check_container_file(path: Path) -> tuple[list[str], list[str]]:
+    """Errors and warnings of one container config by itself, without any host config."""
+    problems: list[Problem] = []
+    warnings: list[Problem] = []
+    try:
+        document = process_config.load_container_file(path, warn=warnings.append)
+    except ConfigError as error:
+        return [str(problem) for problem in error.problems], [str(problem) for problem in warnings]
+    for finding in own_findings(document.value):
+        (warnings if finding.warning else problems).append(document.problem(finding.path, finding.text))
+    return [str(problem) for problem in problems], [str(problem) for problem in warnings]

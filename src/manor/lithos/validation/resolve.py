@@ -1,0 +1,197 @@
+"""From the three files of an entry to what one instance is: every rule that needs no look at the host.
+
+`settle` answers with the instance, or with the findings that forbid it. What only the host can say (do the image's
+directories and the volumes exist?) is in `image.py` and asked before each start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from manor.lithos.formats.container import ContainerConfig, Probe, Readonly, Secrets
+from manor.lithos.formats.field_types import (
+    COMMAND_PREFIX,
+    IdMapEntry,
+    InstanceName,
+    Span,
+    contains,
+    is_below,
+    normal,
+    shown,
+)
+from manor.lithos.formats.processes import ProcessEntry
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.validation import variables
+from manor.lithos.validation.ports import descriptor_findings, is_port, ports
+from manor.lithos.validation.results import Finding, Identity, Instance, Port, SettledProbe, container, sandbox
+from manor.lithos.validation.volumes import planned_volumes
+
+DEFAULT_INTERVAL_S: Final = {"readiness": 1.0, "health": 5.0}
+
+
+def settle(
+    name: InstanceName, entry: ProcessEntry, limits: SandboxConfig, config: ContainerConfig, image: Path
+) -> tuple[Instance | None, list[Finding]]:
+    """One instance, with warnings; or None, with at least one error."""
+    entry_name = name.process.removeprefix(COMMAND_PREFIX)  # of a Daemon it never begins so
+    fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
+    findings = [
+        *_kind_findings(entry, config),
+        *variables.value_findings(config, entry.variables, entry_name),
+        *own_findings(config),
+        *_secret_findings(config, limits),
+    ]
+    who, who_findings = identity(config, limits)
+    port_list, port_findings = ports(config, limits, entry.variables, fill_in, entry_name)
+    findings += [*who_findings, *port_findings, *_probe_findings(config, port_list, entry, fill_in)]
+    if who is None:
+        return None, findings
+    volumes, volume_findings = planned_volumes(config, limits, who)
+    findings += volume_findings
+    if any(not finding.warning for finding in findings):
+        return None, findings
+    made = Instance(
+        name=name,
+        config=entry.instance_config,
+        entry=entry,
+        container=config,
+        limits=limits,
+        image=image,
+        identity=who,
+        arguments=tuple(map(fill_in, config.arguments)),
+        environ=tuple((key, fill_in(text)) for key, text in config.environ.items() if not variables.is_pid(text)),
+        pid_variables=tuple(key for key, text in config.environ.items() if variables.is_pid(text)),
+        ports=port_list,
+        volumes=volumes,
+        readiness=_settled_probe("readiness", config.readiness, fill_in),
+        health=_settled_probe("health", config.health, fill_in),
+        after=tuple(full_name(name.sandbox, reference) for reference in entry.after),
+    )
+    return made, findings
+
+
+def full_name(sandbox_name: str, reference: str) -> str:
+    """What `after` names: `NAME` of the same sandbox or `SANDBOX/NAME` -> SANDBOX/NAME."""
+    return reference if "/" in reference else f"{sandbox_name}/{reference}"
+
+
+def own_findings(config: ContainerConfig) -> list[Finding]:
+    """What a container config says wrong by itself, whoever uses it: `lithos_check --check-container` shows these."""
+    return [*variables.reference_findings(config), *descriptor_findings(config), *_option_findings(config)]
+
+
+def image_name_problem(image: str, levels: int) -> str | None:
+    """What is wrong with an image name (rule V1), or None."""
+    parts = image.split("/")
+    if image.startswith("/"):
+        return f"image `{image}` is absolute; write its name below the sandbox's `image-dir`"
+    if any(part in ("", ".", "..") for part in parts):
+        return f"image `{image}` has an empty, `.` or `..` component; write a plain name below `image-dir`"
+    if len(parts) != levels:
+        return f"image `{image}` has {len(parts)} components; `image-dir-levels` of the sandbox asks for {levels}"
+    return None
+
+
+# --- who a process is (rule V5) ---------------------------------------------------------------------------------------
+
+
+def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity | None, list[Finding]]:
+    """The identity of a process, or None with at least one error among the findings."""
+    uid = _chosen(config.user_id, limits.default_user, limits.allow_users)
+    gid = _chosen(config.group_id, limits.default_group, limits.allow_groups) or 0
+    findings = [
+        *_id_findings("user", uid, limits.allow_users, limits.uid_map),
+        *_id_findings("group", gid, limits.allow_groups, limits.gid_map),
+    ]
+    if findings or uid is None:
+        return None, findings
+    uid_map = tuple(entry.to_range() for entry in limits.uid_map)
+    gid_map = tuple(entry.to_range() for entry in limits.gid_map)
+    return Identity(uid, gid, uid_map, gid_map), findings
+
+
+def _chosen(wanted: int | None, default: int | None, allowed: Sequence[Span]) -> int | None:
+    """What the image asks for, else the sandbox's default, else the only id that is allowed."""
+    only = allowed[0].low if len(allowed) == 1 and allowed[0].low == allowed[0].high else None
+    return next((number for number in (wanted, default, only) if number is not None), None)
+
+
+def _id_findings(
+    kind: str, number: int | None, allowed: Sequence[Span], id_map: Sequence[IdMapEntry]
+) -> Iterator[Finding]:
+    option = f"{kind}_id"
+    if number is None:
+        yield container((), f"no {kind} id; give `{kind}-id` here or `default-{kind}` in the sandbox")
+        return
+    if not allowed:
+        yield sandbox((), f"`allow-{kind}s` is empty; nothing can start without allowed ids")
+    elif not contains(allowed, number):
+        yield container(option, f"{kind} id {number} is not allowed; the sandbox allows {shown(allowed)}")
+    if id_map and not any(entry.inside <= number < entry.inside + entry.count for entry in id_map):
+        yield container(option, f"{kind} id {number} is not mapped by the sandbox's id map")
+
+
+# --- options that must fit each other ---------------------------------------------------------------------------------
+
+
+def _kind_findings(entry: ProcessEntry, config: ContainerConfig) -> Iterator[Finding]:
+    if config.kind not in (entry.kind, "CommandOrDaemon"):
+        yield container(
+            "kind", f"this is a {config.kind}, the processes file wants a {entry.kind}; `CommandOrDaemon` fits both"
+        )
+
+
+def has_secrets(config: ContainerConfig) -> bool:
+    return bool(config.secret_environ) or any(isinstance(volume, Secrets) for volume in config.volumes.values())
+
+
+def _secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
+    if has_secrets(config) and limits.secrets_private_key is None:
+        yield sandbox((), "there are secrets and no key to decrypt them; add `secrets-private-key`")
+
+
+def _option_findings(config: ContainerConfig) -> Iterator[Finding]:
+    if config.kind == "Daemon" and config.interactive:
+        yield container("interactive", "`interactive` is for Commands and is ignored here", warning=True)
+    if config.kind == "Command" and config.restart_process_only:
+        yield container("restart_process_only", "`restart-process-only` is for Daemons, ignored here", warning=True)
+    if config.health is not None and config.health.notify is not None and config.readiness is None:
+        text = "a `notify` probe for health counts from the start; add `readiness: {notify: systemd}`"
+        yield container("health", text, warning=True)
+    for option, probe in config.probes:
+        if probe.file is not None and not _is_on_writable_volume(config, probe.file):
+            yield container((option, "file"), f"`{probe.file}` lies on no writable volume; the process cannot make it")
+
+
+def _is_on_writable_volume(config: ContainerConfig, path: str) -> bool:
+    points = [(normal(key), volume) for key, volume in config.volumes.items()]
+    above = [(key, volume) for key, volume in points if is_below(normal(path), key)]
+    return bool(above) and not isinstance(max(above, key=lambda item: len(item[0]))[1], Readonly | Secrets)
+
+
+def _probe_findings(
+    config: ContainerConfig, held: tuple[Port, ...], entry: ProcessEntry, fill_in: Callable[[str], str]
+) -> Iterator[Finding]:
+    held_ports = {port.address.port for port in held}
+    for option, probe in config.probes:
+        text = "" if probe.port is None else fill_in(probe.port)
+        path = (option, *probe.port_path)
+        if not text or "@{" in text:
+            continue  # no port, or rule V7 has said it
+        if not is_port(text):
+            yield container(path, f"port {text} does not exist; ports are 1..65535")
+        elif int(text) in held_ports and probe.tcp is not None:
+            yield container(
+                path, f"port {text} is a socket held by lithos: it accepts without the process; use `notify`"
+            )
+        elif int(text) in held_ports and entry.instances > 1:
+            yield container(path, f"port {text} is shared by {entry.instances} instances, any may answer; use `notify`")
+
+
+def _settled_probe(option: str, probe: Probe | None, fill_in: Callable[[str], str]) -> SettledProbe | None:
+    if probe is None:
+        return None
+    port = None if probe.port is None else int(fill_in(probe.port))
+    return SettledProbe(probe=probe, port=port, interval_s=probe.interval or DEFAULT_INTERVAL_S[option])

@@ -1,0 +1,190 @@
+"""What the rules find out: instances with everything that is known of them, and findings about what is wrong."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+
+from manor.kernel.id_map import IdMap, to_outside
+from manor.lithos.formats.container import ContainerConfig, Probe, Volume
+from manor.lithos.formats.field_types import InstanceName, OptionPath
+from manor.lithos.formats.processes import ProcessEntry
+from manor.lithos.formats.sandbox import SandboxConfig
+
+# --- findings ---------------------------------------------------------------------------------------------------------
+
+
+class In(Enum):
+    """The file a finding points into."""
+
+    SANDBOX = "sandbox"
+    PROCESSES = "processes"  # paths begin with the name of the entry
+    CONTAINER = "container"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """An error, or with `warning` something a person should know."""
+
+    file: In
+    path: OptionPath
+    text: str
+    warning: bool = False
+
+
+def container(path: OptionPath | str, text: str, *, warning: bool = False) -> Finding:
+    return Finding(In.CONTAINER, (path,) if isinstance(path, str) else path, text, warning)
+
+
+def processes(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
+    return Finding(In.PROCESSES, path, text, warning)
+
+
+def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
+    return Finding(In.SANDBOX, path, text, warning)
+
+
+# --- instances --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Ids as seen inside; empty maps mean that no user namespace is used."""
+
+    uid: int
+    gid: int
+    uid_map: IdMap
+    gid_map: IdMap
+
+    @property
+    def on_host(self) -> tuple[int, int]:
+        """The rules have made sure that both are mapped."""
+        uid = to_outside(self.uid_map, self.uid) if self.uid_map else self.uid
+        return uid, to_outside(self.gid_map, self.gid) if self.gid_map else self.gid
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Address:
+    """What identifies a shared socket on the host."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @classmethod
+    def parse(cls, text: str) -> Address:
+        """The reverse of str(); ValueError for anything else."""
+        host, _, port = text.rpartition(":")
+        return cls(str(ipaddress.ip_address(host.strip("[]"))), int(port))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Port:
+    """A socket one instance gets at `fd`."""
+
+    address: Address
+    fd: int
+    backlog: int = 128
+    reuse_port: bool = False
+    non_block: bool = False
+
+    @property
+    def shared(self) -> bool:
+        return not self.reuse_port
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostPart:
+    """`beneath` is looked up below `base` without following any symbolic link."""
+
+    base: str
+    beneath: str
+
+    @property
+    def path(self) -> str:
+        return f"{self.base.rstrip('/')}/{self.beneath}" if self.beneath else self.base
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlannedVolume:
+    """One volume of one instance. host is for !Readonly and !Persistent; owner is in ids of the host."""
+
+    mount_point: str
+    volume: Volume
+    host: HostPart | None = None
+    owner: tuple[int, int] = (0, 0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SettledProbe:
+    """A probe with its variables filled in. port is for tcp and http."""
+
+    probe: Probe
+    port: int | None
+    interval_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Instance:
+    """Everything that is known of one instance before the host is looked at.
+
+    Attributes:
+        config: the instance config; a container that runs with another one is to be replaced.
+        environ: as configured, without the variables whose value is the main process's pid: those are `pid_variables`.
+    """
+
+    name: InstanceName
+    config: str
+    entry: ProcessEntry
+    container: ContainerConfig
+    limits: SandboxConfig
+    image: Path
+    identity: Identity
+    arguments: tuple[str, ...]
+    environ: tuple[tuple[str, str], ...]
+    pid_variables: tuple[str, ...]
+    ports: tuple[Port, ...]
+    volumes: tuple[PlannedVolume, ...]
+    readiness: SettledProbe | None
+    health: SettledProbe | None
+    after: tuple[str, ...]
+
+
+def start_line(name: str, command: Sequence[str]) -> str:
+    """What stands in the output when a process starts."""
+    return f'Starting "{name}": {" ".join(json.dumps(word, ensure_ascii=False) for word in command)}'
+
+
+# --- all of them ------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Broken:
+    """An instance that is configured and may not start. What runs under its name stays."""
+
+    image: str
+    config: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wanted:
+    """What should run on this machine, as the files say at one moment.
+
+    Attributes:
+        instances, broken: by name.
+        kept: sandboxes of which nothing is stopped, since their files cannot be read; None: all.
+    """
+
+    instances: Mapping[str, Instance] = field(default_factory=dict)
+    broken: Mapping[str, Broken] = field(default_factory=dict)
+    kept: frozenset[str] | None = frozenset()
+
+    def keeps(self, sandbox: str) -> bool:
+        return self.kept is None or sandbox in self.kept

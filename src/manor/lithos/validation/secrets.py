@@ -1,0 +1,171 @@
+"""Secrets: the key file of a sandbox, and the age texts of a container config that only it can decrypt (V4, V11).
+
+No message here ever holds a secret, nor a line of a key file.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import stat
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from manor.lithos.formats.container import ContainerConfig, Secret, Secrets
+from manor.lithos.formats.field_types import OptionPath
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.validation.resolve import has_secrets
+from manor.lithos.validation.results import Finding, container, sandbox
+
+KEY_FILE_BYTES_MAX: Final = 65_536
+AGE_KEY: Final = "AGE-SECRET-KEY-1"
+SSH_BEGIN, SSH_END = "-----BEGIN OPENSSH PRIVATE KEY-----", "-----END OPENSSH PRIVATE KEY-----"
+SSH_MAGIC: Final = b"openssh-key-v1\0"
+ARMOR_BEGIN: Final = "-----BEGIN AGE ENCRYPTED FILE-----"
+
+
+class BadSecret(ValueError):
+    """The key file, or a text, is not what it must be: what is wrong; what would be right."""
+
+
+@dataclass(frozen=True, slots=True)
+class Keys:
+    """identities are pyrage's; public: how others know them, for messages."""
+
+    identities: tuple[Any, ...]
+    public: tuple[str, ...]
+
+
+def read_keys(path: str) -> Keys:
+    """The private keys of a sandbox. Raises BadSecret."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        raise BadSecret(f"key file {path}: {error.strerror}; make it with age-keygen, no link") from error
+    with open(fd, "rb") as file:
+        found = os.fstat(fd)
+        if not stat.S_ISREG(found.st_mode) or found.st_uid != 0:
+            raise BadSecret(f"key file {path} is no file of root; chown it")
+        if found.st_mode & 0o7177:
+            raise BadSecret(f"key file {path} has mode {stat.S_IMODE(found.st_mode):04o}; chmod it to 0600")
+        text = file.read(KEY_FILE_BYTES_MAX + 1)
+    if len(text) > KEY_FILE_BYTES_MAX:
+        raise BadSecret(f"key file {path} is larger than 64 KiB; name a file with keys only")
+    return parse_keys(text.decode(errors="replace"), path)
+
+
+def parse_keys(text: str, path: str) -> Keys:
+    """Lines with age keys, and OpenSSH private keys of type ed25519, mixed. Raises BadSecret with the line's number."""
+    from pyrage import IdentityError, ssh, x25519
+
+    identities: list[Any] = []
+    public: list[str] = []
+    lines = text.splitlines()
+    number = 0
+    while number < len(lines):
+        line, at = lines[number].strip(), f"{path}:{number + 1}"
+        number += 1
+        if not line or line.startswith("#"):
+            continue
+        try:
+            if line.startswith(AGE_KEY):
+                identities.append(x25519.Identity.from_str(line))
+                public.append(str(identities[-1].to_public()))
+            elif line == SSH_BEGIN and SSH_END in (rest := [one.strip() for one in lines[number:]]):
+                end = number + rest.index(SSH_END) + 1
+                public.append(_ssh_public_key("".join(rest[: end - number - 1]), at))
+                identities.append(ssh.Identity.from_buffer("\n".join([line, *rest[: end - number], ""]).encode()))
+                number = end
+            else:
+                raise BadSecret(f"{at}: neither an age key nor an OpenSSH one; see age-keygen")
+        except IdentityError:
+            raise BadSecret(f"{at}: this key cannot be used; is it complete?") from None
+    if not identities:
+        raise BadSecret(f"key file {path} has no key; make one with age-keygen")
+    return Keys(tuple(identities), tuple(public))
+
+
+def _ssh_public_key(body: str, at: str) -> str:
+    """`ssh-ed25519 AAAA...`. Source: PROTOCOL.key of OpenSSH."""
+    try:
+        rest = base64.b64decode(body).removeprefix(SSH_MAGIC)
+        fields = []
+        for skipped in (0, 0, 0, 4):  # cipher, its derivation, options, then a number of keys and the first of them
+            (length,) = struct.unpack_from(">I", rest, skipped)
+            fields.append(rest[skipped + 4 : skipped + 4 + length])
+            rest = rest[skipped + 4 + length :]
+    except (ValueError, struct.error):
+        raise BadSecret(f"{at}: this key is damaged; copy it again") from None
+    cipher, _, _, blob = fields
+    if cipher != b"none":
+        raise BadSecret(f"{at}: this key has a passphrase, which nobody could type; use one without")
+    if b"ssh-ed25519" not in blob[:16]:
+        raise BadSecret(f"{at}: this is no key of type ed25519; make one with `ssh-keygen -t ed25519`")
+    return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
+
+
+def decrypt(secret: Secret, keys: Keys) -> bytes:
+    """The plaintext of the first text that one of the keys fits. Raises BadSecret."""
+    import pyrage
+
+    texts = (secret,) if isinstance(secret, str) else secret
+    for text in texts:
+        armored = text.strip()
+        if not armored.startswith(f"{ARMOR_BEGIN}\n"):
+            raise BadSecret("this is no age file; write it as a block with |")
+        try:
+            return bytes(pyrage.decrypt(armored.encode() + b"\n", keys.identities))
+        except pyrage.DecryptError as error:
+            if "No matching keys" not in str(error):
+                raise BadSecret("this age file is damaged; write it as a block with |, all of it") from None
+    raise BadSecret(f"none of the keys fits; encrypt it for {' or '.join(keys.public)}")
+
+
+def secret_variables(config: ContainerConfig, keys: Keys) -> dict[str, str]:
+    """`secret-environ`, decrypted. Raises BadSecret, with the name of the variable."""
+    found = {}
+    for name, secret in config.secret_environ.items():
+        try:
+            found[name] = _as_variable(decrypt(secret, keys))
+        except BadSecret as error:
+            raise BadSecret(f"secret `{name}`: {error}") from None
+    return found
+
+
+def _as_variable(plain: bytes) -> str:
+    if b"\0" in plain:
+        raise BadSecret("it holds a NUL byte, which no variable can; put it into a !Secrets volume")
+    try:
+        return plain.removesuffix(b"\n").decode()
+    except UnicodeDecodeError:
+        raise BadSecret("it is no UTF-8; put it into a !Secrets volume") from None
+
+
+def secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
+    """What the checker says. Who may not read the key file is told so, and nothing is decrypted."""
+    if not has_secrets(config) or limits.secrets_private_key is None:
+        return
+    try:
+        keys = read_keys(limits.secrets_private_key)
+    except BadSecret as error:
+        not_allowed = isinstance(error.__cause__, PermissionError)
+        yield sandbox(("secrets_private_key",), str(error), warning=not_allowed)
+        return
+    for path, secret in _all_secrets(config):
+        try:
+            plain = decrypt(secret, keys)
+            if path[0] == "secret_environ":
+                _as_variable(plain)
+        except BadSecret as error:
+            yield container(path, f"secret `{path[-1]}`: {error}")
+
+
+def _all_secrets(config: ContainerConfig) -> Iterator[tuple[OptionPath, Secret]]:
+    for name, secret in config.secret_environ.items():
+        yield ("secret_environ", name), secret
+    for place, volume in config.volumes.items():
+        if isinstance(volume, Secrets):
+            for name, secret in volume.files.items():
+                yield ("volumes", place, name), secret

@@ -1,0 +1,94 @@
+"""What of the host a volume shows: virtual paths, owners, and where a mount point must exist (rule V10).
+
+A volume names a virtual path such as `/db`. The sandbox's `writable-paths` and `readonly-paths` say which host
+directory stands for it: the key that is the longest prefix, component by component, wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from manor.kernel.id_map import IdNotMapped, to_outside
+from manor.lithos.formats.container import ContainerConfig, Persistent, Readonly, Statedir, Volume
+from manor.lithos.formats.field_types import is_below, normal
+from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.validation.results import Finding, HostPart, Identity, PlannedVolume, container
+
+
+def planned_volumes(
+    config: ContainerConfig, limits: SandboxConfig, who: Identity
+) -> tuple[tuple[PlannedVolume, ...], list[Finding]]:
+    """All volumes in order of mounting, shorter mount points first."""
+    planned: list[PlannedVolume] = []
+    findings: list[Finding] = []
+    for key, volume in sorted(config.volumes.items(), key=lambda item: (len(normal(item[0])), item[0])):
+        host = None
+        if isinstance(volume, Readonly | Persistent):
+            host = host_part(volume, limits)
+            if host is None:
+                options = "`readonly-paths` or `writable-paths`" if isinstance(volume, Readonly) else "`writable-paths`"
+                findings.append(
+                    container(
+                        ("volumes", key), f"volume `{key}`: `{volume.path}` is not in {options} of the sandbox; add it"
+                    )
+                )
+                continue
+        owner, owner_findings = _owner(key, volume, who)
+        findings += owner_findings
+        planned.append(PlannedVolume(mount_point=normal(key), volume=volume, host=host, owner=owner))
+    return tuple(planned), findings
+
+
+def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPart | None:
+    """Where the host has what a volume shows; None when the sandbox does not offer it."""
+    tables = [limits.writable_paths]
+    if isinstance(volume, Readonly):
+        tables.insert(0, limits.readonly_paths)
+    for table in tables:
+        if (found := _longest_prefix(table, normal(volume.path))) is not None:
+            return _below_what_is_writable(found, limits)
+    return None
+
+
+def _below_what_is_writable(part: HostPart, limits: SandboxConfig) -> HostPart:
+    """A directory that lies in another one which processes write to may be a link by now: no link is followed there."""
+    path = normal(part.base)
+    above = [base for base in map(normal, limits.writable_paths.values()) if is_below(path, base)]
+    base = min(above, key=len, default=path)
+    return HostPart(base=base, beneath=f"{path.removeprefix(base)}/{part.beneath}".strip("/"))
+
+
+def _longest_prefix(table: Mapping[str, str], path: str) -> HostPart | None:
+    best: tuple[str, str] | None = None
+    for key, base in table.items():
+        prefix = normal(key)
+        if is_below(path, prefix) and (best is None or len(prefix) > len(best[0])):
+            best = (prefix, base)
+    if best is None:
+        return None
+    return HostPart(base=best[1], beneath=path.removeprefix(best[0]).strip("/"))
+
+
+def volume_above(planned: tuple[PlannedVolume, ...], path: str, *, or_at: bool = False) -> PlannedVolume | None:
+    """The volume a path lies on: the innermost one mounted above it, or with or_at exactly there."""
+    found = [
+        volume for volume in planned if is_below(path, volume.mount_point) and (or_at or volume.mount_point != path)
+    ]
+    return max(found, key=lambda volume: len(volume.mount_point), default=None)
+
+
+def _owner(key: str, volume: Volume, who: Identity) -> tuple[tuple[int, int], list[Finding]]:
+    """As ids of the host. 0 that is not mapped is the host's root: nobody inside can do anything with that."""
+    findings: list[Finding] = []
+    if not isinstance(volume, Persistent | Statedir):
+        return who.on_host, findings
+    found = []
+    for option, number, id_map in (("user", volume.user, who.uid_map), ("group", volume.group, who.gid_map)):
+        try:
+            found.append(to_outside(id_map, number) if id_map else number)
+        except IdNotMapped:
+            found.append(0)
+            if number != 0:
+                text = f"{option} {number} is not mapped by the sandbox's id map; use one that is"
+                findings.append(container(("volumes", key, option), text))
+    return (found[0], found[1]), findings

@@ -1,0 +1,1 @@
+"""Image builds: cache keys, build order, the builder, export and garbage collection."""

@@ -1,0 +1,359 @@
+"""Building one container on the stage: walking its steps, taking layers that are there, making the others, committing.
+
+Each step works on an overlay of the layers so far. What counts of a step is taken right before it, and steps that copy
+check that they have copied just that: an image is known by what was read, never by what a file became meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import platform
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.kernel import mounts
+from manor.vagga.build.cache_keys import Counted, Versions, digest
+from manor.vagga.build.user_namespace import Ask
+from manor.vagga.errors import PreparationError, StepFailed, UnknownVersion, full_disk, is_quiet, told
+from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.layers import (
+    Layer,
+    commit_layer,
+    find_layer,
+    flatten,
+    get_layer,
+    image_as_layer,
+    mark_synced,
+    merge,
+)
+from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, turn, write_json
+from manor.vagga.project.config import Container
+from manor.vagga.settings import Settings
+from manor.vagga.steps.build_root import HOST_FILES, SKELETON, Guest
+from manor.vagga.steps.files import InputChanged
+from manor.vagga.steps.node import installed_modules
+from manor.vagga.steps.packages import finish_packages
+from manor.vagga.steps.python import installed_packages
+from manor.vagga.steps.step import Step
+
+FORMAT: Final = "vagga layer 2"
+INHERITED_MAX: Final = 60  # layers of a base; more of them are replaced by its image
+ATTEMPTS: Final = 5  # when files are changed while they are copied
+LISTS: Final = "lists"  # of packages: in the layer of the end of a build, from where they come beside the image
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """What is to be built, and how.
+
+    Attributes:
+        ids: the maps, in the kernel's form.
+        image_of: the finished image of another container.
+        key_of: the name under which the image is found again, from its version and the images it was made from.
+        force: all steps run, whatever is there.
+        refresh_before: remote things that were fetched before this moment are fetched again.
+        shell: open one where a step has failed.
+    """
+
+    name: str
+    container: Container
+    store: Store
+    settings: Settings
+    ids: tuple[str, str]
+    versions: Versions
+    image_of: Callable[[str], Image]
+    key_of: Callable[[str, dict[str, str]], str]
+    force: bool = False
+    refresh_before: float = 0.0
+    shell: bool = False
+
+
+@dataclass(slots=True)
+class Progress:
+    """Where the walk stands.
+
+    below: identity of what the next layer is made upon.
+    """
+
+    below: str = ""
+    layers: list[Layer] = field(default_factory=list)
+    state: BuildState = field(default_factory=BuildState)
+    made_from: dict[str, str] = field(default_factory=dict)  # containers -> identities of their images
+    recipe: list[Counted] = field(default_factory=list)
+    timings: list[str] = field(default_factory=list)
+    reused: int = 0
+    made: int = 0
+
+
+class Builder:
+    """One build; `build` gives the name of the image's directory."""
+
+    def __init__(self, order: Order, ask: Ask) -> None:
+        self._order = order
+        self._ask = ask
+        self._versions = order.versions
+        self._done = Progress()
+        self._began = time.time()
+
+    def build(self) -> str:
+        order, store = self._order, self._order.store
+        with store.unfinished(store.roots) as place, open(place / "build.log", "wb") as log:
+            version = self._versions.begin(order.name)
+            for number, step in enumerate(order.container.setup, start=1):
+                with self._naming(number, step):
+                    version = self._do(number, step, version, log)
+            with self._naming(None, None):
+                self._end(log)
+            return self._commit(version, place)
+
+    def root_after(self, last: int) -> list[Path]:
+        """The root as it was after a step, from the uppermost layer down. Needs no stage, and makes nothing."""
+        setup, done = self._order.container.setup, self._done
+        if not 1 <= last <= len(setup):
+            raise PreparationError(f"container `{self._order.name}` has {len(setup)} steps; give a number from 1 on")
+        version = self._versions.begin(self._order.name)
+        with open(os.devnull, "wb") as log:
+            for number, step in enumerate(setup[:last], start=1):
+                counted = self._versions.count(version, step)
+                version = counted.version
+                other = self._take(step.needs_container) if step.needs_container is not None else None
+                if not step.layer:
+                    guest = self._guest(number, counted, log)
+                    step.build(guest)
+                    done.state = done.state if step.name == "Container" else guest.state
+                    continue
+                layer = find_layer(self._order.store, self._key(step.name, counted.counts, other))
+                if layer is None:
+                    text = f"step {number} of container `{self._order.name}` has no layer"
+                    raise PreparationError(f"{text}; run `vagga _build {self._order.name}`")
+                done.layers.append(layer)
+                done.state, done.below = layer.state.copy(), layer.identity
+        if not done.layers:
+            raise PreparationError(f"the first {last} steps make no files; give a later step")
+        return [layer.diff for layer in reversed(done.layers)]
+
+    def _do(self, number: int, step: Step, version: str, log: BinaryIO) -> str:
+        """One step, whatever it takes; the version of the setup up to it."""
+        for attempt in range(ATTEMPTS):
+            try:
+                counted = self._versions.count(version, step)
+            except UnknownVersion as error:
+                raise PreparationError(
+                    f"`{error.missing}` is missing, and no step before makes it; create it"
+                ) from None
+            try:
+                self._perform(number, step, counted, log)
+                self._done.recipe.append(counted)
+                return counted.version
+            except InputChanged:
+                if attempt == ATTEMPTS - 1:
+                    raise
+                self._versions = self._versions.again()
+        raise AssertionError("the last attempt returns or raises")
+
+    def _perform(self, number: int, step: Step, counted: Counted, log: BinaryIO) -> None:
+        done, began = self._done, time.time()
+        identity = self._take(step.needs_container) if step.needs_container is not None else None
+        if step.name == "Container":
+            how = "cached"
+        elif not step.layer:
+            with contextlib.closing(self._guest(number, counted, log)) as guest:
+                step.build(guest)
+                done.state = guest.state
+            how = "state"
+        else:
+            key = self._key(step.name, counted.counts, identity)
+            force = self._order.force or (step.remote and self._order.refresh_before > 0)
+            header = f"{self._order.name} {number}/{len(self._order.container.setup)} {step.title}"
+            how = self._layer(key, header, log, force, lambda guest, _: step.build(guest), number, counted)
+        done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
+
+    def _take(self, name: str) -> str:
+        """The image of another container is used: its identity. With `!Container`, go on from its layers."""
+        image = self._order.image_of(name)
+        meta = image.meta()
+        self._done.made_from[name] = meta.identity
+        if not self._done.layers and any(step.name == "Container" for step in self._order.container.setup[:1]):
+            store = self._order.store
+            layers = [layer for layer_name in meta.layers if (layer := get_layer(store, layer_name, use=True))]
+            whole = len(layers) == len(meta.layers) <= INHERITED_MAX
+            self._done.layers = layers if whole else [image_as_layer(image)]
+            self._done.state, self._done.below = meta.state, meta.identity
+        return meta.identity
+
+    def _key(self, name: str, counts: Any, other: str | None) -> str:
+        """All that a layer depends on."""
+        done, ids = self._done, self._order.ids
+        state = msgspec.to_builtins(done.state)
+        return digest([FORMAT, platform.machine(), ids, done.below, state, name, counts, other])[:32]
+
+    def _layer(
+        self,
+        key: str,
+        header: str,
+        log: BinaryIO,
+        force: bool,
+        work: Callable[[Guest, Path], None],
+        number: int,
+        counted: Counted | None,
+    ) -> str:
+        """A layer: taken if it is there, else made by `work`, which also gets a directory beside it."""
+        done, store = self._done, self._order.store
+        with turn(store.steps / f".{key}.lock", f"does the same step: {header}"):
+            found = None if force else find_layer(store, key)
+            if found is None:
+                self._tell(header, log)
+            layer = found or self._make(key, header, log, work, number, counted)
+        done.reused += found is not None
+        done.made += found is None
+        done.layers.append(layer)
+        done.state, done.below = layer.state.copy(), layer.identity
+        return "cached" if found else "made"
+
+    def _make(
+        self,
+        key: str,
+        title: str,
+        log: BinaryIO,
+        work: Callable[[Guest, Path], None],
+        number: int,
+        counted: Counted | None,
+    ) -> Layer:
+        store, done, began = self._order.store, self._done, time.time()
+        with store.unfinished(store.layers) as place:
+            (place / "diff").mkdir()
+            (place / "work").mkdir()
+            (place / "nothing").mkdir()
+            lower = [layer.diff for layer in reversed(done.layers)] or [place / "nothing"]
+            options = {"userxattr": None, "volatile": None}
+            mounts.overlay(
+                store.stage, lower=lower, upper=place / "diff", work=place / "work", options=options,
+                beneath=store.base.parent,
+            )  # fmt: skip
+            try:
+                with contextlib.closing(self._guest(number, counted, log)) as guest:
+                    (store.stage).chmod(0o755)
+                    try:
+                        work(guest, place)
+                    except ManorError as error:
+                        if self._order.shell and not isinstance(error, InputChanged) and os.isatty(0):
+                            self._tell(f"{error}\nThis shell sees what the step has left; `exit` ends it.", log)
+                            guest.shell()
+                        if isinstance(error, StepFailed) and (full := full_disk(place)):
+                            raise StepFailed(f"{error}; {full}") from error  # programs seldom say so clearly
+                        raise
+                    for action in guest.at_success:
+                        action()
+            finally:
+                mounts.unmount(store.stage, lazy=True)
+            return commit_layer(
+                store, place, key=key, below=done.below, ids=self._order.ids,
+                step=title, seconds=time.time() - began, state=guest.state,
+            )  # fmt: skip
+
+    def _end(self, log: BinaryIO) -> None:
+        """A layer of its own: what was needed only for building goes, what was promised is there."""
+        began = time.time()
+        how = self._layer(
+            self._key("end", None, None), f"{self._order.name} end of build", log, self._order.force, finish, 0, None
+        )
+        self._done.timings.append(f"{time.time() - began:9.3f} {how:6} end of build\n")
+
+    def _commit(self, version: str, place: Path) -> str:
+        order, done = self._order, self._done
+        merged = merge(done.layers)
+        flatten(merged, place / "root")
+        text = merged.text()
+        (place / "files").write_text(text)
+        last = done.layers[-1]
+        if (last.directory / LISTS).is_dir():
+            for file in sorted((last.directory / LISTS).iterdir()):
+                shutil.copyfile(file, place / file.name)
+        meta = ImageMeta(
+            name=order.name, identity=hashlib.sha256(text.encode()).hexdigest(), version=version,
+            made_from=done.made_from, ids=order.ids,
+            layers=[layer.directory.name for layer in done.layers], epoch=done.state.epoch_or_default,
+            started_at=self._began, seconds=time.time() - self._began, size=merged.size, files=len(merged.entries),
+            state=done.state,
+        )  # fmt: skip
+        write_json(place / "meta.json", meta)
+        write_json(place / "recipe.json", done.recipe)
+        (place / "timings.log").write_text("".join(done.timings))
+        for name, text in zip(("uid_map", "gid_map"), order.ids, strict=True):
+            (place / name).write_text(text)
+        (place / LAST_USE).touch()
+        image = order.store.commit(place, meta, order.key_of(version, done.made_from))
+        mark_synced(layer for layer in done.layers if layer.directory.parent == order.store.layers)
+        if not is_quiet():
+            seconds = time.time() - self._began
+            counts = f"{done.reused} steps from layers, {done.made} run"
+            print(f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}", file=sys.stderr, flush=True)
+        return image.directory.name
+
+    def _guest(self, number: int, counted: Counted | None, log: BinaryIO) -> Guest:
+        order = self._order
+        return Guest(
+            root=order.store.stage,
+            store=order.store,
+            settings=order.settings,
+            state=self._done.state.copy(),
+            files=self._versions.files,
+            log=log,
+            counted=counted.counts if counted else {},
+            fetch=lambda: self._ask(number),
+            image_of=lambda name: order.image_of(name).root,
+            refresh_before=order.refresh_before,
+            is_empty=not self._done.layers,
+        )
+
+    def _tell(self, text: str, log: BinaryIO) -> None:
+        log.write(f"{text}\n".encode())
+        log.flush()
+        if not is_quiet():
+            print(text, file=sys.stderr, flush=True)
+
+    @contextlib.contextmanager
+    def _naming(self, number: int | None, step: Step | None) -> Any:
+        """A failure tells which step of which container it was, and how to look inside."""
+        name, total = self._order.name, len(self._order.container.setup)
+        where = f"container `{name}`, " + (f"step {number}/{total} {step.title}" if step else "end of the build")
+        try:
+            yield
+        except (ManorError, OSError) as error:
+            text = str(error) if isinstance(error, ManorError) else told(error)
+            look = f"; look inside with `vagga _run --step {number - 1} {name} sh`" if number and number > 1 else ""
+            raise PreparationError(f"{where}: {text}{look}") from error
+
+
+def finish(guest: Guest, beside: Path) -> None:
+    """Bring the root into its final state; lists of packages go beside the layer."""
+    lists = beside / LISTS
+    lists.mkdir()
+    finish_packages(guest, lists)
+    if guest.state.pythons:
+        (lists / "pip3-freeze.txt").write_text(installed_packages(guest.root))
+    if modules := installed_modules(guest.root):
+        (lists / "npm-list.txt").write_text(modules)
+    for path in guest.state.removed:
+        guest.remove(path)
+    for path in (*guest.state.emptied, "/tmp", "/var/tmp"):
+        guest.empty_directory(path)
+    for path in (*guest.state.emptied, *guest.state.ensured, *(f"/{name}" for name in SKELETON)):
+        guest.make_directory(path)
+    for name in SKELETON:
+        place = guest.root / name
+        if not place.is_symlink():
+            place.chmod(0o1777 if name == "tmp" else 0o755)
+    for path in (*HOST_FILES, "/etc/machine-id"):
+        if path in HOST_FILES or os.path.lexists(f"{guest.root}{path}"):
+            guest.write(path, b"")

@@ -1,0 +1,89 @@
+"""Is an image fit to be run by lithos? Warnings for containers called `deploy` or `deploy-…`, each one line.
+
+What lithos would say is asked of lithos' own reader of container configs; the rest are the conventions of deployment
+images: nothing in /work, mount points there, nothing that delivery would open to everybody.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.kernel import rooted_paths
+from manor.vagga.image_store.layers import Entry, get_layer, read_entries
+from manor.vagga.image_store.store import Image, Store
+
+NAMED_MAX: Final = 3  # files named in one warning; the number of all is told
+PYC_CHECKED_BY_HASH: Final = 1  # PEP 552: the lowest bit of the flags behind the magic number
+SYSTEM_PYTHON: Final = ("usr/lib/", "usr/share/")  # byte code of the distribution's packages is its own affair
+OPEN_DIRECTORIES: Final = ("tmp/", "var/tmp/", "dev/", "run/")
+
+
+def is_deployment(name: str) -> bool:
+    """By its name."""
+    return name == "deploy" or name.startswith("deploy-")
+
+
+def find_warnings(store: Store, image: Image) -> Iterator[str]:
+    """What an administrator would stumble over later."""
+    root = image.root
+    configs = sorted((root / "config").glob("*.yaml"))
+    if not configs:
+        yield "no /config/*.yaml in the image; lithos reads there how to run it"
+    for path in configs:
+        yield from _config_warnings(root, f"/config/{path.name}")
+    if any((root / "work").iterdir()):
+        yield "there is something below /work, which is the project here and nothing in production; copy it elsewhere"
+    base = get_layer(store, image.meta().layers[0])
+    yield from _file_warnings(root, read_entries(image.directory / "files"), base.entries() if base else {})
+
+
+def _config_warnings(root: Path, config: str) -> Iterator[str]:
+    from manor.lithos.process_config import ConfigError, read_container
+
+    try:
+        value = read_container(root, config).value
+    except ConfigError as error:
+        yield from (str(problem) for problem in error.problems)
+        return
+    if not _is(root, value.executable, stat.S_ISREG):
+        yield f"{config}: the executable `{value.executable}` is not in the image; install it or correct the path"
+    if not _is(root, value.workdir, stat.S_ISDIR):
+        yield f"{config}: the work directory `{value.workdir}` is not in the image; add `!EnsureDir {value.workdir}`"
+    for place in sorted(value.volumes):
+        if place.startswith("/dev/"):
+            continue  # lithos makes /dev itself, with the mount points in it
+        if not _is(root, place, lambda mode: stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
+            yield f"{config}: the mount point `{place}` is not in the image; add `!EnsureDir {place}`"
+
+
+def _is(root: Path, path: str, kind: Callable[[int], bool]) -> bool:
+    try:
+        return kind(rooted_paths.stat_inside(root, path).st_mode)
+    except OSError:
+        return False
+
+
+def _file_warnings(root: Path, entries: dict[str, Entry], base: dict[str, Entry]) -> Iterator[str]:
+    files = {p: entry for p, entry in entries.items() if entry.kind == "f" and not p.startswith(OPEN_DIRECTORIES)}
+    if writable := [path for path, entry in files.items() if entry.mode & 0o002]:
+        yield f"files that everybody may write: {_named(writable)}; take the permission away"
+    if unreadable := [path for path, e in files.items() if not e.mode & 0o004 and e.size and path not in base]:
+        yield f"files that others may not read: {_named(unreadable)}; delivery opens them, so keep secrets elsewhere"
+    own = [path for path in files if path.endswith(".pyc") and not path.startswith(SYSTEM_PYTHON)]
+    if by_time := [path for path in own if _checked_by_time(root / path)]:
+        yield f"byte code that is checked by time stamp and so not used after delivery: {_named(by_time)}"
+
+
+def _checked_by_time(path: Path) -> bool:
+    with open(path, "rb") as file:
+        header = file.read(8)
+    return len(header) == 8 and not header[4] & PYC_CHECKED_BY_HASH
+
+
+def _named(paths: list[str]) -> str:
+    shown = ", ".join(f"/{path}" for path in sorted(paths)[:NAMED_MAX])
+    more = len(paths) - NAMED_MAX
+    return f"{shown} and {more} more" if more > 0 else shown

@@ -1,0 +1,265 @@
+"""Removing images, layers and leftovers. Files may belong to subordinate ids, so the work is done on the stage."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.kernel.files import remove_tree
+from manor.vagga.build.user_namespace import on_stage
+from manor.vagga.errors import PreparationError, warn
+from manor.vagga.id_ranges import Maps, maps_for
+from manor.vagga.image_store.layers import get_layer
+from manor.vagga.image_store.store import LAST_USE, Image, is_in_use, locked, out_of_sight
+
+if TYPE_CHECKING:
+    from manor.vagga.build.image_lookup import Images
+
+ALL_IDS: Final = ("0-65535",)
+LAYERS_MAX_BYTES: Final = 20 << 30
+DOWNLOADS_KEPT_S: Final = 30 * 86400.0
+OTHERS_CACHES: Final = ("npm", "pip", "uv")  # who keeps them needs them whole
+
+
+def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
+    """Delete files and trees; what could not be removed, and why. Links are never followed."""
+    if not paths:
+        return []
+
+    def work(_: object) -> list[str]:
+        failures = []
+        for path in paths:
+            try:
+                remove_tree(out_of_sight(path))
+            except (FileNotFoundError, BlockingIOError):
+                continue  # somebody else removes it, or has just begun to use it
+            except OSError as error:
+                failures.append(f"{path}: {error.strerror}")
+        return failures
+
+    failures: list[str] = on_stage(widest_maps(images), work)
+    return failures
+
+
+def remove_images(images: Images, doomed: Iterable[Image]) -> list[Image]:
+    """Delete images with the layers that no other is made from; those in use are kept and given back."""
+    kept, paths = [], []
+    for image in doomed:
+        if is_in_use(image.directory):
+            kept.append(image)
+        else:
+            paths.append(image.directory)
+    paths += unused_layers(images, set(paths))
+    for failure in remove_paths(images, paths):
+        warn(f"cannot remove {failure}")
+    forget_links(images)
+    return kept
+
+
+def unused_layers(images: Images, without: set[Path]) -> list[Path]:
+    """Layers that no image is made from, but for those in `without`, and that no build holds."""
+    layers = images.store.layers
+    names = os.listdir(layers) if layers.is_dir() else []
+    free = [name for name in sorted(names) if name[0] != "." and not is_in_use(layers / name)]
+    # Asked afterwards: a build lets its layers go when its image is there.
+    needed = {layer for image in images.store.images() if image.directory not in without for layer in _layers(image)}
+    return [layers / name for name in free if name not in needed]
+
+
+def bound_layers(images: Images) -> None:
+    """After a build: those unused the longest go until the rest fits."""
+    most = images.project.settings.layers_max_size
+    most = LAYERS_MAX_BYTES if most is None else most
+    layers = images.store.layers
+    if most == 0 or not layers.is_dir():
+        return
+    aged = sorted((path for path in layers.iterdir() if path.name[0] != "."), key=_used_at, reverse=True)
+    total, doomed = 0, []
+    for path in aged:
+        layer = get_layer(images.store, path.name)
+        total += layer.size if layer else 0
+        if total > most and not is_in_use(path):
+            doomed.append(path)
+    if doomed:
+        remove_paths(images, doomed)
+        forget_links(images)
+
+
+def forget_links(images: Images) -> None:
+    """Links to images and layers that are gone, and locks of what has no link."""
+    store = images.store
+    for directory in (store.versions, store.steps):
+        for path in directory.iterdir() if directory.is_dir() else ():
+            if path.is_symlink() and not path.exists():
+                path.unlink(missing_ok=True)
+            elif path.suffix == ".lock" and not os.path.lexists(path.with_name(path.stem[1:])):
+                with contextlib.suppress(BlockingIOError), locked(path, wait=False):
+                    path.unlink()
+
+
+def widest_maps(images: Images) -> Maps:
+    """All ids if the caller has them; else those of the container that asks for most."""
+    try:
+        return maps_for(ALL_IDS, ALL_IDS)
+    except PreparationError:
+        pass
+    found = [maps_for(("0",), ("0",))]
+    for container in images.project.containers.values():
+        try:
+            found.append(maps_for(container.uids, container.gids))
+        except PreparationError:
+            continue
+    return max(found, key=lambda maps: sum(part.count for part in maps.uids))
+
+
+class Doomed(msgspec.Struct, frozen=True):
+    """Something to be removed."""
+
+    path: str
+    size: int
+    reason: str
+
+
+def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run: bool, as_json: bool) -> int:
+    """`_clean`: its exit status."""
+    store = images.store
+    store.refuse_links()
+    if not store.base.is_dir():
+        print("nothing to remove")
+        return 0
+    before = time.time() - at_least_s  # what others make or use from now on is not looked at
+    wanted = [pair for action in actions for pair in _CHOICES[action](images)]
+    reasons = {path: reason for path, reason in wanted if _used_at(path) < before}
+    images.look_again()
+    kept = [path for path in reasons if is_in_use(path)]
+    if "everything" in actions:
+        parts = [path for part in (store.roots, store.layers, store.transient) for path in _below(part)]
+        kept += [path for path in parts if is_in_use(path)]
+    if kept and "everything" in actions:
+        reasons = {path: "everything" for path in parts if path not in kept and path.name[0] != "."}
+    else:
+        reasons = {path: reason for path, reason in reasons.items() if path not in kept}
+    if "everything" not in actions and any(path.parent == store.roots for path in reasons):
+        reasons |= dict.fromkeys(unused_layers(images, set(reasons)), "made none of the images left")
+    doomed = [Doomed(str(path), size_of(path), reason) for path, reason in sorted(reasons.items())]
+    if as_json:
+        print(msgspec.json.format(msgspec.json.encode(doomed)).decode())
+    elif dry_run:
+        print("".join(f"{one.path}  {one.size}  {one.reason}\n" for one in doomed), end="")
+    if dry_run:
+        return 0
+    failures = remove_paths(images, list(reasons))
+    for failure in failures:
+        print(f"vagga: cannot remove {failure}", file=sys.stderr)
+    forget_links(images)
+    for path in store.links.iterdir() if store.links.is_dir() else ():
+        if path.is_symlink() and not path.exists():
+            path.unlink(missing_ok=True)
+    if not as_json:
+        size = sum(one.size for one in doomed)
+        in_use = f", {len(kept)} kept because in use" if kept else ""
+        print(f"{len(doomed) - len(failures)} removed, {size / 1e6:.1f} MB{in_use}")
+    return 3 if failures else 0
+
+
+def _old(images: Images) -> Iterator[tuple[Path, str]]:
+    for image in images.store.images():
+        current = images.store.current(image.name)
+        if current is None or current.directory != image.directory:
+            yield image.directory, "no link points to it"
+
+
+def _unused(images: Images) -> Iterator[tuple[Path, str]]:
+    wanted = set()
+    for name in images.project.containers:
+        found = None
+        with contextlib.suppress(ManorError):  # such as a file that it copies and that is not there
+            found = images.find(name)
+        if kept := found or images.store.current(name):  # what cannot be known is not thrown away
+            wanted.add(kept.directory)
+    for image in images.store.images():
+        if image.directory not in wanted:
+            yield image.directory, "the configuration does not want it"
+    for directory in _below(images.store.cache):
+        for path in [directory] if directory.name in OTHERS_CACHES else _below(directory):
+            if path.name[0] != "." and time.time() - _changed_at(path) > DOWNLOADS_KEPT_S:
+                yield path, "no build has used it for 30 days"
+
+
+def _unused_volumes(images: Images) -> Iterator[tuple[Path, str]]:
+    project = images.project
+    if project.left_out:
+        raise PreparationError(f"nobody knows which volumes the mixin `{project.left_out[0]}` names; mend it first")
+    users = [*project.containers.values()]
+    commands = [
+        c
+        for command in project.commands.values()
+        for c in (getattr(command, "children", None) or {"": command}).values()
+    ]
+    used = {getattr(volume, "name", None) for user in (*users, *commands) for volume in user.volumes.values()}
+    for path in _below(images.store.volumes):
+        if path.name[0] != "." and path.name not in used:
+            yield path, "nothing names this volume"
+
+
+def _everything(images: Images) -> Iterator[tuple[Path, str]]:
+    store = images.store
+    yield store.base, "everything"
+    if store.base != store.links:
+        for other in _below(store.base.parent):
+            project = other / "project"
+            if project.is_file() and not Path(project.read_text().strip()).exists():
+                yield other, "its project is gone"
+
+
+_CHOICES: Final = {"old": _old, "unused": _unused, "unused_volumes": _unused_volumes, "everything": _everything}
+
+
+def _below(directory: Path) -> list[Path]:
+    """Nothing if it is a link: that may have come with a cloned project, and lead to what is dear to somebody."""
+    return sorted(directory.iterdir()) if directory.is_dir() and not directory.is_symlink() else []
+
+
+def _changed_at(path: Path) -> float:
+    """The newest time of anything in it."""
+    times = [path.lstat().st_mtime]
+    for directory, names, files in os.walk(path):
+        for name in (*names, *files):
+            with contextlib.suppress(OSError):
+                times.append(os.lstat(f"{directory}/{name}").st_mtime)
+    return max(times)
+
+
+def _used_at(path: Path) -> float:
+    for place in (path / LAST_USE, path):
+        with contextlib.suppress(OSError):
+            return place.lstat().st_mtime
+    return 0.0
+
+
+def size_of(path: Path) -> int:
+    """Bytes of the regular files below a path; of one with several names its share. What cannot be read is 0."""
+    total = 0
+    for directory, _, names in os.walk(path):
+        for name in names:
+            try:
+                status = os.lstat(f"{directory}/{name}")
+                total += status.st_size // status.st_nlink
+            except OSError:
+                continue
+    return total
+
+
+def _layers(image: Image) -> list[str]:
+    try:
+        return image.meta().layers
+    except (OSError, ValueError):
+        return []

@@ -1,0 +1,97 @@
+"""Which images are wanted, and which of them are there. Building the others is the matter of `build_order.py`."""
+
+from __future__ import annotations
+
+import os
+
+from manor.vagga.build.cache_keys import Versions, digest
+from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion
+from manor.vagga.id_ranges import Maps, maps_for
+from manor.vagga.image_store.store import SHORT, Image, Store
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.project.loader import Project
+from manor.vagga.warm_start.runner import hold
+
+
+class Images:
+    """The images of one project."""
+
+    def __init__(self, project: Project) -> None:
+        self.project = project
+        self.filled_now: set[str] = set()  # volumes that an initial command of ours works on
+        self._held: list[int] = []  # locks of what was found, so that nobody removes it
+        settings = project.settings
+        self.store = Store(project.root / ".vagga", settings.directory("storage_dir"), settings.directory("cache_dir"))
+        self.look_again()
+
+    def look_again(self) -> None:
+        """Forget what the files of the project were like."""
+        self.versions = Versions(self.project.containers, ProjectFiles(self.project.root))
+        self._found: dict[str, Image | None] = {}
+        while self._held:
+            os.close(self._held.pop())
+
+    def maps(self, name: str) -> Maps:
+        """The id maps of a container, made for the caller."""
+        container = self.project.containers[name]
+        return maps_for(container.uids, container.gids)
+
+    def check_name(self, name: str) -> None:
+        """PreparationError for a container that does not exist."""
+        if name not in self.project.containers:
+            known = ", ".join(sorted(self.project.containers)) or "none"
+            raise PreparationError(f"container `{name}` does not exist in vagga.yaml; known: {known}")
+
+    def current(self, name: str) -> Image:
+        """What `.vagga/NAME` points to; NeedsBuild when there is nothing."""
+        image = self.store.current(name)
+        if image is None:
+            raise NeedsBuild(f"container `{name}` was never built; build it with `vagga _build {name}`")
+        return image
+
+    def find(self, name: str) -> Image | None:
+        """The image of the wanted version, made from the images that are there now; None if there is none."""
+        if name not in self._found:
+            self._found[name] = self._find(name)
+        return self._found[name]
+
+    def _find(self, name: str) -> Image | None:
+        made_from = {}
+        for _, other in self.project.containers[name].built_from():
+            image = self.find(other)
+            if image is None:
+                return None
+            made_from[other] = image.meta().identity
+        try:
+            image = self.store.find(name, key_with(self.maps(name), self.versions.version(name), made_from))
+            if image is not None:
+                self._held.append(hold(str(image.last_use)))
+            return image
+        except (UnknownVersion, FileNotFoundError):
+            return None
+
+    def why(self, name: str) -> str:
+        """Why there is no image, in a few words."""
+        current = self.store.current(name)
+        if current is None:
+            return "it was never built"
+        try:
+            version = self.versions.version(name)
+        except UnknownVersion as error:
+            return str(error)
+        meta = current.meta()
+        if meta.version != version:
+            return f"version {meta.version[:SHORT]} is there, {version[:SHORT]} is wanted"
+        return "the id map has changed" if meta.ids != self.maps(name).texts else "what it is built from was rebuilt"
+
+    def must_find(self, name: str) -> Image:
+        """After a build."""
+        image = self.find(name)
+        if image is None:  # something was changed during the build, so the version is another one by now
+            image = self.current(name)
+        return image
+
+
+def key_with(maps: Maps, version: str, made_from: dict[str, str]) -> str:
+    """Under this name `.versions/` leads to the image that fits."""
+    return digest([version, made_from, maps.texts])[:32]

@@ -1,0 +1,1 @@
+"""The command line: dispatch of project commands, and the built-in commands."""

@@ -1,0 +1,128 @@
+"""`_doctor`: tries what vagga needs of this machine, a line each with the remedy."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.container.launch import BWRAP, INIT, LaunchFailed, Surroundings, launch
+from manor.container.plan import Plan
+from manor.kernel import mounts
+from manor.kernel.files import remove_tree
+from manor.vagga.build.garbage_collection import ALL_IDS
+from manor.vagga.build.user_namespace import on_stage
+from manor.vagga.errors import PreparationError, tidy_end, told
+from manor.vagga.id_ranges import maps_for
+from manor.vagga.image_store.store import locked
+from manor.vagga.steps.bases import DEBIAN_KEYRING
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """One thing that was tried; `remedy` is empty when it works."""
+
+    what: str
+    works: bool
+    remedy: str = ""
+
+
+@tidy_end()
+def examine(*, as_json: bool) -> int:
+    """Print what was found; 0, or 121 if something is missing."""
+    findings = [_tried(what, check) for what, check in CHECKS.items()]
+    if as_json:
+        print(msgspec.json.format(msgspec.json.encode(findings)).decode())
+    else:
+        for finding in findings:
+            print(
+                f"{'ok' if finding.works else 'MISSING':8}{finding.what}{': ' * bool(finding.remedy)}{finding.remedy}"
+            )
+    return 0 if all(finding.works for finding in findings) else 121
+
+
+def _tried(what: str, check: Callable[[], None]) -> Finding:
+    try:
+        check()
+    except (ManorError, LaunchFailed) as error:
+        return Finding(what, False, str(error))
+    except OSError as error:
+        return Finding(what, False, told(error))
+    return Finding(what, True)
+
+
+def _program(path: str, package: str) -> Callable[[], None]:
+    def check() -> None:
+        if not (path.endswith(".gpg") and os.path.isfile(path)) and shutil.which(path) is None:
+            raise PreparationError(f"`{path}` is missing; install the package `{package}`")
+
+    return check
+
+
+def _id_helpers() -> None:
+    if os.getuid() != 0:
+        for program in ("newuidmap", "newgidmap"):
+            _program(program, "uidmap")()
+
+
+def _overlays() -> None:
+    """An overlay here, with a removed file: the whiteout is what needs the kernel's leave."""
+
+    def work(_: object) -> None:
+        for name in ("lower", "diff", "work", "root"):
+            (place / name).mkdir()
+        (place / "lower/file").touch()
+        upper, options = place / "diff", {"userxattr": None, "volatile": None}
+        mounts.overlay(place / "root", lower=[place / "lower"], upper=upper, work=place / "work", options=options)
+        (place / "root/file").unlink()
+
+    place = Path(tempfile.mkdtemp(prefix=".vagga-doctor-", dir=_here()))
+    try:
+        on_stage(maps_for(ALL_IDS, ALL_IDS), work)
+    except ManorError as error:
+        raise PreparationError(f"{error}; set `storage-dir` to a directory on a local file system") from None
+    finally:
+        remove_tree(place)
+
+
+def _locks() -> None:
+    with tempfile.TemporaryDirectory(prefix=".vagga-doctor-", dir=_here()) as place, locked(Path(place, "lock")):
+        return
+
+
+def _container() -> None:
+    """A container with its own /proc, from the host's own files."""
+    plan = Plan(mounts=(("read-only", ("/", ""), "/", 0, 0),), argv=["/bin/true"], environment=(), user=(0, 0))
+    try:
+        ids = maps_for(ALL_IDS, ALL_IDS).texts
+        started = launch(plan, (None, None, None), Surroundings(ids=ids, adopts=False))
+    except LaunchFailed as error:
+        advice = "" if "proc" not in str(error) else "; if this is a container itself, it must show all of /proc"
+        raise PreparationError(f"{error}{advice}") from None
+    os.waitpid(started.pid, 0)
+
+
+def _here() -> str:
+    """Where projects are: the current directory, if it is ours."""
+    return os.getcwd() if os.access(os.getcwd(), os.W_OK) else tempfile.gettempdir()
+
+
+CHECKS: Final[dict[str, Callable[[], None]]] = {
+    "bubblewrap": _program(BWRAP, "bubblewrap"),
+    "manor-init": _program(INIT, "manor"),
+    "newuidmap and newgidmap": _id_helpers,
+    "subordinate ids": lambda: (maps_for(ALL_IDS, ALL_IDS), None)[1],
+    "user namespaces": lambda: on_stage(maps_for(("0",), ("0",)), lambda _: None),
+    "overlays in this directory": _overlays,
+    "locks in this directory": _locks,
+    "a container": _container,
+    "mmdebstrap, for `!Debian`": _program("mmdebstrap", "mmdebstrap"),
+    "Debian's keys, for `!Debian`": _program(str(DEBIAN_KEYRING), "debian-archive-keyring"),
+    "skopeo, for `!Image`": _program("skopeo", "skopeo"),
+    "git, for `!Git`": _program("git", "git"),
+}

@@ -1,0 +1,377 @@
+"""Layers: the files that one step added, changed or removed, caught in the upper directory of an overlay.
+
+A layer is named by its identity, which covers its content and the layer below; `.steps/KEY` leads from what a step was
+to the layer that came out. So a layer is used again only upon the very content that it was made upon, wherever that is.
+
+Making a layer does not wait for the disk. One sync when the image is committed covers all layers of a build, which are
+marked then; an unmarked layer is believed only within the boot that made it, since a power cut may have torn it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from manor.kernel import process, rooted_paths
+from manor.kernel.files import remove_tree, write_whole
+from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.store import LAST_USE, Image, Store, replace_link
+from manor.vagga.warm_start.runner import hold
+
+NAME_DIGITS: Final = 24
+SYNCED: Final = "synced"
+OPAQUE: Final = "user.overlay.opaque"  # a directory that hides what is below; Documentation/filesystems/overlayfs.rst
+_OVERLAY_PREFIX: Final = "user.overlay."
+_FICLONE: Final = 0x40049409  # linux/fs.h
+_ESCAPED: Final = re.compile(r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+class Entry(NamedTuple):
+    """One line of `files`. Times are in ns; `content` is a file's SHA-256 or a link's target.
+
+    kind: f file, d directory, o directory that hides what is below, l link, p pipe, w: removed here.
+    """
+
+    kind: str
+    mode: int
+    owner: str
+    size: int
+    time: int
+    content: str
+    attributes: str
+
+    def line(self, path: str) -> str:
+        kind, mode, *rest = self
+        return " ".join([kind, f"{mode:04o}", *(_escaped(str(field)) or "-" for field in (*rest, path))]) + "\n"
+
+
+class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
+    """meta.json of a layer."""
+
+    identity: str
+    step: str
+    seconds: float
+    size: int
+    boot: str
+    state: BuildState
+
+
+@dataclass(frozen=True, slots=True)
+class Layer:
+    """A finished layer; or a whole image that stands for all of its layers.
+
+    Attributes:
+        diff: the files themselves.
+        identity: covers the layers below, too.
+    """
+
+    directory: Path
+    diff: Path
+    identity: str
+    state: BuildState
+    size: int = 0
+
+    def entries(self) -> dict[str, Entry]:
+        """Path -> what is there, in the byte order of the paths."""
+        return read_entries(self.directory / "files")
+
+
+def image_as_layer(image: Image) -> Layer:
+    """For a container built on it whose layers are gone or too many."""
+    meta = image.meta()
+    return Layer(image.directory, image.root, meta.identity, meta.state)
+
+
+def find_layer(store: Store, key: str) -> Layer | None:
+    """What a step made when it was the same, upon the same."""
+    try:
+        return get_layer(store, os.path.basename(os.readlink(store.steps / key)), use=True)
+    except OSError:
+        return None
+
+
+def get_layer(store: Store, name: str, *, use: bool = False) -> Layer | None:
+    """By the name of its directory. use: nobody removes it as long as this process lives."""
+    directory = store.own(store.layers / name)
+    try:
+        if use:
+            hold(str(directory / LAST_USE))
+        meta = msgspec.json.decode((directory / "meta.json").read_bytes(), type=LayerMeta)
+        if meta.boot != process.boot_id() and not (directory / SYNCED).exists():
+            return None
+    except (OSError, msgspec.MsgspecError):
+        return None
+    return Layer(directory, directory / "diff", meta.identity, meta.state, meta.size)
+
+
+def commit_layer(
+    store: Store, unfinished: Path, *, key: str, below: str, ids: tuple[str, str], step: str, seconds: float,
+    state: BuildState,
+) -> Layer:  # fmt: skip
+    """Digest what a step has left in `unfinished/diff` and give the layer its name; an equal one that is there wins."""
+    remove_tree(unfinished / "work")
+    entries = settle(unfinished / "diff", state.epoch_or_default)
+    text = "".join(entry.line(path) for path, entry in entries.items())
+    identity = hashlib.sha256(f"{below}\n{text}".encode()).hexdigest()
+    # Equal files in the same place are one identity; but ids outside, and what the step hands on, may still differ.
+    handed_on = msgspec.json.encode(state, order="deterministic").decode()
+    name = hashlib.sha256("\n".join((identity, *ids, handed_on)).encode()).hexdigest()[:NAME_DIGITS]
+    size = sum(entry.size for entry in entries.values())
+    meta = LayerMeta(
+        identity=identity, step=step, seconds=seconds, size=size, boot=process.boot_id(), state=state.copy()
+    )
+    (unfinished / "files").write_text(text)
+    write_whole(unfinished / "meta.json", msgspec.json.encode(meta))
+    layer = get_layer(store, name, use=True)
+    if layer is None:
+        remove_tree(store.layers / name)  # torn by a power cut
+        with contextlib.suppress(OSError):  # somebody was faster
+            os.rename(unfinished, store.layers / name)
+        layer = get_layer(store, name)
+        assert layer is not None
+    replace_link(store.steps / key, f"../.layers/{name}")
+    return layer
+
+
+def mark_synced(layers: Iterable[Layer]) -> None:
+    """Called when the file system has been synced after the layers were made."""
+    for layer in layers:
+        (layer.directory / SYNCED).touch()
+
+
+def settle(top: Path, epoch: int) -> dict[str, Entry]:
+    """Take off what overlayfs notes for itself (but not what hides things), and times later than the epoch."""
+    found: dict[str, Entry] = {}
+    for directory, names, files in os.walk(top, topdown=False):
+        inner = os.path.relpath(directory, top)
+        for name in (*files, *names):
+            path = name if inner == "." else f"{inner}/{name}"
+            if (entry := _settle_one(f"{directory}/{name}", epoch)) is not None:
+                found[path] = entry
+    top_entry = _settle_one(str(top), epoch)
+    assert top_entry is not None
+    return {".": top_entry, **{path: found[path] for path in sorted(found, key=os.fsencode)}}
+
+
+def _settle_one(path: str, epoch: int) -> Entry | None:
+    status = os.lstat(path)
+    kind = _KINDS.get(stat.S_IFMT(status.st_mode))
+    if kind == "w":  # what the overlay put there for a removed file
+        return Entry("w", 0, "0:0", 0, 0, "", "")
+    if kind is None:  # a socket, or a device that somebody managed to make: an image has none
+        os.unlink(path)
+        return None
+    time = min(status.st_mtime_ns, epoch * 10**9)
+    if time != status.st_mtime_ns:
+        os.utime(path, ns=(time, time), follow_symlinks=False)
+    attributes = []
+    for name in sorted(os.listxattr(path, follow_symlinks=False)):
+        if name == OPAQUE:
+            kind = "o"
+        elif name.startswith(_OVERLAY_PREFIX):
+            os.removexattr(path, name, follow_symlinks=False)
+        else:
+            attributes.append(f"{name}={os.getxattr(path, name, follow_symlinks=False).hex()}")
+    size, content = 0, ""
+    if kind == "f":
+        size = status.st_size
+        with open(path, "rb", buffering=0) as file:
+            content = hashlib.file_digest(file, "sha256").hexdigest()
+    elif kind == "l":
+        content = os.readlink(path)
+    mode = 0o777 if kind == "l" else stat.S_IMODE(status.st_mode)
+    return Entry(kind, mode, f"{status.st_uid}:{status.st_gid}", size, time, content, ",".join(attributes))
+
+
+_KINDS: Final = {stat.S_IFREG: "f", stat.S_IFDIR: "d", stat.S_IFLNK: "l", stat.S_IFIFO: "p", stat.S_IFCHR: "w"}
+
+
+def read_entries(file: Path) -> dict[str, Entry]:
+    """What `files` beside a layer or an image says."""
+    entries = {}
+    with open(file, encoding="utf-8") as lines:
+        for line in lines:
+            kind, mode, *rest = line.split()
+            owner, size, time, content, attributes, path = map(_unescaped, rest)
+            if path != "." and not {"", ".", ".."}.isdisjoint(path.split("/")):  # it would get round links above it
+                raise PreparationError(f"{file} names `{path}`, which vagga never writes; remove it and build again")
+            entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)
+    return entries
+
+
+def _escaped(text: str) -> str:
+    r"""Blanks, backslashes and what cannot be printed as \ooo, byte by byte; a lone `-` too, which means nothing."""
+    if text == "-":
+        return r"\055"
+    return _ESCAPED.sub(lambda found: "".join(f"\\{byte:03o}" for byte in os.fsencode(found[0])), text)
+
+
+def _unescaped(field: str) -> str:
+    if field == "-":
+        return ""
+    if "\\" not in field:
+        return field
+    plain = re.sub(rb"\\([0-7]{3})", lambda found: bytes([int(found[1], 8)]), os.fsencode(field))
+    return os.fsdecode(plain)
+
+
+# From layers to a plain directory
+
+
+@dataclass(frozen=True, slots=True)
+class Merged:
+    """Every path of an image: what is there, and in which layer's directory."""
+
+    entries: Mapping[str, tuple[Entry, Path]]
+
+    @property
+    def size(self) -> int:
+        return sum(entry.size for entry, _ in self.entries.values())
+
+    def text(self) -> str:
+        """`files` of the image."""
+        return "".join(entry.line(path) for path, (entry, _) in self.entries.items())
+
+
+def merge(layers: Sequence[Layer]) -> Merged:
+    """The view that an overlay of the layers gives, the lowest first."""
+    result: dict[str, tuple[Entry, Path]] = {}
+    for layer in layers:
+        entries = layer.entries()
+        hidden = {path for path, entry in entries.items() if entry.kind not in "d"}
+        if hidden and result:
+            result = {path: value for path, value in result.items() if not _is_below(path, hidden)}
+        for path, entry in entries.items():
+            if entry.kind == "w":
+                result.pop(path, None)
+            else:
+                result[path] = (entry._replace(kind="d") if entry.kind == "o" else entry, layer.diff)
+    return Merged({path: result[path] for path in sorted(result, key=lambda path: (path != ".", os.fsencode(path)))})
+
+
+def _is_below(path: str, hidden: set[str]) -> bool:
+    """Is one of the directories above the path hidden?"""
+    at = path.rfind("/")
+    while at > 0:
+        if path[:at] in hidden:
+            return True
+        at = path.rfind("/", 0, at)
+    return False
+
+
+def flatten(merged: Merged, into: Path) -> None:
+    """Make the view real: new directories; files are reflinks, else hard links to those of the layers, else copies."""
+    directories = []
+    copied: dict[tuple[int, int], str] = {}  # links between files of one layer are kept, also among copies
+    can_clone = _can_clone(merged, into.parent)
+    with contextlib.closing(_Sources()) as sources:
+        for path, (entry, diff) in merged.entries.items():
+            target = str(into) if path == "." else f"{into}/{path}"
+            if entry.kind == "d":
+                os.mkdir(target, 0o700)
+                directories.append((diff, path, target))
+            elif can_clone or not _linked(sources.find(diff, path), target):
+                _copy(sources.find(diff, path), target, copied)
+        for diff, path, target in reversed(directories):
+            source = sources.find(diff, path)
+            _copy_look(source, target, os.lstat(source))
+
+
+class _Sources:
+    """Finds files of layers. A layer may lie, if it came with a project: no link on the way to a file is followed."""
+
+    def __init__(self) -> None:
+        self._parent: tuple[Path, str] | None = None
+        self._fd = -1
+
+    def find(self, diff: Path, path: str) -> str:
+        """A path that holds until the next call."""
+        parent, _, name = path.rpartition("/")
+        if self._parent != (diff, parent):
+            self.close()
+            self._fd = rooted_paths.open_beneath_no_symlinks(diff, parent or ".", os.O_PATH | os.O_DIRECTORY)
+            self._parent = diff, parent
+        return f"/proc/self/fd/{self._fd}/{name}"
+
+    def close(self) -> None:
+        if self._parent is not None:
+            os.close(self._fd)
+            self._parent = None
+
+
+def _linked(source: str, target: str) -> bool:
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except OSError as error:
+        if error.errno not in (errno.EXDEV, errno.EMLINK, errno.EPERM):
+            raise
+        return False
+    return True
+
+
+def _can_clone(merged: Merged, directory: Path) -> bool:
+    for path, (entry, diff) in merged.entries.items():
+        if entry.kind == "f" and entry.size:
+            probe = directory / "probe"
+            with open(f"{diff}/{path}", "rb") as source, open(probe, "wb") as target:
+                try:
+                    fcntl.ioctl(target, _FICLONE, source.fileno())
+                    return True
+                except OSError:
+                    return False
+                finally:
+                    probe.unlink()
+    return False
+
+
+def _copy(source: str, target: str, copied: dict[tuple[int, int], str]) -> None:
+    status = os.lstat(source)
+    first = copied.setdefault((status.st_dev, status.st_ino), target)
+    if first != target:
+        os.link(first, target, follow_symlinks=False)
+        return
+    copy_one(source, target, status)
+
+
+def copy_one(source: str, target: str, status: os.stat_result) -> None:
+    """One file, link or pipe with owner, mode, time and attributes."""
+    if stat.S_ISLNK(status.st_mode):
+        os.symlink(os.readlink(source), target)
+    elif stat.S_ISFIFO(status.st_mode):
+        os.mkfifo(target)
+    else:
+        shutil.copyfile(source, target, follow_symlinks=False)  # reflinks where the file system can
+    _copy_look(source, target, status)
+
+
+def _copy_look(source: str, target: str, status: os.stat_result) -> None:
+    os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
+    if not stat.S_ISLNK(status.st_mode):
+        os.chmod(target, stat.S_IMODE(status.st_mode))
+        for name in os.listxattr(source):
+            if not name.startswith(_OVERLAY_PREFIX):
+                os.setxattr(target, name, os.getxattr(source, name))
+    os.utime(target, ns=(status.st_mtime_ns, status.st_mtime_ns), follow_symlinks=False)
+
+
+def walk_files(root: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Every entry below a directory, relative, in byte order of the whole paths."""
+    paths = []
+    for directory, names, files in os.walk(root):
+        inner = os.path.relpath(directory, root)
+        paths += [name if inner == "." else f"{inner}/{name}" for name in (*names, *files)]
+    for path in sorted(paths, key=os.fsencode):
+        yield path, os.lstat(root / path)

@@ -1,0 +1,1 @@
+"""Build inputs: project files and their digests, downloads and archives."""

@@ -1,0 +1,221 @@
+"""The files of the project that images are made of: which a step selects, and what is in them.
+
+Whatever was looked at is remembered, so that a kept plan can say later whether anything has changed.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import stat
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from manor.kernel import rooted_paths
+from manor.kernel.files import write_whole
+from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
+from manor.vagga.inputs.file_selection import Selection
+from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory
+
+if TYPE_CHECKING:
+    from manor.vagga.warm_start.plan_cache import State
+
+ENTRIES_MAX: Final = 200_000
+BLOCK_BYTES: Final = 1 << 20
+TEXT_BYTES_MAX: Final = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """One selected file, link or directory.
+
+    Attributes:
+        path: relative to what was selected from; empty for that itself.
+        place: relative to the project, without links.
+    """
+
+    path: str
+    place: str
+    stat: os.stat_result
+
+    @property
+    def kind(self) -> int:
+        """S_IFREG, S_IFDIR or S_IFLNK."""
+        return stat.S_IFMT(self.stat.st_mode)
+
+
+class ProjectFiles:
+    """The project as its images see it. `watched`: every file and directory that was looked at, and how it was."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.watched: dict[str, State] = {}
+        self._digests = DigestCache()
+        self._texts: dict[str, str] = {}
+
+    def select(self, path: str, selection: Selection) -> list[Found]:
+        """What is selected below a path of the project, in the byte order of the paths; the path itself first.
+
+        Raises UnknownVersion when it does not exist (yet), ConfigurationError when a link leads out of the project.
+        """
+        place = self._real(path)
+        top = Found("", place, self._looked_at(place))
+        if not stat.S_ISDIR(top.stat.st_mode):
+            return [top]
+        return [top, *sorted(self._walk(place, "", selection), key=lambda found: os.fsencode(found.path))]
+
+    def _walk(self, directory: str, prefix: str, selection: Selection) -> Iterator[Found]:
+        with os.scandir(self.root / directory) as entries:
+            for entry in entries:
+                path, place = prefix + entry.name, os.path.normpath(f"{directory}/{entry.name}")
+                is_directory = entry.is_dir(follow_symlinks=False)
+                if not is_directory and not selection.takes(path, is_directory=False):
+                    continue
+                enters = is_directory and selection.enters(path)
+                if is_directory and not enters and not selection.takes(path, is_directory=True):
+                    continue
+                status = entry.stat(follow_symlinks=False)
+                self._remember(place, status)
+                below = list(self._walk(place, path + "/", selection)) if enters else []
+                if below or selection.takes(path, is_directory=is_directory):
+                    yield Found(path, place, status)
+                    yield from below
+
+    def content(self, found: Found) -> str:
+        """The digest of a file's content, or the target of a link."""
+        shown = self.root / found.place
+        target = os.readlink(shown) if found.kind == stat.S_IFLNK else ""
+        for text, what in ((found.path, "name"), (target, "target")):
+            try:
+                text.encode()
+            except UnicodeEncodeError:
+                raise PreparationError(f"the {what} of {os.fsencode(shown)!r} is not UTF-8; give it another") from None
+        if found.kind == stat.S_IFLNK:
+            return target
+        if found.kind == stat.S_IFREG:
+            return self._digests.digest(found.stat, lambda: self.open(found.place))
+        raise PreparationError(f"{shown} is neither file, link nor directory; leave it out by a rule")
+
+    def open(self, place: str) -> int:
+        """A descriptor of a file that `select` has found; a link put there meanwhile is refused."""
+        return rooted_paths.open_beneath_no_symlinks(self.root, place, os.O_RDONLY | os.O_NONBLOCK)
+
+    def text(self, path: str) -> str:
+        """A small text file; read once, so that what counts is what is used. Raises UnknownVersion."""
+        if path not in self._texts:
+            content = rooted_paths.read_inside(self.root, self.behind_links(path).place, TEXT_BYTES_MAX)
+            self._texts[path] = content.decode(errors="replace")
+        return self._texts[path]
+
+    def save(self) -> None:
+        """Keep what was learnt about contents for the next call."""
+        self._digests.save()
+
+    def behind_links(self, path: str) -> Found:
+        """A single file or directory; a link stands for what it leads to. Raises as `select`."""
+        path = os.path.normpath(path)
+        self._looked_at(self._real(path))  # the link may lead elsewhere one day
+        place = self._real(path, follow=True)
+        return Found("", place, self._looked_at(place))
+
+    def _real(self, path: str, *, follow: bool = False) -> str:
+        """The path without the links on its way; follow: and at its end."""
+        last = "" if follow else os.path.basename(path)
+        try:
+            descriptor = rooted_paths.open_beneath(self.root, path[: len(path) - len(last)] or ".", os.O_PATH)
+        except FileNotFoundError as error:
+            self.watched[str(self.root / path)] = None
+            raise UnknownVersion(path) from error
+        except NotADirectoryError as error:
+            raise UnknownVersion(path) from error
+        except OSError as error:
+            if error.errno == errno.EXDEV:
+                raise ConfigurationError(
+                    f"a symbolic link on the way to `{path}` leads out of the project; copy the files into it,"
+                    " or name them in `external-volumes` of your settings"
+                ) from None
+            raise
+        try:
+            directory = os.readlink(f"/proc/self/fd/{descriptor}")
+        finally:
+            os.close(descriptor)
+        return os.path.normpath(os.path.join(os.path.relpath(directory, self.root), last))
+
+    def _looked_at(self, place: str) -> os.stat_result:
+        try:
+            status = os.lstat(self.root / place)
+        except (FileNotFoundError, NotADirectoryError) as error:
+            self.watched[str(self.root / place)] = None
+            raise UnknownVersion(place) from error
+        self._remember(place, status)
+        return status
+
+    def _remember(self, place: str, status: os.stat_result) -> None:
+        self.watched[os.path.join(self.root, place) if place != "." else str(self.root)] = (
+            status.st_ino, status.st_size, status.st_mode, status.st_mtime_ns, status.st_ctime_ns,
+        )  # fmt: skip
+
+
+class _Known(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+    digest: str
+
+
+class DigestCache:
+    """Digests of files, kept in the user's cache by device and inode.
+
+    One is believed only while size and times agree, and if both times lay two seconds back when it was taken: a file
+    changed later within the same tick of the clock would look the same. A damaged cache is ignored.
+    """
+
+    def __init__(self) -> None:
+        place = cache_directory()
+        self._file = Path(place, "digests") if place else None
+        self._known: dict[str, _Known] | None = None
+        self._learnt: dict[str, _Known] = {}
+
+    def digest(self, status: os.stat_result, opened: Callable[[], int]) -> str:
+        """SHA-256 of a regular file's content. Args: its lstat; what opens it."""
+        if self._known is None:
+            self._known = self._read()
+        name = f"{status.st_dev:x}:{status.st_ino:x}"
+        known = self._known.get(name) or self._learnt.get(name)
+        if known is not None and (known.size, known.mtime_ns, known.ctime_ns) == _times(status):
+            return known.digest
+        began_ns = time.time_ns()
+        with open(opened(), "rb", buffering=0) as file:
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+            seen = os.fstat(file.fileno())
+        if _times(seen) == _times(status) and max(_times(seen)[1:]) + SETTLED_NS <= began_ns:
+            self._learnt[name] = _Known(*_times(seen), digest)
+        return digest
+
+    def save(self) -> None:
+        if not self._learnt or self._file is None:
+            return
+        merged = {**self._read(), **self._learnt}
+        for old in list(merged)[: max(0, len(merged) - ENTRIES_MAX)]:
+            del merged[old]
+        try:
+            write_whole(self._file, msgspec.msgpack.encode(merged), mode=0o600)
+        except OSError:
+            return  # the next run reads the files again
+        self._known, self._learnt = merged, {}
+
+    def _read(self) -> dict[str, _Known]:
+        try:
+            return msgspec.msgpack.decode(self._file.read_bytes(), type=dict[str, _Known]) if self._file else {}
+        except (OSError, msgspec.MsgspecError):
+            return {}
+
+
+def _times(status: os.stat_result) -> tuple[int, int, int]:
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -1,0 +1,1 @@
+"""Project configuration: the schema of vagga.yaml and its loader."""

@@ -1,0 +1,195 @@
+"""The project and its configuration: main file, mixins, local file, settings; read, merged and checked as a whole."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+
+import msgspec
+
+from manor import VERSION
+from manor.config.dialect import VAGGA
+from manor.config.errors import ConfigError, Position, Problem
+from manor.config.loader import Document, load, parse, read_bounded
+from manor.config.units import Pattern
+from manor.vagga import settings as settings_of
+from manor.vagga.errors import ConfigurationError, warn
+from manor.vagga.project.config import AnyCommand, Container, Name, reference_problems
+from manor.vagga.settings import ProjectSettings, Settings
+from manor.vagga.warm_start.plan_cache import MARKS, project_above, state
+
+if TYPE_CHECKING:
+    from manor.vagga.warm_start.plan_cache import State
+
+MAIN_FILE, LOCAL_FILE = MARKS
+T = TypeVar("T")
+MixinPath = Annotated[str, Pattern(r"(?!/)(?!(.*/)?\.\.(/|$)).+", "write a path below this file, without `..`")]
+
+
+class Config(msgspec.Struct, frozen=True, kw_only=True):
+    """One file: the main file, a mixin, or the local file."""
+
+    containers: dict[Name, Container] = {}
+    commands: dict[Name, AnyCommand] = {}
+    mixins: tuple[MixinPath, ...] = ()
+    minimum_vagga: str | None = None
+
+
+@dataclass
+class Project:
+    """A project as it is configured.
+
+    Attributes:
+        root: without symbolic links in it; /work inside of every container.
+        inner: where the caller stands, relative to the root; empty in the root itself.
+        origins: `containers.NAME`, `commands.NAME` -> the file it comes from.
+        watched: every file that was read or looked for, and how it was.
+        left_out: mixins that could not be read; what they name is not known.
+    """
+
+    root: Path
+    inner: str
+    containers: dict[str, Container] = field(default_factory=dict)
+    commands: dict[str, AnyCommand] = field(default_factory=dict)
+    origins: dict[str, str] = field(default_factory=dict)
+    settings: Settings = field(default_factory=Settings)
+    watched: dict[str, State] = field(default_factory=dict)
+    left_out: list[str] = field(default_factory=list)
+
+
+def find_project() -> tuple[Path, str]:
+    """Root and the caller's place in it. ConfigurationError when there is none up to `/`."""
+    try:
+        here = os.getcwd()
+    except FileNotFoundError:
+        raise ConfigurationError("the current directory has been deleted; change into another one") from None
+    root = project_above(here)
+    for directory in (Path(here), *Path(here).parents):
+        if (directory / "vagga.yml").exists():
+            warn(f"{directory / 'vagga.yml'} is not read; the right name is `vagga.yaml`")
+        if str(directory) == root:
+            return directory, "" if str(directory) == here else os.path.relpath(here, directory)
+    raise ConfigurationError(
+        f"no vagga.yaml in {here} or any directory above; change into a project, or begin one with `vagga _new`"
+    )
+
+
+def read_project() -> Project:
+    """All there is to know. ConfigError or ConfigurationError if it cannot be used."""
+    root, inner = find_project()
+    files = _Files(Project(root, inner))
+    documents: list[tuple[str, Document[Config]]] = []
+    for name in (MAIN_FILE, LOCAL_FILE):
+        if files.is_there(root / name):
+            documents += files.collect(root / name)
+    project = files.project
+    by_name: dict[tuple[str, str], Document[Config]] = {}
+    for shown, document in documents:
+        project.containers |= document.value.containers
+        project.commands |= document.value.commands
+        for kind in ("containers", "commands"):
+            for name in getattr(document.value, kind):
+                project.origins[f"{kind}.{name}"] = shown
+                by_name[kind, name] = document
+    problems = [
+        by_name[str(path[0]), str(path[1])].problem(path, text)
+        for path, text in reference_problems(project.containers, project.commands)
+    ]
+    if problems:
+        raise ConfigError(problems)
+    project.settings = files.settings()
+    return project
+
+
+class _Files:
+    """Reads files and remembers them."""
+
+    def __init__(self, project: Project) -> None:
+        self.project = project
+
+    def is_there(self, path: Path) -> bool:
+        self._watch(path)
+        return path.is_file()
+
+    def _watch(self, path: Path) -> None:
+        """A link, and what it leads to."""
+        for place in {str(path), os.path.realpath(path)}:
+            self.project.watched.setdefault(place, state(place))
+
+    def shown(self, path: Path) -> str:
+        """As the caller would write it: relative to where they stand if it lies below, else absolute."""
+        here = self.project.root / self.project.inner
+        return str(path.relative_to(here)) if path.is_relative_to(here) else str(path)
+
+    def read(self, path: Path, into: type[T], *, in_project: bool = True) -> Document[T]:
+        """One file; what it includes is remembered as well, and may not lie outside of the project."""
+        shown = self.shown(path)
+        self._watch(path)
+        if in_project:
+            self._refuse_outside(path, shown)
+        parsed = parse(read_bounded(path, shown, VAGGA), shown, VAGGA, warn=_warn, root=path.parent, path=path)
+        for file in (*parsed.files, *parsed.directories):
+            self._watch(file)
+            if in_project:
+                self._refuse_outside(file, shown)
+        too_old = _too_old(parsed.option("minimum-vagga") if into is Config else None)
+        try:
+            document = parsed.load(into)
+        except ConfigError as error:
+            raise ConfigError([*too_old, *error.problems]) from None
+        if too_old:
+            raise ConfigError(too_old)
+        return document
+
+    def _refuse_outside(self, path: Path, shown: str) -> None:
+        real = Path(os.path.realpath(path))
+        if not real.is_relative_to(self.project.root):
+            text = f"`{self.shown(path)}` is a link that leads out of the project, to {real}; copy the file into it"
+            raise ConfigError([Problem(Position(shown, 1, 1), text)])
+
+    def collect(self, path: Path, being_read: tuple[Path, ...] = ()) -> list[tuple[str, Document[Config]]]:
+        """A file and its mixins, the weakest first: its own things win, then those of later mixins."""
+        document = self.read(path, Config)
+        found: list[tuple[str, Document[Config]]] = []
+        for mixin in document.value.mixins:
+            inner = path.parent / mixin
+            if inner in (*being_read, path):
+                continue
+            try:
+                found += self.collect(inner, (*being_read, path))
+            except ConfigError as error:
+                warn(f"a mixin is left out: {error.problems[0]}")
+                self.project.left_out.append(mixin)
+        return [*found, (self.shown(path), document)]
+
+    def settings(self) -> Settings:
+        """Of the user, of the environment, of the project; the later ones win."""
+        sources: list[Settings] = []
+        user, here = settings_of.user_file(), self.project.root / settings_of.PROJECT_FILE
+        if self.is_there(user):
+            sources.append(self.read(user, Settings, in_project=False).value)
+        if text := os.environ.get(settings_of.VARIABLE):
+            sources.append(load(text.encode(), settings_of.VARIABLE, Settings, VAGGA, warn=_warn).value)
+        if self.is_there(here):
+            sources.append(self.read(here, ProjectSettings).value)
+        return settings_of.merged(sources)
+
+
+def _warn(problem: Problem) -> None:
+    warn(str(problem))
+
+
+def _too_old(minimum: tuple[str, Position] | None) -> list[Problem]:
+    """The first problem of a file that needs a newer vagga, whatever else is wrong in it."""
+    if minimum is None or _numbers(VERSION) >= _numbers(minimum[0]):
+        return []
+    return [Problem(minimum[1], f'upgrade vagga to at least "{minimum[0]}"; this one is {VERSION}')]
+
+
+def _numbers(version: str) -> list[int]:
+    """`1.0.0.dev0` -> 1, 0, 0."""
+    found: Final = re.match(r"v?([0-9]+(?:\.[0-9]+)*)", version)
+    return [int(part) for part in found[1].split(".")] if found else []

@@ -1,0 +1,1 @@
+"""Running commands: launch plans, command arguments, `!Supervise` and its network."""

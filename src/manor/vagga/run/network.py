@@ -1,0 +1,248 @@
+"""The private network of a `!Supervise`: a bridge, a namespace for each node, who reaches whom; without privilege.
+
+A process of ours, the *holder*, has a user namespace where this is allowed, and a network namespace with the bridge.
+Containers join both before they lose their rights, so nobody inside can change anything. Who reaches whom is one table
+of nftables on the bridge, replaced as a whole: a cut holds for connections that exist, too. Bridge commands ask for it
+by a pipe in a directory that only they see; it needs no more of their image than a shell.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import signal
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from manor.config.errors import ManorError
+from manor.container.launch import INIT, Surroundings
+from manor.container.plan import Plan
+from manor.kernel import namespaces, netlink
+from manor.kernel.files import remove_tree
+from manor.vagga.build.user_namespace import Ask, on_stage
+from manor.vagga.errors import PreparationError
+from manor.vagga.id_ranges import Maps
+from manor.vagga.project.config import BRIDGE, NETWORK, Command
+from manor.vagga.run.invocation import listen
+
+NFT: Final = "/usr/sbin/nft"
+NFT_TIMEOUT_S: Final = 30.0
+BLOCK_BYTES: Final = 65536
+ANSWERS_BYTES: Final = 1 << 20  # more than a pipe holds
+ACCEPT_AGAIN_S: Final = 0.1
+TOOLS: Final = "/run/vagga"  # in bridge commands
+OWN_HOST: Final = "127.0.0.1 localhost\n"
+
+SCRIPT: Final = f"""\
+#!/bin/sh
+# asks the vagga that supervises this command
+[ "$1" = _network ] || {{ echo 'vagga: in a bridge command only `vagga _network` works' >&2; exit 2; }}
+shift
+echo "$*" > {TOOLS}/question
+{{
+    read -r status lines
+    while [ "$lines" -gt 0 ]; do read -r line; echo "$line"; lines=$((lines - 1)); done
+}} < {TOOLS}/answer
+exit "$status"
+"""
+
+Pairs = set[tuple[str, str]]
+
+
+class WrongQuestion(ValueError):
+    """Wrong usage of `vagga _network`."""
+
+
+def connections(nodes: Sequence[str], words: Sequence[str]) -> Pairs:
+    """Which nodes reach each other after `vagga _network WORDS`. LookupError for an unknown node."""
+    action, names = (words[0], words[1:]) if words else ("", ())
+    clusters = [list(group) for is_mark, group in itertools.groupby(names, lambda name: name == "--") if not is_mark]
+    for name in itertools.chain(*clusters):
+        if name not in nodes:
+            raise LookupError(f"there is no node `{name}`; known: {', '.join(nodes)}")
+    if action == "fullmesh" and not names:
+        clusters = [list(nodes)]
+    elif action == "isolate" and names and "--" not in names:
+        clusters = [[name for name in nodes if name not in names]]
+    elif action == "disjoint" and clusters:
+        if sorted(itertools.chain(*clusters)) != sorted(nodes):
+            raise WrongQuestion("`disjoint` names each node exactly once; use `split` for anything else")
+    elif not (action == "split" and clusters):
+        raise WrongQuestion(
+            "usage: vagga _network fullmesh | isolate NODE… | disjoint A B -- C D … | split A B -- B C … | status"
+        )
+    return {(a, b) for cluster in clusters for a in cluster for b in cluster if a != b}
+
+
+def ruleset(ports: Mapping[str, str], allowed: Pairs) -> str:
+    """For nft: forget what holds, and let only these pass the bridge. ports: node -> its link on the bridge."""
+    pairs = ", ".join(f'"{ports[a]}" . "{ports[b]}"' for a, b in sorted(allowed))
+    accept = f"meta iifname . meta oifname {{ {pairs} }} accept" if pairs else ""
+    chain = f"chain forward {{\n type filter hook forward priority 0; policy drop;\n {accept}\n }}"
+    return f"table bridge vagga {{ }}\ndelete table bridge vagga\ntable bridge vagga {{\n {chain}\n}}\n"
+
+
+@dataclass(slots=True)
+class Network:
+    """The network while it is there, as the supervising vagga sees it.
+
+    Attributes:
+        user, bridge, nodes: descriptors of namespaces.
+        question: a pipe; readable when a bridge command wants something.
+    """
+
+    user: int
+    bridge: int
+    nodes: dict[str, int]
+    directory: Path
+    hosts: str
+    question: int = -1
+    answer: int = -1
+    _allowed: Pairs = field(default_factory=set)
+
+    def open(self) -> None:
+        """The directory for bridge commands; at first all nodes reach each other."""
+        (self.directory / "bin").mkdir()
+        (self.directory / "hosts").write_text(self.hosts)
+        (self.directory / "bin/vagga").write_text(SCRIPT)
+        (self.directory / "bin/vagga").chmod(0o755)
+        for name in ("question", "answer"):
+            os.mkfifo(self.directory / name)
+            setattr(self, name, os.open(self.directory / name, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC))
+        self._apply(connections(list(self.nodes), ["fullmesh"]))
+
+    def surroundings(self, name: str, plan: Plan, around: Surroundings, hostname: str) -> None:
+        """Let a container be a node, or stand beside the bridge. Others keep the network of the host."""
+        around.ids, around.joins = None, self.user
+        around.network = self.nodes.get(name, self.bridge)
+        hosts = ("read-only", (str(self.directory), "hosts"), "/etc/hosts", 0, 0)
+        plan["mounts"] = [hosts if mount[2] == "/etc/hosts" else mount for mount in plan["mounts"]]  # type: ignore[misc]
+        plan["namespaces"] = ("uts",)
+        plan["hostname"] = hostname
+        if name not in self.nodes:
+            plan["mounts"] = [*plan["mounts"], ("writable", (str(self.directory), ""), TOOLS, 0, 0)]
+            words = [
+                f"PATH={TOOLS}/bin:{word[5:]}" if word.startswith("PATH=") else word for word in plan["environment"]
+            ]
+            plan["environment"] = words
+
+    def obey(self) -> None:
+        """Answer a bridge command."""
+        for line in os.read(self.question, BLOCK_BYTES).decode(errors="replace").splitlines():
+            words, nodes = line.split(), list(self.nodes)
+            try:
+                if words != ["status"]:
+                    self._apply(connections(nodes, words))
+                said = [f"{a}: {' '.join(b for b in nodes if (a, b) in self._allowed) or '-'}" for a in nodes]
+                status, said = 0, said if words == ["status"] else []
+            except WrongQuestion as error:
+                status, said = 2, [f"vagga: {error}"]
+            except LookupError as error:
+                status, said = 1, [f"vagga: {error.args[0]}"]
+            except (ManorError, OSError, subprocess.SubprocessError) as error:  # the others go on as they are
+                status, said = 1, f"vagga: {error}".splitlines()
+            answer = "\n".join([f"{status} {len(said)}", *said, ""]).encode()
+            try:
+                os.write(self.answer, answer)
+            except BlockingIOError:  # full of answers that nobody has waited for
+                os.read(self.answer, ANSWERS_BYTES)
+                os.write(self.answer, answer)
+
+    def _apply(self, allowed: Pairs) -> None:
+        ports = {name: f"node{number}" for number, name in enumerate(self.nodes)}
+        result = subprocess.run(
+            [INIT, "--before", "--join", str(self.user), "--network", str(self.bridge), "--", NFT, "-f", "-"],
+            input=ruleset(ports, allowed).encode(),
+            capture_output=True,
+            pass_fds=(self.user, self.bridge),
+            timeout=NFT_TIMEOUT_S,
+            check=False,
+        )
+        if result.returncode != 0:
+            said = result.stderr.decode(errors="replace").strip()
+            raise PreparationError(
+                f"nftables refuses the rules of the bridge: {said}; is the package `nftables` installed?"
+            )
+        self._allowed = allowed
+
+
+def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Network], int]) -> int:
+    """Make the network for the children that have an address, call `run`, and take all away again."""
+    nodes = {name: child.network for name, child in children.items() if child.network is not None}
+    ports = [(listen(str(out)), node.ip, inner) for node in nodes.values() for out, inner in node.ports.items()]
+    hosts = OWN_HOST + "".join(f"{node.ip} {node.hostname or name}\n" for name, node in nodes.items())
+    directory = Path(tempfile.mkdtemp(prefix="vagga-network-"))
+
+    def hold(ask: Ask) -> Any:
+        """On the stage: it holds the namespaces until the answer comes."""
+        for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(ending, signal.SIG_IGN)
+        namespaces.unshare(namespaces.NEWNET)
+        netlink.set_up("lo")
+        netlink.create_bridge("bridge", f"{BRIDGE}/{NETWORK.prefixlen}")
+        made = {}
+        for number, (name, node) in enumerate(nodes.items()):
+            made[name] = fd = namespaces.new_network_namespace()
+            netlink.create_veth(f"node{number}", "eth0", fd, "bridge")
+            netlink.configure(fd, "eth0", f"{node.ip}/{NETWORK.prefixlen}")
+        for listening, address, port in ports:
+            threading.Thread(target=_forward, args=(listening, address, port), daemon=True).start()
+        return ask([os.getpid(), made])
+
+    def answer(question: Any) -> int:
+        pid, made = question
+        with contextlib.ExitStack() as held:
+
+            def opened(name: str) -> int:
+                fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)
+                held.callback(os.close, fd)
+                return fd
+
+            inner = {name: opened(f"fd/{fd}") for name, fd in made.items()}
+            network = Network(opened("ns/user"), opened("ns/net"), inner, directory, hosts)
+            network.open()
+            held.callback(os.close, network.question)
+            held.callback(os.close, network.answer)
+            return run(network)
+
+    try:
+        return int(on_stage(maps, hold, answer))
+    finally:
+        remove_tree(directory)
+        for listening, _, _ in ports:
+            os.close(listening)
+
+
+def _forward(listening: int, address: str, port: int) -> None:
+    """From a port of the host to one of a node: the socket listens there, and we are here."""
+    with socket.socket(fileno=os.dup(listening)) as server:
+        while True:
+            try:
+                outer, _ = server.accept()
+            except OSError:  # such as too many connections; some will end
+                time.sleep(ACCEPT_AGAIN_S)
+                continue
+            threading.Thread(target=_connect, args=(outer, address, port), daemon=True).start()
+
+
+def _connect(outer: socket.socket, address: str, port: int) -> None:
+    with outer, contextlib.suppress(OSError), socket.create_connection((address, port)) as inner:
+        back = threading.Thread(target=_pump, args=(inner, outer), daemon=True)
+        back.start()
+        _pump(outer, inner)
+        back.join()
+
+
+def _pump(source: socket.socket, target: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        while block := source.recv(BLOCK_BYTES):
+            target.sendall(block)
+        target.shutdown(socket.SHUT_WR)

@@ -1,0 +1,420 @@
+"""From a command and an image to a plan for the launcher: plain data, made without running anything.
+
+What a command needs on disk, such as a persistent volume or a mount point that the image lacks, is made on the way if
+it is missing. The image itself is never touched: missing mount points lie in a directory of their own, laid over it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Literal
+
+from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, Source
+from manor.container.seccomp import NO_TYPING, filter_file
+from manor.kernel import rooted_paths
+from manor.vagga.build.cache_keys import digest
+from manor.vagga.build.image_lookup import Images
+from manor.vagga.build.user_namespace import on_stage
+from manor.vagga.errors import ConfigurationError, SetupError
+from manor.vagga.id_ranges import Maps
+from manor.vagga.image_store.store import LAST_USE, Image, in_cache
+from manor.vagga.inputs.path_rules import normal
+from manor.vagga.project.config import CMDLINE, Command
+from manor.vagga.project.volumes import DEFAULTS, Persistent, Volume
+from manor.vagga.settings import expanded
+from manor.vagga.steps.build_root import HOST_FILES, PATH
+from manor.vagga.warm_start.plan_cache import cache_directory, state
+from manor.vagga.warm_start.runner import VIEW
+
+if TYPE_CHECKING:
+    from manor.vagga.warm_start.runner import CommandPlan
+
+TEXT_BYTES_MAX: Final = 1 << 20
+EMPTY: Final = "empty"  # beside the places where views are mounted
+
+
+class Planner:
+    """Plans one command in one image, which is there. Also finds what its volumes show."""
+
+    def __init__(self, images: Images, name: str, command: Command, lower: Sequence[Path] | None = None) -> None:
+        """lower: directories that make another root than the image's, from the uppermost down."""
+        self._images = images
+        self._store = images.store
+        self._store.create()  # parts of it may have been deleted
+        self._project = images.project
+        self._name = name
+        self._command = command
+        self._container = images.project.containers[command.container]
+        self._maps = images.maps(command.container)
+        self._writable = command.write_mode == "transient-overlay" or lower is not None
+        self._label = command.container
+        if lower is None:
+            image = _must_be_there(images, command.container)
+            self._label, lower = image.directory.name, [image.root]
+        self._roots = list(lower)
+        self._overlays: list[tuple[str, str, list[Source]]] = []
+        self._views = 0
+        self._in_use = [str(root.parent / LAST_USE) for root in self._roots]
+        self.volumes = {
+            **DEFAULTS,
+            **{normal(path): volume for path, volume in self._container.volumes.items()},
+            **{normal(path): volume for path, volume in command.volumes.items()},
+        }
+
+    def plan(self, words: Sequence[str] | None = None) -> CommandPlan:
+        """Args: what to run instead of the command's own `run`."""
+        command = self._command
+        self._check_ids()
+        mounts = self._mounts()
+        container = Plan(
+            overlays=self._overlays,
+            mounts=mounts,
+            argv=list(words) if words else self._words(),
+            filters=[self._filter()],
+            user=(command.user_id, command.group_id, *command.supplementary_gids),
+            ids=self._further_ids(),
+            capabilities=USUAL_CAPABILITIES if command.user_id == 0 else 0,
+            namespaces=("network",) if command.isolate_network else (),
+            group="caller",
+            wait_all=command.pid1mode == "wait-all-children",
+        )
+        work_dir = command.work_dir
+        return {
+            "name": self._name,
+            "container": container,
+            "ids": self._maps.texts,
+            "takes_words": words is None and command.takes_arguments,
+            "directory": None if work_dir is None else os.path.normpath(os.path.join("/work", work_dir)),
+            "weakest": {"TERM": "dumb", "PATH": PATH, "HOME": self._home()},
+            "fixed": {**self._environ_file(mounts), **self._container.environ, **command.environ},
+            "patterns": list(self._project.settings.propagate_environ),
+            "removed": [],
+            "given": {"VAGGA_COMMAND": self._name} if words is None else {},
+            "socket": None,
+            "in_use": self._in_use,
+            "views": [self._store.source(self._view(number)) for number in range(self._views)],
+        }
+
+    def _words(self) -> list[str]:
+        """Program and arguments: a text is run by the container's shell."""
+        run = self._command.run
+        if isinstance(run, str):
+            return [run if word == CMDLINE else word for word in self._container.default_shell]
+        return list(run)
+
+    def _check_ids(self) -> None:
+        """Ids that the container does not know cannot be used."""
+        command, external = self._command, self._command.external_user_id
+        users = [command.user_id if external is None else external]
+        groups = [command.group_id, *command.supplementary_gids]
+        for ids, ranges, option in ((users, self._maps.uids, "uids"), (groups, self._maps.gids, "gids")):
+            for number in ids:
+                if not any(part.inside <= number < part.inside + part.count for part in ranges):
+                    raise SetupError(f"the id {number} is not mapped in the container; add it to `{option}`")
+
+    def _further_ids(self) -> tuple[str, str] | None:
+        """`external-user-id`: one more user namespace, in which the same user has another number."""
+        if self._command.external_user_id is None:
+            return None
+        groups = "".join(f"{part.inside} {part.inside} {part.count}\n" for part in self._maps.gids)
+        return f"{self._command.user_id} {self._command.external_user_id} 1\n", groups
+
+    @staticmethod
+    def _filter() -> str:
+        """Against typing into the terminal that is shared with the caller."""
+        place = cache_directory()
+        return filter_file(NO_TYPING, Path(place, "filters") if place else Path(tempfile.mkdtemp(prefix="vagga-")))
+
+    # What the command sees
+
+    def _mounts(self) -> list[Mount]:
+        places: dict[str, list[Mount]] = {"/sys": [("read-only", ("/sys", ""), "/sys", 0, 0)]}
+        places["/work"] = [("writable", (str(self._project.root), ""), "/work", 0, 0)]
+        for path in HOST_FILES:
+            if os.path.isfile(path):
+                places[path] = [("read-only", (os.path.realpath(path), ""), path, 0, 0)]
+        places |= {path: volume.mounts(path, self) for path, volume in self.volumes.items()}
+        places = {path: self._store.guarded(mounts) for path, mounts in places.items()}
+        ordered = dict(sorted(places.items(), key=lambda item: item[0].split("/")))
+        in_image = self._provide_places(ordered)
+        root = self._root_mount(in_image)
+        return [root, *(mount for mounts in ordered.values() for mount in mounts)]
+
+    def _provide_places(self, places: dict[str, list[Mount]]) -> dict[str, bool]:
+        """Mount points that the image lacks -> are they directories? Those in other mounts are made here."""
+        missing = {}
+        for path, mounts in places.items():
+            above = max((p for p in places if p != path and path.startswith(f"{p}/")), key=len, default=None)
+            is_directory = self._is_directory(mounts[0])
+            if above is None:
+                if path.startswith(("/dev/", "/proc/")):
+                    continue  # these are made anew for each container
+                there = self._look(path)
+                if there is None:
+                    missing[path] = is_directory
+                elif there != is_directory:
+                    kinds = ("a directory", "a file") if is_directory else ("a file", "a directory")
+                    raise SetupError(
+                        f"the mount point `{path}` has to be {kinds[0]} and is {kinds[1]}; change the image"
+                    )
+                continue
+            kind, source, _, _, _ = places[above][0]
+            inner = path[len(above) :].strip("/")
+            outer = os.path.join(*source) if isinstance(source, tuple) else ""
+            if kind == "tmpfs":
+                parents = [inner[:at] for at in range(len(inner)) if inner[at] == "/"]
+                made = [*parents, inner] if is_directory else parents
+                known = {mount[2] for mount in places[above]}
+                places[above] += [
+                    ("directory", None, f"{above}/{name}", 0o755, 0) for name in made if f"{above}/{name}" not in known
+                ]
+            elif kind == "writable" and is_directory:
+                with contextlib.suppress(OSError):  # what cannot be made is told when it is mounted
+                    os.close(rooted_paths.make_directories_inside(outer, inner))
+            elif kind == "read-only" and not os.path.lexists(f"{outer}/{inner}"):
+                text = f"the mount point `{path}` is missing in `{above}`, which is read-only"
+                raise SetupError(f"{text}; create it there")
+        return missing
+
+    @staticmethod
+    def _is_directory(mount: Mount) -> bool:
+        kind, source, _, _, _ = mount
+        return kind == "tmpfs" or (isinstance(source, tuple) and os.path.isdir(os.path.join(*source)))
+
+    def _look(self, path: str) -> bool | None:
+        """Is it a directory in the root? None: it is not there."""
+        for root in self._roots:
+            with contextlib.suppress(OSError):
+                return stat.S_ISDIR(rooted_paths.stat_inside(root, path).st_mode)
+        return None
+
+    def _root_mount(self, missing: Mapping[str, bool]) -> Mount:
+        """The image, read-only; with an overlay where places are missing or it is to be writable."""
+        lower = [self._points(missing), *self._roots] if missing else self._roots
+        if not self._writable and len(lower) == 1:
+            return "read-only", self._store.source(lower[0]), "/", 0, 0
+        return "device", self._overlay(lower, writable=self._writable), "/", 0, 0
+
+    def _view(self, number: int) -> Path:
+        return self._store.transient / f"{self._label}.{VIEW}{number}"
+
+    def _overlay(self, lower: Sequence[Path], *, writable: bool) -> Source:
+        place = self._store.stage / str(len(self._overlays))
+        place.mkdir(parents=True, exist_ok=True)
+        directories = list(lower)
+        options = "userxattr,lowerdir=" + ":".join(f"{{{number}}}" for number in range(len(lower)))
+        if writable:
+            options += f",volatile,upperdir={{{len(lower)}}},workdir={{{len(lower) + 1}}}"
+            directories += [self._view(self._views) / "diff", self._view(self._views) / "work"]
+            self._views += 1
+        self._overlays.append((str(place), options, [self._store.source(path) for path in directories]))
+        return str(place), ""
+
+    def _points(self, missing: Mapping[str, bool]) -> Path:
+        """A directory with these mount points, whose other directories look like those of the image."""
+        name = f"points-{digest([list(map(str, self._roots)), self._maps.texts, dict(missing)])[:16]}"
+        directory = self._store.layers / name
+        if not directory.exists():
+            on_stage(self._maps, lambda _: self._make_points(directory, missing))
+        self._in_use.append(str(directory / LAST_USE))
+        return directory / "diff"
+
+    def _make_points(self, directory: Path, missing: Mapping[str, bool]) -> None:
+        with self._store.unfinished(self._store.layers) as place:
+            (place / "diff").mkdir()
+            _copy_look(self._roots[-1], place / "diff")
+            for path, is_directory in missing.items():
+                words = path.strip("/").split("/")
+                for length in range(1, len(words) + is_directory):
+                    inner = "/".join(words[:length])
+                    there = next((root / inner for root in self._roots if os.path.lexists(root / inner)), None)
+                    if there is not None and there.is_symlink():
+                        raise SetupError(
+                            f"the mount point `{path}` lies behind the link `/{inner}`; add `!EnsureDir {path}`"
+                        )
+                    if not (place / "diff" / inner).exists():
+                        (place / "diff" / inner).mkdir()
+                        if there is not None and there.is_dir():
+                            _copy_look(there, place / "diff" / inner)
+                if not is_directory:
+                    (place / "diff" / path.strip("/")).touch()
+            with contextlib.suppress(OSError):  # somebody else has just made it
+                os.rename(place, directory)
+
+    # What volumes show
+
+    def bound(self, path: str) -> tuple[Literal["device", "writable", "read-only"], Source]:
+        """`/work/…`: looked up without leaving the project; `/volumes/NAME/…`: what the settings allow."""
+        words = path.strip("/").split("/")
+        known = self._project.settings.external_volumes
+        if words[0] == "work":
+            source = self._in_project("/".join(words[1:]), path)
+        elif words[0] == "volumes" and len(words) > 1:
+            if words[1] not in known:
+                raise SetupError(f"the settings name no volume `{words[1]}`; add it to `external-volumes`")
+            source = (os.path.realpath(expanded(known[words[1]])), "/".join(words[2:]))
+        else:
+            raise SetupError(f"`{path}` cannot be bound; only paths below `/work` and `/volumes/NAME` can")
+        place = os.path.join(*source)
+        if not os.path.exists(place):
+            raise SetupError(f"the source of the volume, `{path}`, does not exist; create {place}")
+        mode = os.stat(place).st_mode
+        if stat.S_ISCHR(mode) or stat.S_ISBLK(mode):
+            return "device", source
+        return ("read-only" if Path(place).is_relative_to(self._store.links) else "writable"), source
+
+    def _in_project(self, inner: str, shown: str) -> Source:
+        root = self._project.root
+        try:
+            fd = rooted_paths.open_beneath(root, inner or ".", os.O_PATH)
+        except FileNotFoundError:
+            raise SetupError(f"the source of the volume, `{shown}`, does not exist; create {root / inner}") from None
+        except OSError as error:
+            text = f"`{shown}` leads out of the project by a link; name what it leads to in `external-volumes`"
+            raise SetupError(text if error.errno == errno.EXDEV else f"`{shown}`: {error.strerror}") from None
+        try:
+            return str(root), os.path.relpath(os.readlink(f"/proc/self/fd/{fd}"), root)
+        finally:
+            os.close(fd)
+
+    def cache(self, name: str) -> Source:
+        """Shared with `!CacheDirs` of builds."""
+        return self._store.source(in_cache(self._store.cache, f"shared/{name}"))
+
+    def persistent(self, volume: Persistent) -> Source:
+        """Made with its owner when it is first used; one with an initial command must have been initialised."""
+        final = self._store.volumes / volume.name
+        if not final.exists():
+            if volume.init_command is not None:
+                unfinished = self._store.volumes / f".init.{volume.name}"
+                if volume.name not in self._images.filled_now:  # it may be there all the same, left by a killed one
+                    text = (
+                        f"the volume `{volume.name}` is not initialised; run `vagga {volume.init_command}` by a command"
+                    )
+                    raise SetupError(f"{text} without --no-prerequisites")
+                return self._store.source(unfinished)
+            make_volume(self._images, final, volume, self._maps)
+        return self._store.source(final)
+
+    def image(self, container: str) -> Source:
+        """Another container's."""
+        image = _must_be_there(self._images, container)
+        self._in_use.append(str(image.last_use))
+        return self._store.source(image.root)
+
+    def snapshot(self, container: str | None, path: str) -> Source:
+        """A view of its own on a directory of an image."""
+        image = _must_be_there(self._images, container or self._command.container)
+        self._in_use.append(str(image.last_use))
+        try:
+            fd = rooted_paths.open_inside(image.root, path, os.O_PATH | os.O_DIRECTORY)
+        except OSError as error:
+            text = f"`!Snapshot`: there is no directory `{path}` in the image of `{image.name}` ({error.strerror})"
+            raise SetupError(f"{text}; add `!EnsureDir {path}`") from None
+        try:
+            return self._overlay([Path(os.readlink(f"/proc/self/fd/{fd}"))], writable=True)
+        finally:
+            os.close(fd)
+
+    def nothing(self) -> Source:
+        directory = self._store.stage / EMPTY
+        directory.mkdir(mode=0, parents=True, exist_ok=True)
+        return str(directory.parent), directory.name
+
+    # Texts of the image
+
+    def _home(self) -> str:
+        """What /etc/passwd gives the user, else `/`."""
+        with contextlib.suppress(OSError, StopIteration):
+            root = next(root for root in self._roots if (root / "etc/passwd").exists())
+            text = rooted_paths.read_inside(root, "/etc/passwd", TEXT_BYTES_MAX).decode(errors="replace")
+            for line in text.splitlines():
+                fields = line.split(":")
+                if len(fields) >= 6 and fields[2] == str(self._command.user_id):
+                    return fields[5] or "/"
+        return "/"
+
+    def _environ_file(self, mounts: Sequence[Mount]) -> dict[str, str]:
+        """`NAME=value` lines of a file of the image, of /work or of a volume."""
+        path = self._container.environ_file
+        if path is None:
+            return {}
+        covering = [
+            (at, os.path.join(*source)) for kind, source, at, _, _ in mounts[1:]
+            if isinstance(source, tuple) and kind != "device" and (path == at or path.startswith(f"{at}/"))
+        ]  # fmt: skip
+        at, root = max(covering, key=lambda pair: len(pair[0]), default=("", str(self._roots[0])))
+        try:
+            text = rooted_paths.read_inside(root, path[len(at) :], TEXT_BYTES_MAX).decode(errors="replace")
+        except OSError as error:
+            raise SetupError(f"{path}:1:1: cannot read the environ-file: {error.strerror}; create it") from None
+        host = os.path.normpath(root + path[len(at) :])
+        for place in (host, os.path.realpath(host)):
+            self._project.watched[place] = state(place)
+        return parse_environ_file(text, path)
+
+
+def make_volume(images: Images, final: Path, volume: Persistent, maps: Maps) -> None:
+    """An empty persistent volume with its owner."""
+
+    def work(_: object) -> None:
+        with images.store.unfinished(images.store.volumes) as place:
+            made = place / "volume"
+            made.mkdir(0o755)
+            try:
+                os.chown(made, volume.owner_uid, volume.owner_gid)
+            except OSError:
+                ids = f"{volume.owner_uid}:{volume.owner_gid}"
+                raise SetupError(
+                    f"the owner {ids} of volume `{volume.name}` is not mapped; add it to `uids`, `gids`"
+                ) from None
+            with contextlib.suppress(OSError):  # somebody else has just made it
+                os.rename(made, final)
+
+    on_stage(maps, work)
+
+
+def parse_environ_file(text: str, file: str) -> dict[str, str]:
+    """`NAME=value` lines; blank ones and `#` are skipped, one pair of quotes is taken off a value."""
+    variables = {}
+    for number, line in enumerate(text.splitlines(), start=1):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        name, given, value = line.partition("=")
+        if not given or not name.strip():
+            raise SetupError(
+                f"{file}:{number}:1: no `NAME=value`: `{line.strip()}`; correct the line or comment it out"
+            )
+        value = value.strip()
+        if len(value) >= 2 and value[0] == value[-1] and value[0] in "\"'":
+            value = value[1:-1]
+        variables[name.strip()] = value
+    return variables
+
+
+def _must_be_there(images: Images, name: str) -> Image:
+    images.check_name(name)
+    image = images.store.current(name)
+    if image is None:
+        raise ConfigurationError(f"the image of `{name}` is gone; start again")
+    return image
+
+
+def _copy_look(source: Path, target: Path) -> None:
+    """Owner and mode."""
+    status = source.stat()
+    os.chown(target, status.st_uid, status.st_gid)
+    shutil.copymode(source, target)
+
+
+def needed_images(command: Command, volumes: Mapping[str, Volume]) -> list[str]:
+    """The containers whose images a command uses."""
+    others = [getattr(volume, "container", None) for volume in volumes.values()]
+    return [command.container, *(other for other in others if other)]

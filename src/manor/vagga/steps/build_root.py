@@ -1,0 +1,383 @@
+"""What a build step may do with the root it works on: run programs, write and remove files, use caches.
+
+Paths are those of the container; they are looked up inside the root, so that no symbolic link leads out of it. The
+project at /work is left to programs. They run in namespaces of their own, started by the common launcher.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import signal
+import stat
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from manor.container.launch import LaunchFailed, Surroundings, launch
+from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan
+from manor.kernel import rooted_paths
+from manor.kernel.files import remove_tree
+from manor.vagga.errors import PreparationError, StepFailed, is_quiet
+from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.store import Store, in_cache
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.path_rules import below_work, normal
+from manor.vagga.settings import Settings, expanded
+from manor.vagga.warm_start.runner import PROXIES
+
+PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+OWN: Final = "/run/vagga"  # what is lent to the programs of a step lies here: a tmpfs, so nothing of it is left
+CERTIFICATES: Final = f"{OWN}/certificates.crt"
+CERTIFICATE_VARIABLES: Final = (
+    "CURL_CA_BUNDLE", "GIT_SSL_CAINFO", "NODE_EXTRA_CA_CERTS", "PIP_CERT", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE",
+)  # fmt: skip  # what the usual clients read
+EPOCH_MIN: Final = 315_532_800  # 1980: the oldest time that zip files, and so wheels, know
+LAST_LINES: Final = 50
+SKELETON: Final = ("dev", "etc", "proc", "run", "sys", "tmp", "work")
+HOST_FILES: Final = ("/etc/resolv.conf", "/etc/hosts")
+BLOCK_BYTES: Final = 65536
+
+
+class Guest:
+    """One step's view of the root that is being built.
+
+    Args:
+        root: where the root is mounted, writable.
+        counted: what counts of this step, as its `counts` gave it.
+        fetch: has this step's `fetch` called outside of the stage; gives what it returned.
+        refresh_before: what was made of remote things before this moment has to be made again.
+        image_of: the root of another container's image.
+        is_empty: no step has made files so far.
+        log: where output goes besides standard error.
+    """
+
+    def __init__(
+        self,
+        *,
+        root: Path,
+        store: Store,
+        settings: Settings,
+        state: BuildState,
+        files: ProjectFiles,
+        log: BinaryIO,
+        counted: Mapping[str, Any],
+        fetch: Callable[[], Any],
+        image_of: Callable[[str], Path],
+        refresh_before: float = 0.0,
+        is_empty: bool = False,
+    ) -> None:
+        self.root = root
+        self.settings = settings
+        self.state = state
+        self.files = files
+        self.counted = counted
+        self.fetch = fetch
+        self.image_of = image_of
+        self.refresh_before = refresh_before
+        self.is_empty = is_empty
+        self.at_success: list[Callable[[], None]] = []
+        self.held = contextlib.ExitStack()
+        self._store = store
+        self._log = log
+        self._lent: dict[str, tuple[Path, bool]] = {}  # path inside -> directory or file of the host, writable
+
+    # Files
+
+    def write(self, path: str, content: bytes, *, mode: int = 0o644) -> None:
+        """A new file that belongs to root; a file or link there gives way, parents are made (0755)."""
+        with self._parent(path) as (parent, name):
+            self._make_way(parent, name, path)
+            fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode, dir_fd=parent)
+            with open(fd, "wb") as file:
+                file.write(content)
+                os.fchmod(fd, mode)
+
+    def make_directory(self, path: str) -> None:
+        """A directory with its parents, 0755, also in the project, to mount there; an existing one is left alone."""
+        in_project = below_work(path)
+        root, inner = (self.root, path) if in_project in (None, ".") else (self.files.root, in_project)
+        try:
+            os.close(rooted_paths.make_directories_inside(root, inner))
+        except (NotADirectoryError, FileExistsError):
+            raise PreparationError(f"cannot make the directory `{path}`: something else is in the way") from None
+
+    def empty_directory(self, path: str) -> None:
+        """Delete what is in a directory; missing is fine."""
+        inner = self._in_image(path)
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            fd = rooted_paths.open_inside(self.root, inner, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                for name in os.listdir(fd):
+                    remove_tree(name, dir_fd=fd)
+            finally:
+                os.close(fd)
+
+    def remove(self, path: str) -> None:
+        """Delete a file, a link (not what it leads to) or a tree; missing is fine."""
+        inner = self._in_image(path)
+        with (
+            contextlib.suppress(FileNotFoundError, NotADirectoryError),
+            rooted_paths.open_parent_inside(self.root, inner) as (parent, name),
+        ):
+            remove_tree(name, dir_fd=parent)
+
+    def place(self, path: str, *, directory: bool) -> Path:
+        """Where something can be put as this process sees it, its parents made; no link is on the way any more.
+
+        directory: it will be one, and may be there already, behind a link too. Else what is there gives way.
+        """
+        inner = self._in_image(path)
+        if inner == "/":
+            return self.root
+        if directory:
+            with contextlib.suppress(OSError):
+                return _seen_from_here(rooted_paths.open_inside(self.root, inner, os.O_PATH | os.O_DIRECTORY))
+        with self._parent(path) as (parent, name):
+            self._make_way(parent, name, path)
+            return Path(os.readlink(f"/proc/self/fd/{parent}")) / name
+
+    def merge(
+        self,
+        tree: Path,
+        path: str,
+        entries: Iterable[tuple[str, os.stat_result]],
+        put: Callable[[Path, Path, os.stat_result], None],
+    ) -> None:
+        """Merge entries of a tree of the host into a directory; files there give way.
+
+        put: called for each file, and for each directory that is new and made.
+        """
+        places = {"": self.place(path, directory=True)}
+        places[""].mkdir(exist_ok=True)
+        for inner, status in entries:
+            above, _, name = inner.rpartition("/")
+            if stat.S_ISDIR(status.st_mode):
+                place = places[inner] = self.place(f"{path}/{inner}", directory=True)  # it may lie behind a link
+                if place.exists():
+                    continue
+                place.mkdir()
+            else:
+                place = places[above] / name
+                place.unlink(missing_ok=True)
+            put(tree / inner, place, status)
+
+    def refuse_mount_point(self, path: str) -> None:
+        """Some paths belong to vagga during a build."""
+        if normal(path) in (*(f"/{name}" for name in SKELETON if name != "etc"), *self.state.caches):
+            raise PreparationError(f"`{path}` is a mount point of the build; choose a directory of the image")
+
+    @staticmethod
+    def _in_image(path: str) -> str:
+        """Not in the project: a command that runs there could exchange a directory for a link while we write to it."""
+        if below_work(path) not in (None, "."):
+            raise PreparationError(f"`{path}` lies in the project, not in the image; let `!Sh` change it")
+        return normal(path)
+
+    def _parent(self, path: str) -> contextlib.AbstractContextManager[tuple[int, str]]:
+        inner = self._in_image(path)
+        self.make_directory(os.path.dirname(inner))
+        return rooted_paths.open_parent_inside(self.root, inner)
+
+    @staticmethod
+    def _make_way(parent: int, name: str, path: str) -> None:
+        try:
+            status = os.stat(name, dir_fd=parent, follow_symlinks=False)
+        except FileNotFoundError:
+            return
+        if stat.S_ISDIR(status.st_mode):
+            raise PreparationError(f"cannot write `{path}`: a directory is in the way")
+        os.unlink(name, dir_fd=parent)
+
+    # Programs
+
+    def lend(self, host: Path, path: str, *, writable: bool = False) -> None:
+        """Show a file or directory of the host to the programs that follow in this step."""
+        self._lent[path] = (host, writable)
+
+    def cache(self, name: str) -> Path:
+        """A directory of the cache, made if missing."""
+        return in_cache(self._store.cache, name)
+
+    def close(self) -> None:
+        """The end of the step, whatever that is."""
+        self.held.close()
+
+    def own_directory(self, beside: Path) -> Path:
+        """A new directory on the same file system as another one, for this step only."""
+        return self.held.enter_context(self._store.unfinished(beside))
+
+    def run(
+        self,
+        words: Sequence[str],
+        *,
+        environ: Mapping[str, str] = {},
+        user: Sequence[int] = (0, 0),
+        directory: str = "/work",
+        isolated: bool = False,
+    ) -> None:
+        """Run a program in the root; StepFailed unless it ends with 0. What it has left running is killed."""
+        variables = {**self.environment(), **environ}
+        plan = self._plan(words, variables, user, directory)
+        plan["namespaces"] = ("network",) if isolated else ()
+        output, said = os.pipe()
+        line, ours = os.pipe()
+        try:
+            started = launch(plan, (None, said, said), Surroundings(line=line, adopts=False))
+        except LaunchFailed as error:
+            os.close(output)
+            searched = "" if "/" in words[0] else f", searched in PATH={variables['PATH']}"
+            raise StepFailed(f"cannot run `{_shown(words)}`: {error}{searched}") from None
+        finally:
+            os.close(said)
+            os.close(line)
+        last = self._relay(output)
+        _, status = os.waitpid(started.pid, 0)
+        os.close(started.pidfd)
+        os.close(ours)
+        _check(words, os.waitstatus_to_exitcode(status), last)
+
+    def tell(self, text: str) -> None:
+        """A line of our own among the output."""
+        self._log.write(f"{text}\n".encode())
+        if not is_quiet():
+            print(text, file=sys.stderr, flush=True)
+
+    def shell(self) -> None:
+        """An interactive shell in the root, at the terminal that is ours."""
+        from manor.container.terminal import SharedTerminal
+
+        plan = self._plan(["/bin/sh"], {**self.environment(), "TERM": os.environ.get("TERM", "dumb")}, (0, 0), "/work")
+        plan["group"] = "terminal"
+        fd = os.open("/dev/tty", os.O_RDWR)
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+        terminal = SharedTerminal()
+        line, ours = os.pipe()
+        started = launch(plan, (fd, fd, fd), Surroundings(line=line, adopts=False))
+        os.waitpid(started.pid, 0)
+        terminal.give_back()
+        os.close(ours)
+
+    def run_on_host(self, words: Sequence[str], *, environ: Mapping[str, str] = {}) -> None:
+        """Run a program of the host on the stage, in a pid namespace that ends with us."""
+        wrapped = [
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            "unshare",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            *words,
+        ]
+        variables = {"PATH": PATH, "HOME": "/", "LANG": "C.UTF-8", **self.proxies(), **environ}
+        with subprocess.Popen(
+            wrapped, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
+        ) as process:
+            assert process.stdout is not None
+            last = self._relay(os.dup(process.stdout.fileno()))
+        _check(words, process.returncode, last)
+
+    def environment(self) -> dict[str, str]:
+        """The variables of every program of a step; nothing else of the caller's is seen."""
+        epoch = self.state.epoch_or_default
+        variables = {"PATH": PATH, "HOME": "/tmp", "TERM": "dumb", "LANG": "C.UTF-8", **self.proxies()}
+        if epoch >= EPOCH_MIN:
+            variables["SOURCE_DATE_EPOCH"] = str(epoch)
+        if self.state.distribution is not None and self.state.distribution.name in ("debian", "ubuntu"):
+            variables["DEBIAN_FRONTEND"] = "noninteractive"
+        if self.settings.certificates is not None:
+            variables |= dict.fromkeys(CERTIFICATE_VARIABLES, CERTIFICATES)
+        return {**variables, **self.state.environ}
+
+    @staticmethod
+    def proxies() -> dict[str, str]:
+        return {name: os.environ[name] for name in PROXIES if name in os.environ}
+
+    def _plan(self, words: Sequence[str], variables: Mapping[str, str], user: Sequence[int], directory: str) -> Plan:
+        return Plan(
+            mounts=self._mounts(),
+            argv=words,
+            environment=[f"{name}={value}" for name, value in variables.items()],
+            directory=directory,
+            user=user,
+            capabilities=USUAL_CAPABILITIES if user[0] == 0 else 0,
+        )
+
+    def _mounts(self) -> list[Mount]:
+        """The root, and what every step can rely on; places that are missing in the root are made."""
+        for name in SKELETON:
+            self.make_directory(f"/{name}")
+        mounts: list[Mount] = [
+            ("device", (str(self.root), ""), "/", 0, 0),
+            ("read-only", ("/sys", ""), "/sys", 0, 0),
+            ("tmpfs", None, "/run", 0o755, 100 << 20),
+            ("directory", None, "/run/shm", 0o1777, 0),
+            ("directory", None, OWN, 0o755, 0),
+            *self._store.guarded([("writable", (str(self.files.root), ""), "/work", 0, 0)]),
+        ]
+        for path in HOST_FILES:
+            if os.path.isfile(path):
+                if not self._is_file(path):
+                    self.write(path, b"")
+                mounts.append(("read-only", (os.path.realpath(path), ""), path, 0, 0))
+        if self.settings.certificates is not None:
+            mounts.append(("read-only", (self.settings.certificates, ""), CERTIFICATES, 0, 0))
+        if self.settings.build_secrets:
+            mounts.append(("directory", None, "/run/secrets", 0o755, 0))
+            for name, file in self.settings.build_secrets.items():
+                mounts.append(("read-only", (os.path.realpath(expanded(file)), ""), f"/run/secrets/{name}", 0, 0))
+        lent = {**{path: (self.cache(name), True) for path, name in self.state.caches.items()}, **self._lent}
+        for path, (host, writable) in lent.items():
+            if not path.startswith(f"{OWN}/"):
+                self.make_directory(path)
+            mounts.append(("writable" if writable else "read-only", self._store.source(host), path, 0, 0))
+        return mounts
+
+    def _is_file(self, path: str) -> bool:
+        try:
+            return stat.S_ISREG(rooted_paths.stat_inside(self.root, path, follow=False).st_mode)
+        except OSError:
+            return False
+
+    def _relay(self, output: int) -> list[str]:
+        """Output to standard error and the log until all who have the pipe have ended; its last lines."""
+        last: deque[str] = deque(maxlen=LAST_LINES)
+        rest = b""
+        with open(output, "rb", buffering=0) as stream:
+            while block := stream.read(BLOCK_BYTES):
+                self._log.write(block)
+                if not is_quiet():
+                    sys.stderr.buffer.write(block)
+                    sys.stderr.flush()
+                *lines, rest = (rest + block).split(b"\n")
+                last.extend(line.decode(errors="replace") for line in lines)
+                rest = rest[-BLOCK_BYTES:]
+        self._log.flush()
+        return [*last, rest.decode(errors="replace")] if rest else list(last)
+
+
+def _check(words: Sequence[str], status: int, last: Sequence[str]) -> None:
+    if status == 0:
+        return
+    number = -status if status < 0 else status - 128 if status > 128 else 0
+    ending = f"was ended by signal {number}" if number else f"ended with status {status}"
+    tail = "".join(f"\n    {line}" for line in last) if is_quiet() else ""
+    raise StepFailed(f"`{_shown(words)}` {ending}{tail}")
+
+
+def _seen_from_here(fd: int) -> Path:
+    try:
+        return Path(os.readlink(f"/proc/self/fd/{fd}"))
+    finally:
+        os.close(fd)
+
+
+def _shown(words: Sequence[str]) -> str:
+    line = " ".join(shlex.join(words).split())
+    return line if len(line) <= 200 else line[:199] + "…"

@@ -1,0 +1,72 @@
+"""Steps that run what the project says: `!Sh`, `!Cmd`, `!RunAs`; and `!Env`, what they find in their environment."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, ClassVar
+
+from manor.config.units import Length, Range
+from manor.vagga.inputs.path_rules import InsidePath
+from manor.vagga.steps.step import Problems, Step
+
+if TYPE_CHECKING:
+    from manor.vagga.steps.build_root import Guest
+
+Id = Annotated[int, Range(0, 2**32 - 2)]
+
+
+class Sh(Step, frozen=True):
+    """Lines of a shell; the first that fails ends the step."""
+
+    content: ClassVar[str] = "script"
+
+    script: str
+
+    def build(self, guest: Guest) -> None:
+        guest.run(["/bin/sh", "-exc", self.script])
+
+
+class Cmd(Step, frozen=True):
+    """A program without a shell, searched in PATH unless it holds a slash."""
+
+    content: ClassVar[str] = "command"
+
+    command: Annotated[tuple[str, ...], Length(1)]
+
+    def build(self, guest: Guest) -> None:
+        guest.run(self.command)
+
+
+class RunAs(Step, frozen=True, kw_only=True):
+    """Lines of a shell, run by another user."""
+
+    script: str
+    user_id: Id
+    group_id: Id = 0
+    supplementary_gids: tuple[Id, ...] = ()
+    work_dir: InsidePath = "/work"
+    isolate_network: bool = False
+
+    def build(self, guest: Guest) -> None:
+        guest.run(
+            ["/bin/sh", "-exc", self.script],
+            user=(self.user_id, self.group_id, *self.supplementary_gids),
+            directory=self.work_dir,
+            isolated=self.isolate_network,
+        )
+
+
+class Env(Step, frozen=True):
+    """Variables for the steps that follow, also in containers built on this one; commands do not see them."""
+
+    content: ClassVar[str] = "variables"
+    layer: ClassVar[bool] = False
+
+    variables: dict[str, str]
+
+    def __problems__(self) -> Problems:
+        for name in self.variables:
+            if not name or "=" in name:
+                yield ("variables", name), f"`{name}` is no name of a variable; it must not be empty or hold `=`"
+
+    def build(self, guest: Guest) -> None:
+        guest.state.environ |= self.variables

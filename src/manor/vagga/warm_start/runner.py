@@ -1,0 +1,335 @@
+"""Running a command from its plan. Like the launcher, this imports next to nothing: a waiting `vagga` is this file.
+
+vagga blocks all signals and takes them one by one. What a terminal sends has reached the command already; the rest is
+passed on to the container's first process. When vagga is gone, however it ended, the other end of a pipe (the *line*)
+closes, and the first process ends with everything in the container.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # `signal` costs 4 ms
+import fcntl
+import marshal
+import os
+import sys
+
+if __name__ == "__main__":  # started by `hand_over`, without any path but Python's own
+    sys.path.insert(0, os.path.abspath(__file__).rpartition("/manor/vagga/")[0])
+
+from manor.container.launch import Container, LaunchFailed, Surroundings, end_holders, launch, open_source
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from typing import TypedDict
+
+    from manor.container.plan import Plan, Source
+    from manor.container.terminal import SharedTerminal
+
+    class CommandPlan(TypedDict):
+        """All there is to know for running one command: plain data, kept by `marshal` for the next time."""
+
+        name: str
+        container: Plan  # without what depends on the caller: environment, closed streams, shared terminal
+        ids: tuple[str, str]  # maps in the kernel's form
+        takes_words: bool  # the caller's words follow those of the plan
+        directory: str | None  # None: where the caller stands, below /work
+        weakest: Mapping[str, str]  # variables; those of the caller's that are passed to every command win over them
+        fixed: Mapping[str, str]  # of the configuration
+        patterns: Sequence[str]  # which of the caller's variables are passed on, over the fixed ones
+        removed: Sequence[str]  # names that the last two shall not set
+        given: Mapping[str, str]  # what wins over all
+        socket: int | None  # listening, passed as descriptor 3
+        in_use: Sequence[str]  # files to be locked, shared, while it runs
+        views: Sequence[Source]  # directories, with VIEW in their names, for changes that are thrown away
+
+
+VIEW = "\x01"  # stands in a plan's paths for what makes the name of a view the only one
+PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy")
+_BY_KERNEL = 0x80  # SI_KERNEL: a terminal's signals, which reach all of its foreground group
+_STOPS = (_signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
+_ENDS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM, _signal.SIGHUP)
+# Python itself ignores these two from its start on, so nothing can be said of the caller.
+_UNKNOWN = (_signal.SIGPIPE, _signal.SIGXFSZ)
+
+
+def run_all(
+    plans: Sequence[CommandPlan], words: Sequence[str], inner: str, holds: Callable[[], bool] = lambda: True
+) -> int:
+    """One after the other until one fails; the caller's words are for the last.
+
+    holds: asked just before the first one starts.
+    Raises LaunchFailed or OSError when nothing has run yet.
+    """
+    status = 0
+    for number, plan in enumerate(plans, start=1):
+        try:
+            status = run(plan, words if number == len(plans) else (), inner, holds if number == 1 else lambda: True)
+        except (LaunchFailed, OSError) as error:
+            if number == 1:
+                raise
+            print(f"vagga: {explained(error, [plan])}", file=sys.stderr)
+            status = 124
+        if status != 0:
+            break
+    return end_as(status)
+
+
+def hand_over(plans: Sequence[CommandPlan], words: Sequence[str], inner: str) -> None:
+    """Become a small process that runs these plans. Descriptors that they name must be inheritable."""
+    held = [hold(path) for plan in plans for path in plan["in_use"]]  # nobody removes an image just now
+    for fd in held:
+        os.set_inheritable(fd, True)
+    fd = os.memfd_create("plans", 0)
+    with open(fd, "wb", closefd=False) as file:
+        marshal.dump((list(plans), list(words), inner, held), file)
+    os.lseek(fd, 0, os.SEEK_SET)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    _signal.pthread_sigmask(_signal.SIG_BLOCK, _ENDS)  # `run` finds them; Python itself would end with a trace
+    os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(fd)])
+
+
+def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[], bool] = lambda: True) -> int:
+    """Run a command and wait; its exit status, 128 + N for one that signal N ended.
+
+    Args:
+        words: the caller's, for a command that takes them.
+        inner: the caller's directory relative to the project.
+        holds: whether the plan still does; asked while the container is being made, which takes as long.
+    Raises LaunchFailed or OSError when it cannot be started.
+    """
+    closed = hold_streams()
+    ignored = ignored_signals()
+    _signal.signal(_signal.SIGCHLD, _signal.SIG_DFL)  # a caller may ignore it, and then nobody gets a status
+    _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
+    if ended_by := _end_wanted(ignored):
+        return 128 + ended_by
+    held = [hold(path) for path in plan["in_use"]]
+    container = prepared(plan, words, inner, closed)
+    terminal = _shared_terminal()
+    if terminal is not None:
+        container["group"] = "terminal"
+    views = make_views(plan, container)
+    reading, line = os.pipe()
+    passed = {} if plan["socket"] is None else {3: plan["socket"]}
+    around = Surroundings(passed=passed, line=reading, ids=plan["ids"], ignored=ignored, adopts=False)
+    around.allowed = lambda: holds() and not _end_wanted(ignored)
+    try:
+        started = launch(container, [None if fd in closed else fd for fd in (0, 1, 2)], around)
+        os.close(reading)
+        status = _wait(started, terminal)
+        end_holders(line) if status > 255 else None
+    except LaunchFailed:
+        if ended_by := _end_wanted(ignored):
+            return 128 + ended_by
+        raise
+    finally:
+        if terminal is not None:
+            terminal.give_back()
+        os.close(line)
+        for path, fd in views:
+            remove_view(path, fd)
+        for fd in held:
+            os.close(fd)
+    return int(status & 255)
+
+
+def prepared(plan: CommandPlan, words: Sequence[str], inner: str, closed: Sequence[int]) -> Plan:
+    """The container's plan with what depends on the caller."""
+    directory = plan["directory"] or os.path.join("/work", inner).rstrip("/")
+    variables = environment(plan, os.environ)
+    variables.setdefault("PWD", directory)
+    umask = os.umask(0o022)
+    os.umask(umask)
+    container = plan["container"].copy()
+    container["argv"] = [*container["argv"], *(words if plan["takes_words"] else ())]
+    container["environment"] = [f"{name}={value}" for name, value in variables.items()]
+    container["directory"] = directory
+    container["umask"] = umask
+    container["closed"] = closed
+    return container
+
+
+def environment(plan: CommandPlan, caller: Mapping[str, str]) -> dict[str, str]:
+    """The command's variables. Of several sources the later one wins."""
+    variables = {**plan["weakest"], **{name: caller[name] for name in (*PROXIES, "TERM") if caller.get(name)}}
+    configured = dict(plan["fixed"])
+    for pattern in plan["patterns"]:
+        configured.update({name: value for name, value in caller.items() if matches(name, pattern)})
+    for name in plan["removed"]:
+        configured.pop(name, None)
+    return {**variables, **configured, **plan["given"]}
+
+
+def matches(name: str, pattern: str) -> bool:
+    """`*` is any text."""
+    first, *rest = pattern.split("*")
+    if not rest:
+        return name == pattern
+    if not name.startswith(first) or not name.endswith(rest[-1]) or len(name) < len(first) + len(rest[-1]):
+        return False
+    at, end = len(first), len(name) - len(rest[-1])
+    for part in rest[:-1]:
+        found = name.find(part, at, end)
+        if found < 0:
+            return False
+        at = found + len(part)
+    return True
+
+
+def hold_streams() -> list[int]:
+    """Which of the streams 0 to 2 the caller has closed; their numbers are taken, so that nothing else gets them."""
+    closed = []
+    for fd in (0, 1, 2):
+        try:
+            os.fstat(fd)
+        except OSError:
+            os.open("/dev/null", os.O_RDWR)
+            closed.append(fd)
+    return closed
+
+
+def ignored_signals() -> list[int]:
+    """What the caller has us ignore, such as HUP by `nohup`: it is ignored inside, too."""
+    numbers = _signal.valid_signals() - {*_UNKNOWN, _signal.SIGCHLD}
+    return [int(number) for number in numbers if _signal.getsignal(number) == _signal.SIG_IGN]
+
+
+def hold(path: str) -> int:
+    """A shared lock that says: in use; and the time of its last use. FileNotFoundError: somebody has removed it."""
+    fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+    fcntl.flock(fd, fcntl.LOCK_SH)
+    os.utime(path)  # by its name, which is gone if we had to wait for who removes it
+    return fd
+
+
+def make_views(plan: CommandPlan, container: Plan) -> list[tuple[str, int]]:
+    """Directories for the changes of a command, each with the lock of who uses it."""
+    token = os.urandom(6).hex()
+    container["overlays"] = [
+        (place, options, [(base, beneath.replace(VIEW, token)) for base, beneath in sources])
+        for place, options, sources in container["overlays"]
+    ]
+    return [_make_view(base, beneath.replace(VIEW, token)) for base, beneath in plan["views"]]
+
+
+def _make_view(base: str, beneath: str) -> tuple[str, int]:
+    parent = open_source((base, os.path.dirname(beneath)))
+    try:
+        os.mkdir(os.path.basename(beneath), 0o700, dir_fd=parent)
+    finally:
+        os.close(parent)
+    view = open_source((base, beneath))
+    try:
+        fd = os.open("last_use", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=view)
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        os.mkdir("diff", 0o755, dir_fd=view)
+        os.mkdir("work", 0o700, dir_fd=view)
+    finally:
+        os.close(view)
+    return f"{base}/{beneath}", fd
+
+
+def remove_view(path: str, fd: int) -> None:
+    """What belongs to other ids stays; the next call of vagga that builds or cleans removes it."""
+    from manor.kernel.files import remove_tree
+
+    try:
+        remove_tree(path)
+    except OSError:
+        pass
+    os.close(fd)
+
+
+def end_as(status: int) -> int:
+    """If INT has ended the command, end by it, too: loops and scripts around us end as without a container."""
+    if status == 128 + _signal.SIGINT:
+        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
+        os.kill(os.getpid(), _signal.SIGINT)
+        _signal.pthread_sigmask(_signal.SIG_UNBLOCK, {_signal.SIGINT})
+    return status
+
+
+def forget_signals() -> None:
+    """Undo what `run` has done to ours, after a failed start."""
+    _signal.pthread_sigmask(_signal.SIG_UNBLOCK, _signal.valid_signals())
+
+
+def explained(error: Exception, plans: Sequence[CommandPlan]) -> str:
+    """Why a command does not start, in one line that says what would be right."""
+    if isinstance(error, OSError):
+        return f"{error.filename or 'the container'}: {error.strerror}; it is needed to start the command"
+    text = str(error)
+    subject, _, reason = text.rpartition(": ")
+    for plan in plans:
+        if subject in plan["container"]["argv"][:1]:
+            path = {**plan["weakest"], **plan["fixed"], **plan["given"]}["PATH"]
+            searched = "" if "/" in subject else f", searched in PATH={path}"
+            return f"the program `{subject}` cannot be started: {reason}{searched}; install it in the image"
+    if subject.startswith("/"):
+        return f"`{subject}` cannot be used in the container: {reason}; create it, or change `work-dir` or `volumes`"
+    return f"the container cannot be started: {text}"
+
+
+def _end_wanted(ignored: Sequence[int]) -> int:
+    """The number of a signal that has come to end us before there is anything to pass it on to; else 0."""
+    return next((int(number) for number in _signal.sigpending() if number in _ENDS and number not in ignored), 0)
+
+
+def _shared_terminal() -> SharedTerminal | None:
+    if not os.isatty(0):
+        return None
+    from manor.container import terminal
+
+    return terminal.SharedTerminal() if terminal.is_ours() else None
+
+
+def _wait(started: Container, terminal: SharedTerminal | None) -> int:
+    """Its status; with 256 added if bubblewrap was killed, so that somebody may be left."""
+    if terminal is not None:  # a signal, too, when it has been stopped
+        fcntl.fcntl(started.report, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(started.report, fcntl.F_SETFL, os.O_ASYNC if hasattr(os, "O_ASYNC") else fcntl.FASYNC)
+    ends_asked = 0
+    while True:
+        ended, status = os.waitpid(started.pid, os.WNOHANG)
+        if ended:
+            return 256 + 128 + (status & 0x7F) if status & 0x7F else status >> 8
+        info = _signal.sigwaitinfo(_signal.valid_signals())
+        number = info.si_signo
+        if number == _signal.SIGCHLD:
+            continue
+        if number == _signal.SIGIO and terminal is not None:
+            terminal.follow(started)
+        elif number in _STOPS:
+            if info.si_code != _BY_KERNEL:
+                _send(started, _signal.SIGTSTP)
+            if terminal is None:  # else its report comes, as when the terminal stops it
+                os.kill(os.getpid(), _signal.SIGSTOP)
+                _send(started, _signal.SIGCONT)
+        elif info.si_code != _BY_KERNEL:
+            ends_asked += number == _signal.SIGTERM
+            _send(started, _signal.SIGKILL if ends_asked > 1 else number)
+
+
+def _send(started: Container, number: int) -> None:
+    try:
+        _signal.pidfd_send_signal(started.pidfd, number)
+    except ProcessLookupError:
+        pass
+
+
+def _handed_over(fd: int) -> int:
+    with open(fd, "rb") as file:
+        plans, words, inner, held = marshal.load(file)
+    for inherited in held:
+        os.set_inheritable(inherited, False)
+    try:
+        return run_all(plans, words, inner)
+    except (LaunchFailed, OSError) as error:
+        print(f"vagga: {explained(error, plans)}", file=sys.stderr)
+        return 124
+
+
+if __name__ == "__main__":
+    sys.exit(_handed_over(int(sys.argv[1])))

@@ -1,0 +1,78 @@
+"""`verwalter --check`: read every configuration, load every scheduler, print what is wrong, change nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.config.errors import ManorError
+from manor.config.loader import ConfigError
+from manor.verwalter.metadata import read_tree
+from manor.verwalter.render.limits import read_limits
+from manor.verwalter.render.pipeline import template_problems
+from manor.verwalter.scheduler.engines import SchedulerLoadFailed, read_sources
+from manor.verwalter.scheduler.runner import Runner
+from manor.verwalter.settings import Settings, read_settings
+
+PROBLEMS: Final = 4
+
+
+def check(config_dir: Path, settings_file: Path | None) -> int:
+    """The exit status. Warnings alone are no problem."""
+    problems = list(find_problems(config_dir, settings_file))
+    for problem in problems:
+        print(problem, file=sys.stderr)
+    for warning in warnings(config_dir):
+        print(f"warning: {warning}", file=sys.stderr)
+    return PROBLEMS if problems else 0
+
+
+def find_problems(config_dir: Path, settings_file: Path | None = None) -> Iterator[str]:
+    settings = Settings()
+    try:
+        settings = read_settings(settings_file or config_dir / "verwalter.yaml", must_exist=settings_file is not None)
+    except ConfigError as error:
+        yield from str(error).strip().splitlines()
+    try:
+        read_limits(config_dir / "sandbox")
+    except ManorError as error:
+        yield from str(error).strip().splitlines()
+    schedulers = sorted(path for path in (config_dir / "scheduler").glob("*") if path.is_dir())
+    if not schedulers:
+        yield f"{config_dir / 'scheduler'}:1:1: no scheduler; a directory `v1` with `roles.yaml` would be right"
+    for directory in schedulers:
+        yield from scheduler_problems(directory, settings)
+    for name in ("runtime", "machine"):
+        for trouble in read_tree(config_dir / name).troubles:
+            yield f"{config_dir / name / trouble.path}:1:1: {trouble.message}"
+    yield from template_problems(config_dir / "templates")
+
+
+def scheduler_problems(directory: Path, settings: Settings) -> Iterator[str]:
+    """Loaded as the daemon does, in a process with limits."""
+
+    async def load() -> None:
+        runner = Runner(read_sources(directory), settings.scheduler)
+        try:
+            await runner.load()
+        finally:
+            await runner.close()
+
+    try:
+        asyncio.run(load())
+    except SchedulerLoadFailed as error:
+        yield from str(error).splitlines()
+
+
+def warnings(config_dir: Path) -> Iterator[str]:
+    """What a schedule can do should have limits."""
+    try:
+        limits = read_limits(config_dir / "sandbox")
+    except ManorError:
+        return
+    for option, value in (("allow-commands", limits.allow_commands), ("allow-paths", limits.allow_paths)):
+        if value is None:
+            yield f"{config_dir / 'sandbox'}: no `{option}`: render files may use any"

@@ -1,0 +1,241 @@
+"""Who belongs to the cluster, and who of them lives: cantal's answers, packets heard, and what was known before.
+
+Everything here is told the monotonic time (`now`) and the wall clock in milliseconds; nothing is asked of the system.
+A peer once listed counts in the majority until it is forgotten, because neither cantal's own forgetting nor a cantal
+that has just started may turn a minority into a majority. No times of others are taken over, so a wrong clock harms
+nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from manor.verwalter.election.leader_election import View
+from manor.verwalter.election.messages import NodeId
+from manor.verwalter.settings import Settings
+from manor.verwalter.storage import Member
+
+PEERS_MAX: Final = 10_000  # ten times the largest cluster we claim
+DAY_S: Final = 86_400.0
+LAST_HEARD_MS: Final = 60_000  # so exact is what is written of the times; they count in days
+
+NodeState = Literal["alive", "unmanaged", "suspect", "dead"]
+
+_HEXADECIMAL: Final = re.compile(r"[0-9a-f]{2,64}")
+
+
+class Listed(msgspec.Struct, frozen=True):
+    """One peer as cantal lists it."""
+
+    id: NodeId
+    hostname: str
+    name: str
+    address: str | None  # an IP address; None: counted, but gets no packets
+    state: str  # the cluster's common opinion: alive, suspect, dead, left, unconfirmed
+
+
+class Rights(msgspec.Struct, frozen=True):
+    """What the flags and the state of this node allow it in elections."""
+
+    minority_allowed: bool = False
+    candidate: bool = True
+    resign_requested: bool = False
+
+
+class Membership:
+    """The peers of one node. `learn` each good answer of cantal, `hear` each packet, then ask for the `view`."""
+
+    def __init__(self, own_id: NodeId, settings: Settings, remembered: Sequence[Member] = ()) -> None:
+        self.own_id = own_id
+        self.members: dict[NodeId, Member] = {member.id: member for member in remembered if member.id != own_id}
+        self.listed: dict[NodeId, Listed] = {}  # by the last good answer, without those that left
+        self.members_changed = False  # since `take_members`
+        self._settings = settings
+        self._last_good_at: float | None = None
+        self._fresh_since: float | None = None
+        self._doubted_at = float("-inf")  # when cantal last did not answer, or listed nobody though there are members
+        self._heard_at: dict[NodeId, float] = {}  # of any sign of life: packet, report, cantal's word
+        self._spoke_at: dict[NodeId, float] = {}  # of the peer's verwalter itself
+        self._dead: set[NodeId] = set()
+        self._said: tuple[list[Listed], frozenset[str]] = ([], frozenset())  # what was learnt last, and of it:
+        self._vouched_for: frozenset[NodeId] = frozenset()  # who lives
+        self._gone: set[NodeId] = set()  # who left, or is to be forgotten
+        self._responsive: frozenset[NodeId] = frozenset()
+        self._known: frozenset[NodeId] = frozenset(self.members)
+        self._view: View | None = None
+        self._view_of: tuple[float | None, Rights] | None = None
+
+    def learn(self, answer: Iterable[Listed], now: float, wall_ms: int, forgotten: Collection[str] = ()) -> None:
+        """Take over a good answer; `forgotten` are ids or host names that operators named."""
+        if not self.fresh(now):
+            self._fresh_since = now
+            if self._last_good_at is not None:
+                self._doubted_at = now
+        self._last_good_at = now
+        said = list(answer)[:PEERS_MAX], frozenset(forgotten)
+        if said != self._said:  # nearly always the same as a second ago
+            self._said = said
+            self._take_over(*said, wall_ms)
+        self._heard_at.update(dict.fromkeys(self._vouched_for, now))
+        if not self.listed and self.members and not self._gone:
+            self._doubted_at = now
+        if self._settings.forget_after is not None:
+            self._forget(self._silent_for(self._settings.forget_after, now, wall_ms))
+        self._update_responsive(now)
+
+    def _take_over(self, said: Iterable[Listed], forgotten: frozenset[str], wall_ms: int) -> None:
+        self.listed, self._gone = {}, set()
+        for peer in said:
+            if peer.id == self.own_id or peer.state == "unconfirmed" or _HEXADECIMAL.fullmatch(peer.id) is None:
+                continue
+            if peer.state == "left" or not forgotten.isdisjoint((peer.id, peer.hostname)):
+                self._gone.add(peer.id)
+            else:
+                self.listed[peer.id] = peer
+        self._vouched_for = frozenset(id for id, peer in self.listed.items() if peer.state in ("alive", "suspect"))
+        self._remember(self.listed, wall_ms)
+        named = {id for id, member in self.members.items() if not forgotten.isdisjoint((id, member.hostname))}
+        self._forget(self._gone | named)
+
+    def hear(self, peer: NodeId, now: float) -> None:
+        """A packet or report of that peer arrived."""
+        self._heard_at[peer] = self._spoke_at[peer] = now
+        self._dead.discard(peer)
+        if peer in self._known and peer not in self._responsive:
+            self._responsive |= {peer}
+            self._view = None
+
+    def fresh(self, now: float) -> bool:
+        return self._last_good_at is not None and now - self._last_good_at <= self._settings.election.hosts_fresh
+
+    def stale_for(self, now: float) -> float:
+        """Seconds since cantal's last good answer; infinite before the first."""
+        return float("inf") if self._last_good_at is None else now - self._last_good_at
+
+    def view(self, now: float, rights: Rights) -> View:
+        """The same object as long as nothing has changed."""
+        of = (self._fresh_since if self.fresh(now) else None, rights)
+        if self._view is None or self._view_of != of:
+            self._view_of = of
+            self._view = View(
+                own_id=self.own_id,
+                peers=self._known,
+                responsive=self._responsive,
+                fresh_since=of[0],
+                minority_allowed=rights.minority_allowed,
+                candidate=rights.candidate,
+                resign_requested=rights.resign_requested,
+            )
+        return self._view
+
+    @property
+    def responsive(self) -> frozenset[NodeId]:
+        return self._responsive
+
+    def is_called_dead(self, peer: NodeId) -> bool:
+        """By cantal, which knows it long before nobody counts on the peer any more."""
+        return peer in self.listed and self.listed[peer].state == "dead"
+
+    @property
+    def known(self) -> frozenset[NodeId]:
+        """All who are counted: listed now or remembered, not forgotten."""
+        return self._known
+
+    def silence_s(self, peer: NodeId, now: float, led_since: float) -> float:
+        """Since the peer's verwalter was last heard, at most since this leadership began."""
+        return max(0.0, now - max(self._spoke_at.get(peer, float("-inf")), led_since))
+
+    def state(self, peer: NodeId, now: float, led_since: float) -> NodeState:
+        """What a leader thinks of a node. Whoever is called dead stays so until there is a sign of life."""
+        silence_s, said = self.silence_s(peer, now, led_since), self.listed.get(peer)
+        if silence_s < self._settings.node_suspect and peer not in self._dead:
+            return "alive"
+        if said is not None and said.state == "alive" and self.fresh(now):
+            self._dead.discard(peer)
+            return "unmanaged"
+        if peer in self._dead:
+            return "dead"
+        doubted_at = self._doubted_at if self.fresh(now) else now
+        certain = silence_s >= self._settings.node_dead <= now - doubted_at
+        if certain and (said is None or said.state == "dead"):
+            self._dead.add(peer)
+            return "dead"
+        return "suspect"
+
+    def silent_long(self, now: float, wall_ms: int) -> list[str]:
+        """Members that have been silent for a day."""
+        return sorted(self.members[id].hostname or id for id in self._silent_for(DAY_S, now, wall_ms))
+
+    def next_verdict_at(self, now: float, led_since: float) -> float:
+        """When the silence of some peer reaches the next limit."""
+        moments = [
+            max(self._spoke_at.get(peer, float("-inf")), led_since) + limit_s
+            for peer in self._known
+            if peer not in self._dead
+            for limit_s in (self._settings.node_suspect, self._settings.node_dead)
+        ]
+        return min((moment for moment in moments if moment > now), default=float("inf"))
+
+    def take_members(self, now: float, wall_ms: int) -> tuple[Member, ...]:
+        """The members to write to disk, with the times they were last heard brought up to date."""
+        self.members_changed = False
+        for peer, at in self._heard_at.items():
+            if peer in self.members:
+                heard_ms = max(0, wall_ms - int((now - at) * 1000))
+                if abs(heard_ms - self.members[peer].last_heard) >= LAST_HEARD_MS:
+                    self.members[peer] = msgspec.structs.replace(self.members[peer], last_heard=heard_ms)
+        return tuple(self.members[id] for id in sorted(self.members))
+
+    def _remember(self, peers: dict[NodeId, Listed], wall_ms: int) -> None:
+        for id, peer in peers.items():
+            known = self.members.get(id)
+            said = (peer.hostname, peer.name, peer.address)
+            if known is None or (known.hostname, known.name, known.address) != said:
+                self.members[id] = Member(
+                    id=id,
+                    hostname=peer.hostname,
+                    name=peer.name,
+                    address=peer.address,
+                    last_heard=known.last_heard if known is not None else wall_ms,
+                )
+                self.members_changed = True
+
+    def _silent_for(self, limit_s: float, now: float, wall_ms: int) -> set[NodeId]:
+        """Who is silent for longer. A clock that jumped says nothing of those whom cantal or a packet vouches for."""
+        found = set()
+        for id, member in self.members.items():
+            heard_at = self._heard_at.get(id)
+            silence_s = (wall_ms - member.last_heard) / 1000 if heard_at is None else now - heard_at
+            if silence_s > limit_s:
+                found.add(id)
+        return found
+
+    def _forget(self, gone: Iterable[NodeId]) -> None:
+        for id in gone:
+            if self.members.pop(id, None) is not None:
+                self.members_changed = True
+            self.listed.pop(id, None)
+            self._heard_at.pop(id, None)
+            self._spoke_at.pop(id, None)
+            self._dead.discard(id)
+        known = frozenset(self.members)
+        if known != self._known:
+            self._known, self._view = known, None
+
+    def _update_responsive(self, now: float) -> None:
+        since, doubtful = now - self._settings.election.unresponsive_after, self._known - self._vouched_for
+        alive = self._known - {id for id in doubtful if self._heard_at.get(id, float("-inf")) < since}
+        if alive != self._responsive:
+            self._responsive, self._view = alive, None
+
+
+def shared_hostnames(members: Iterable[Member], own_id: NodeId, own_hostname: str) -> dict[str, list[NodeId]]:
+    """Host names that more than one node has, each with the ids in order."""
+    owners: dict[str, list[NodeId]] = {own_hostname: [own_id]}
+    for member in members:
+        owners.setdefault(member.hostname, []).append(member.id)
+    return {hostname: sorted(ids) for hostname, ids in owners.items() if len(ids) > 1}

@@ -1,0 +1,227 @@
+"""The daemon's clock, sockets and questions to others: what `node.Node` gets from outside, for real."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gzip
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final, Protocol, cast
+
+import aiohttp
+from yarl import URL
+
+from manor.cantal.query_client import CantalError, Client
+from manor.config.errors import ManorError
+from manor.trust.keys import ClusterKeys
+from manor.trust.requests import sign
+from manor.verwalter.election.membership import Listed
+from manor.verwalter.election.node import Node
+from manor.verwalter.election.replication import Fetch
+from manor.verwalter.schedule import BadSchedule, Envelope, decode
+from manor.verwalter.settings import Identity
+
+log = logging.getLogger(__name__)
+
+SLEEP_MAX_S: Final = 1.0  # a node with nothing to do still looks once a second
+CANTAL_WITHIN_S: Final = 1.0
+FIRST_BYTE_WITHIN_S: Final = 3.0
+SECONDS_PER_MIB: Final = 1.0
+MIB: Final = 1024 * 1024
+COMPRESS_ABOVE_BYTES: Final = 1024
+
+
+class Peers:
+    """Requests to other nodes: signed with the cluster key, for one recipient, and for whom they are handed on."""
+
+    def __init__(self, session: aiohttp.ClientSession, identity: Identity, *, tls: bool) -> None:
+        self.session = session
+        self.cluster_keys: ClusterKeys | None = None
+        self._identity = identity
+        self._scheme = "https" if tls else "http"
+
+    def request(
+        self,
+        method: str,
+        address: str,
+        path: str,
+        *,
+        to: str,
+        body: bytes = b"",
+        headers: dict[str, str] | None = None,
+        on_behalf_of: str = "",
+    ) -> Any:
+        """As `session.request`. `path` is with its query, as it is sent; `on_behalf_of` is `NAME;ROLE;PATTERNS`."""
+        sent = {"Accept": "application/json", **(headers or {})}
+        if on_behalf_of:
+            sent["Manor-For"] = on_behalf_of
+        if self.cluster_keys is not None:
+            keys = self.cluster_keys.purpose("node-report")
+            signed_path = f"{path}\n{on_behalf_of}" if on_behalf_of else path
+            own_id = self._identity.id
+            sent["Authorization"] = sign(
+                keys, method=method, path=signed_path, body=body, node_id=own_id, to=to, now=time.time()
+            )
+        if len(body) > COMPRESS_ABOVE_BYTES:  # the signature is over what is in it
+            body, sent["Content-Encoding"] = gzip.compress(body, compresslevel=1), "gzip"
+        url = URL(f"{self._scheme}://{address}{path}", encoded=True)  # as sent: this is what was signed
+        return self.session.request(method, url, data=body or None, headers=sent, allow_redirects=False)
+
+
+class DownloadFailed(ManorError):
+    """schedule 6f0c… from 10.0.0.2:8379: status 503"""
+
+    def __init__(self, text: str, holders: tuple[str, ...] = ()) -> None:
+        super().__init__(text)
+        self.holders = holders  # addresses of others who have it, as the asked node says
+
+
+class Listener(Protocol):
+    """Who works with schedules in this daemon."""
+
+    def adopted(self, envelope: Envelope) -> None: ...
+    def leadership_begins(self, parents: tuple[Envelope, ...]) -> None: ...
+    def leadership_ends(self) -> None: ...
+
+
+class Network(asyncio.DatagramProtocol):
+    """Implements `node.Outside`: what is not network goes to the listener."""
+
+    node: Node
+
+    def __init__(self, peers: Peers, port: int, listener: Listener) -> None:
+        self._peers, self._port, self._listener = peers, port, listener
+        self._wake = asyncio.Event()
+        self._transport: asyncio.DatagramTransport | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.on_change: list[Callable[[], None]] = []
+
+    # asyncio.DatagramProtocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.DatagramTransport, transport)  # it is one without saying so
+
+    def datagram_received(self, data: bytes, address: tuple[Any, ...]) -> None:
+        self.node.receive(data, str(address[0]).partition("%")[0])
+
+    def error_received(self, error: Exception) -> None:
+        """A packet could not be delivered, for example to a host that is off: the machine expects losses."""
+
+    # node.Outside
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def wall_ms(self) -> int:
+        return int(time.time() * 1000)
+
+    def send(self, address: str, packet: bytes) -> None:
+        if self._transport is not None:
+            self._transport.sendto(packet, (address, self._port))
+
+    def fetch(self, order: Fetch, address: str) -> None:
+        task = asyncio.get_running_loop().create_task(self._download(order, address))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def changed(self) -> None:
+        self._wake.set()
+        for tell in self.on_change:
+            tell()
+
+    def adopted(self, envelope: Envelope) -> None:
+        self._listener.adopted(envelope)
+
+    def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
+        self._listener.leadership_begins(parents)
+
+    def leadership_ends(self) -> None:
+        self._listener.leadership_ends()
+
+    # Tasks of the daemon.
+
+    async def run_timers(self) -> None:
+        """Call the node at its moments, until cancelled."""
+        while True:
+            self._wake.clear()
+            pause_s = min(SLEEP_MAX_S, self.node.wake_at() - time.monotonic())
+            if pause_s > 0:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(pause_s):
+                        await self._wake.wait()
+            if time.monotonic() >= self.node.wake_at():
+                self.node.tick()
+
+    async def poll_cantal(self, url: str) -> None:
+        """Who belongs to the cluster, once a second, until cancelled. A failed answer is counted, never fatal."""
+        async with Client(url, timeout=CANTAL_WITHIN_S) as cantal:
+            while True:
+                next_at = time.monotonic() + self.node.settings.election.refresh
+                try:
+                    answer = await cantal.peers()
+                except CantalError as error:
+                    self.node.cantal_failed(str(error))
+                else:
+                    self.node.learn([_listed(peer) for peer in answer.peers])
+                await asyncio.sleep(max(0.0, next_at - time.monotonic()))
+
+    async def _download(self, order: Fetch, address: str) -> None:
+        known = self.node.transport.last_known
+        try:
+            envelope = await self._get(order, address, known)
+        except DownloadFailed as error:
+            self.node.fetch_failed(order, str(error), error.holders)
+        else:
+            self.node.fetched(envelope, order.source)
+
+    async def _get(self, order: Fetch, address: str, known: Envelope | None) -> Envelope:
+        """Three seconds plus one for each MiB. What has changed since the known one suffices. Raises DownloadFailed."""
+        path = f"/v1/schedule?hash={order.hash}" + (f"&from={known.hash}" if known is not None else "")
+        what, most = f"schedule {order.hash[:8]} from {address}", self.node.settings.scheduler.max_schedule
+        try:
+            async with asyncio.timeout(FIRST_BYTE_WITHIN_S) as limit:
+                async with self._peers.request("GET", address, path, to=order.source) as response:
+                    announced = min(response.content_length or most, most)
+                    limit.reschedule(time.monotonic() + FIRST_BYTE_WITHIN_S + SECONDS_PER_MIB * announced / MIB)
+                    text = await response.content.read(-1)
+                    if response.status != 200:
+                        holders = response.headers.get("Manor-Holders", "").split()
+                        raise DownloadFailed(f"{what}: status {response.status}", tuple(holders))
+            envelope = decode(text, source=address, bytes_max=most, base=known)
+        except BadSchedule as error:
+            if known is None:
+                raise DownloadFailed(str(error)) from error
+            return await self._get(order, address, None)  # a patch that does not fit: the whole is asked for
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            raise DownloadFailed(f"{what}: {error or type(error).__name__}") from error
+        if envelope.hash != order.hash:
+            raise DownloadFailed(f"{what}: it sent {envelope.hash[:8]}")
+        return envelope
+
+
+def _listed(peer: Any) -> Listed:
+    """What of cantal's answer matters for membership."""
+    address = next(iter(peer.addresses), None)
+    return Listed(
+        id=peer.id.lower(),
+        hostname=peer.hostname or peer.name or peer.id,
+        name=peer.name or peer.hostname or peer.id,
+        address=None if address is None else host_of(address),
+        state=peer.state or "alive",
+    )
+
+
+def host_of(address: str) -> str:
+    """`10.0.0.2:22682` or `[fe80::1]:22682` -> the address alone."""
+    if address.startswith("["):
+        return address[1:].partition("]")[0]
+    return address.partition(":")[0] if address.count(":") == 1 else address
+
+
+async def open_port(network: Network, host: str, port: int) -> asyncio.DatagramTransport:
+    """Raises OSError where the address cannot be used."""
+    loop = asyncio.get_running_loop()
+    transport, _ = await loop.create_datagram_endpoint(lambda: network, local_addr=(host, port))
+    return transport

@@ -1,0 +1,417 @@
+"""One node: election, membership and transport wired together, and how what happens to one reaches the others.
+
+Theory of operation. Nothing here blocks or waits, and nothing is asked of the system: clock, network, disk and what is
+done with schedules come from outside. A shell calls a method when a packet, an answer or a moment has come. The method
+tells the cores, in this order: membership, election, transport. The transport learns who leads *before* the packets of
+a change leave, because they bear its stamps: a new leader that still named its old schedule would roll the cluster
+back. All methods run in one thread, so there are no locks.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, Protocol
+
+from manor.trust.keys import ClusterKeys, PurposeKeys
+from manor.verwalter.election.leader_election import Election, Follower, Leader, View
+from manor.verwalter.election.membership import Listed, Membership, Rights, shared_hostnames
+from manor.verwalter.election.messages import (
+    Action,
+    BadPacket,
+    Confirm,
+    Message,
+    NodeId,
+    Packet,
+    Persist,
+    Ping,
+    PingAll,
+    Pong,
+    ReplayWindow,
+    SendPong,
+    Vote,
+    VoteAll,
+    decode,
+    encode,
+)
+from manor.verwalter.election.replication import Action as TransportAction
+from manor.verwalter.election.replication import Adopt, Fetch, ParentsReady, Transport
+from manor.verwalter.errors import Errors
+from manor.verwalter.schedule import Envelope, found_at
+from manor.verwalter.settings import Identity, Settings, with_port
+from manor.verwalter.storage import DiskTrouble, ElectionState
+
+log = logging.getLogger(__name__)
+
+CANTAL_DOWN_AFTER_S: Final = 3.0
+PACKET_LOG_EVERY_S: Final = 60.0
+SOURCES_MAX: Final = 1_000  # of bad packets, for the log
+# 34 years of four elections a second: a node that comes back catches up, and a single lie does not end all elections.
+EPOCHS_AHEAD_MAX: Final = 2**32
+
+
+class Disk(Protocol):
+    """What has to survive the process."""
+
+    def read_election(self) -> tuple[ElectionState, str | None]: ...
+    def write_election(self, state: ElectionState) -> None:
+        """Raises DiskTrouble."""
+
+    def read_schedule(self) -> tuple[Envelope | None, str | None]: ...
+    def write_schedule(self, envelope: Envelope) -> None:
+        """Raises DiskTrouble."""
+
+
+class Outside(Protocol):
+    """Clock and network, and who has to know. None of it waits."""
+
+    def now(self) -> float:
+        """Monotonic seconds."""
+
+    def wall_ms(self) -> int: ...
+    def send(self, address: str, packet: bytes) -> None:
+        """To this IP address, at the port that all nodes share."""
+
+    def fetch(self, order: Fetch, address: str) -> None:
+        """Download a schedule from `HOST:PORT`; then say `fetched` or `fetch_failed`."""
+
+    def changed(self) -> None:
+        """Something happened: whoever waits should look again."""
+
+    def adopted(self, envelope: Envelope) -> None:
+        """This schedule is in force here."""
+
+    def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
+        """Rounds may be run, the first one with these parents."""
+
+    def leadership_ends(self) -> None: ...
+
+
+class Node:
+    """The cores of one daemon."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        settings: Settings,
+        disk: Disk,
+        outside: Outside,
+        rng: random.Random,
+        errors: Errors,
+        cluster_keys: ClusterKeys | None = None,
+    ) -> None:
+        self.identity = identity
+        self.settings = settings
+        self.outside = outside
+        self.errors = errors
+        self.cluster_keys = cluster_keys
+        self.may_schedule = False  # no scheduler was ever loaded: do not stand
+        self.errors_counted: Callable[[], int] = lambda: len(errors)  # of this node, for its leader
+        self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
+        self.bad_packets: Counter[str] = Counter()
+        self._disk = disk
+        self._resign = False
+        self._boot = rng.randbytes(8)
+        self._seq = 0
+        self._window = ReplayWindow()
+        self._logged_at: dict[str, float] = {}
+        self._unwritten = False  # epoch or vote are not on the disk: no vote leaves
+        self._disk_failing_since: float | None = None
+        self._leader: NodeId | None = None  # as the transport was told
+        self._last_leader: NodeId | None = None  # before the present one
+        self._led = 0  # how often this node had become leader then
+        self._leads_since = float("inf")
+        state, trouble = disk.read_election()
+        if trouble is not None:
+            log.warning("election.unreadable reason=%s", trouble)
+        envelope, trouble = disk.read_schedule()
+        errors.set("disk", trouble, "schedule")
+        self.membership = Membership(identity.id, settings, state.members)
+        self.election = Election(identity.id, settings.election, rng, outside.now(), state.epoch, state.voted_for)
+        self.transport = Transport(identity.id, rng, envelope)
+        self._look_at_names()
+
+    # What happens.
+
+    def tick(self) -> None:
+        """Timers of both machines."""
+        now = self.outside.now()
+        self._after(self.election.tick(now, self.view()))
+        self._carry(self.transport.tick(now))
+
+    def receive(self, data: bytes, address: str) -> None:
+        """One datagram from an IP address."""
+        now = self.outside.now()
+        try:
+            packet = decode(data, self.packet_keys)
+            self._check(packet, address)
+        except BadPacket as error:
+            self._note_bad_packet(address, error, now)
+            return
+        self.membership.hear(packet.sender, now)
+        self.heard[packet.sender] = packet
+        reply_to = address if packet.sealed else None  # for those that cantal does not know yet
+        self._after(self.election.receive(packet.message, packet.sender, now, self.view()), reply_to)
+        if isinstance(packet.message, Ping):
+            if self.election.leader == packet.sender:
+                self._carry(self.transport.announced(packet.sender, packet.schedule, now))
+        elif isinstance(packet.message, Pong) and self.is_leader and packet.message.epoch == self.election.epoch:
+            self._carry(self.transport.ponged(packet.sender, packet.schedule, now))
+
+    def learn(self, answer: Iterable[Listed]) -> None:
+        """A good answer of cantal."""
+        now = self.outside.now()
+        self.membership.learn(answer, now, self.outside.wall_ms(), self._forgotten())
+        self.transport.nodes = 1 + len(self.membership.known)
+        self.errors.set("cantal", None)
+        if self.membership.members_changed:
+            self._look_at_names()
+            self.outside.changed()
+        self._write()
+
+    def _write(self) -> None:
+        """What is new, and what the disk refused, until it takes it: the next vote or schedule may be hours away."""
+        if self.membership.members_changed or self._unwritten:
+            self.write_election()
+        if self._disk_failing_since is not None and self.transport.last_known is not None:
+            self._store(self.transport.last_known)
+
+    def _look_at_names(self) -> None:
+        shared = shared_hostnames(self.membership.members.values(), self.identity.id, self.identity.hostname)
+        self.errors.set("nodes", _shared_names(shared) if shared else None, "names")
+
+    def cantal_failed(self, reason: str) -> None:
+        """No answer, or nonsense; the last view is kept as long as it is fresh."""
+        if self.membership.stale_for(self.outside.now()) >= CANTAL_DOWN_AFTER_S:
+            self.errors.set("cantal", reason)
+
+    def fetched(self, envelope: Envelope, source: NodeId) -> None:
+        self._carry(self.transport.fetched(envelope, source, self.outside.now()))
+
+    def fetch_failed(self, order: Fetch, reason: str, holders: Iterable[str] = ()) -> None:
+        """`holders` are addresses that the asked node named."""
+        log.info("schedule.download_failed reason=%s", reason)
+        by_address = {self.api_address(id): id for id in self.membership.members}
+        named = [by_address[holder] for holder in holders if holder in by_address]
+        self._carry(self.transport.failed(order.hash, order.source, self.outside.now(), named))
+
+    def published(self, envelope: Envelope) -> None:
+        """A round of this leader succeeded: announced at once."""
+        actions = self.transport.published(envelope)
+        self._carry(actions)
+        if actions:
+            self._send_all(Ping(self.election.epoch))
+
+    def resign(self) -> None:
+        """Give the leadership up at the next beat."""
+        self._resign = self.is_leader
+
+    # What others ask.
+
+    @property
+    def is_leader(self) -> bool:
+        return isinstance(self.election.state, Leader)
+
+    @property
+    def leads_since(self) -> float:
+        """On the monotonic clock; only for a leader. Raising the epoch begins no new leadership."""
+        return self._leads_since
+
+    def view(self) -> View:
+        settings = self.settings
+        candidate = settings.candidate and self.may_schedule
+        rights = Rights(settings.allow_minority_cluster, candidate, self._resign)
+        return self.membership.view(self.outside.now(), rights)
+
+    def wake_at(self) -> float:
+        return min(self.election.wake_at, self.transport.wake_at)
+
+    def api_address(self, id: NodeId | None) -> str | None:
+        """`HOST:PORT` of a node's HTTP API, as far as it is known."""
+        if id == self.identity.id:
+            return self.identity.address
+        address = self._address(id) if id is not None else None
+        return None if address is None else with_port(address, self.identity.port)
+
+    def unstored_s(self) -> float:
+        """For how long the disk has refused schedules."""
+        return 0.0 if self._disk_failing_since is None else self.outside.now() - self._disk_failing_since
+
+    @property
+    def packet_keys(self) -> PurposeKeys | None:
+        return None if self.cluster_keys is None else self.cluster_keys.purpose("election")
+
+    # Carrying out what the cores want.
+
+    def _after(self, actions: list[Action], reply_to: str | None = None) -> None:
+        """The election was called: tell the transport, then send."""
+        self._follow_election()
+        if not actions:
+            return
+        for action in actions:
+            match action:
+                case Persist():
+                    self.write_election()
+                case PingAll(epoch):
+                    self._send_all(Ping(epoch))
+                case VoteAll(epoch, answered) if self._may_vote():
+                    self._send_all(Vote(epoch, self.identity.id), without=answered)
+                case Confirm(epoch, target) if self._may_vote():
+                    self._send(target, Vote(epoch, target), reply_to)
+                case SendPong(epoch, leader):
+                    self._send(leader, Pong(epoch), reply_to)
+        if not all(isinstance(action, PingAll | SendPong) for action in actions):  # heartbeats are no news
+            self.outside.changed()
+
+    def _may_vote(self) -> bool:
+        """What is not on the disk must not be promised; the disk gets another chance each time."""
+        if self._unwritten:
+            self.write_election()
+        return not self._unwritten
+
+    def write_election(self) -> None:
+        members = self.membership.take_members(self.outside.now(), self.outside.wall_ms())
+        state = ElectionState(epoch=self.election.epoch, voted_for=self.election.voted_for, members=members)
+        try:
+            self._disk.write_election(state)
+        except DiskTrouble as error:
+            self.errors.set("disk", str(error), "election")
+            self._unwritten = True
+        else:
+            self.errors.set("disk", None, "election")
+            self._unwritten = False
+
+    def _address(self, id: NodeId) -> str | None:
+        member = self.membership.members.get(id)
+        return None if member is None else member.address
+
+    def _send_all(self, message: Message, without: frozenset[NodeId] = frozenset()) -> None:
+        """Encoded and sealed once, whatever the number of peers."""
+        packet = self._packet(message)
+        for id, member in self.membership.members.items():
+            if member.address is not None and id not in without:
+                self.outside.send(member.address, packet)
+
+    def _send(self, target: NodeId, message: Message, reply_to: str | None) -> None:
+        address = self._address(target) or reply_to
+        if address is not None:
+            self.outside.send(address, self._packet(message))
+
+    def _packet(self, message: Message) -> bytes:
+        self._seq += 1
+        pong = isinstance(message, Pong)
+        packet = Packet(
+            sender=self.identity.id,
+            message=message,
+            cluster=self.identity.cluster,
+            boot=self._boot,
+            seq=self._seq,
+            schedule=self.transport.next_pong_stamp() if pong else self.transport.stamp,
+            errors=self.errors_counted() if pong else 0,
+        )
+        return encode(packet, self.packet_keys)
+
+    def _follow_election(self) -> None:
+        """Tell the transport, and whoever waits for it, who leads: once for each change."""
+        election, now = self.election, self.outside.now()
+        led, before = election.counts["became_leader"], self._leader
+        if election.leader == before and (before != self.identity.id or led == self._led):
+            return
+        log.warning("leader.changed epoch=%s leader=%s", election.epoch, election.leader or "none")
+        self._leader, self._led = election.leader, led
+        self._last_leader = before or self._last_leader
+        if before == self.identity.id:
+            log.warning("leader.lost reason=%s", election.changes[-1].reason)
+            self.outside.leadership_ends()
+        self._resign = False
+        match election.state:
+            case Leader():
+                self._leads_since = now
+                self._carry(self.transport.leads(self.membership.responsive - self._given_up(now), now))
+            case Follower(leader=leader):
+                self._carry(self.transport.follows(leader, now))
+            case _:
+                self.transport.lost()
+        self.outside.changed()
+
+    def _given_up(self, now: float) -> set[NodeId]:
+        """The leader whose silence has made us stand for election: its answer need not be waited for."""
+        last = self._last_leader
+        silent = (
+            last is not None and self.membership.silence_s(last, now, float("-inf")) >= self.settings.election.sticky
+        )
+        return {last} if last is not None and silent else set()
+
+    def _carry(self, actions: Sequence[TransportAction]) -> None:
+        for action in actions:
+            match action:
+                case Fetch(source=source):
+                    address = self.api_address(source)
+                    if address is None:
+                        self._carry(self.transport.failed(action.hash, source, self.outside.now()))
+                    else:
+                        self.outside.fetch(action, address)
+                case Adopt(envelope, is_new):
+                    self._adopt(envelope, is_new)
+                case ParentsReady(parents, left_out, missing):
+                    for hash, holders in missing:
+                        log.error("parent.missing hash=%s holders=%s", hash, ",".join(holders))
+                    for hash in left_out:
+                        log.info("parent.left_out hash=%s", hash)
+                    log.warning("leader.stable epoch=%s parents=%s", self.election.epoch, len(parents))
+                    self.outside.leadership_begins(parents)
+        if actions or self.transport.has_late_parents:
+            self.outside.changed()
+
+    def _adopt(self, envelope: Envelope, is_new: bool) -> None:
+        if is_new:
+            self._store(envelope)
+        log.info("schedule.stable hash=%s epoch=%s origin=%s", envelope.hash[:8], envelope.epoch, envelope.origin)
+        self.outside.adopted(envelope)
+
+    def _store(self, envelope: Envelope) -> None:
+        try:
+            self._disk.write_schedule(envelope)
+        except DiskTrouble as error:
+            self.errors.set("disk", str(error), "schedule")
+            self._disk_failing_since = self._disk_failing_since or self.outside.now()
+        else:
+            self.errors.set("disk", None, "schedule")
+            self._disk_failing_since = None
+
+    # Small things.
+
+    def _check(self, packet: Packet, address: str) -> None:
+        """Raises BadPacket for what is not for this node, or not from whom it says."""
+        if packet.cluster != self.identity.cluster:
+            raise BadPacket("other cluster", packet.cluster)
+        if packet.sender == self.identity.id:
+            self.errors.set("packets", f"machine id {packet.sender} is also used by {address}")
+            raise BadPacket("bears the machine id of this node")
+        if not packet.sealed and self._address(packet.sender) != address:
+            raise BadPacket("unknown sender", f"cantal does not know {packet.sender} under this address")
+        if packet.message.epoch > self.election.epoch + EPOCHS_AHEAD_MAX:
+            raise BadPacket("epoch", f"{packet.message.epoch}; {self.election.epoch} is ours")
+        if not self._window.accept(packet, self.election.epoch):
+            raise BadPacket("came before")
+
+    def _note_bad_packet(self, address: str, error: BadPacket, now: float) -> None:
+        self.bad_packets[error.kind] += 1
+        if now - self._logged_at.get(address, float("-inf")) >= PACKET_LOG_EVERY_S:
+            if len(self._logged_at) >= SOURCES_MAX:
+                self._logged_at.clear()
+            self._logged_at[address] = now
+            log.warning("packet.dropped source=%s reason=%s", address, error)
+
+    def _forgotten(self) -> list[str]:
+        """Nodes that operators told the scheduler to forget; it keeps them in its state, so that all nodes agree."""
+        known = self.transport.last_known
+        part = found_at(known.data, "state", "_cluster", "forgotten") if known is not None else None
+        return [name for name in part if isinstance(name, str)] if isinstance(part, dict | list) else []
+
+
+def _shared_names(shared: dict[str, list[str]]) -> str:
+    names = "; ".join(f"{name}: {', '.join(ids)}" for name, ids in sorted(shared.items()))
+    return f"nodes share a host name, only one of them can be used: {names}"

@@ -1,0 +1,1 @@
+"""Distribution of images and releases between nodes."""

@@ -1,0 +1,393 @@
+"""Every command that a render file may hold; one more is one struct and its name in `PlainCommand`.
+
+A command has `texts()`, every string that is expanded, so that unknown names are found before anything runs;
+`refusal()`, why this node does not allow it; and `execute()`, which announces, then does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import pwd
+import re
+import signal
+import stat
+import subprocess
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, ClassVar, Final, TypeAlias
+
+import msgspec
+
+from manor.config.units import Check, Length, Mode
+from manor.kernel.files import UNFINISHED, sync_directory, write_whole
+from manor.verwalter.render.errors import CommandFailed
+from manor.verwalter.render.limits import Limits
+
+CHILD_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+SUDO: Final = ("/usr/bin/sudo", "-n")
+WATCHED_BYTES_MAX: Final = 1 << 30  # of a directory that a condition looks at
+LAST_WORDS: Final = 4  # lines of a program that failed
+LAST_WORDS_BYTES: Final = 1_000
+
+_REFERENCE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
+
+
+class UnknownName(Exception):
+    """`{{ nope }}` is unknown; known are `role`, `node`, `files.processes`"""
+
+
+def expand(text: str, names: Mapping[str, str]) -> str:
+    """Replace every `{{ NAME }}`. Not a template language: a name or nothing. Raises UnknownName."""
+
+    def value(match: re.Match[str]) -> str:
+        if match[1] not in names:
+            known = ", ".join(f"`{one}`" for one in sorted(names))
+            raise UnknownName(f"`{match[0]}` is unknown; known are {known}")
+        return names[match[1]]
+
+    return _REFERENCE.sub(value, text)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Task:
+    """One render file being executed.
+
+    Attributes:
+        names: what `{{ NAME }}` may stand for.
+        directory: of the render file; working directory of the commands.
+        output: descriptor for what is said and for the output of children.
+        before: how watched directories looked before the first command.
+    """
+
+    role: str
+    deployment: str
+    names: Mapping[str, str]
+    directory: Path
+    dry_run: bool
+    output: int
+    timeout_s: float
+    limits: Limits
+    before: Mapping[str, str]
+
+    def say(self, text: str) -> None:
+        os.write(self.output, text.encode(errors="backslashreplace") + b"\n")
+
+    def announce(self, name: str, text: object) -> None:
+        self.say(f"{'(dry run) ' if self.dry_run else ''}{name} {text}")
+
+    def run(self, argv: Sequence[str], *, as_root: bool = False) -> None:
+        """Run a program to its end. Raises CommandFailed: not startable, status, signal or time."""
+        if self.dry_run:
+            return
+        user, files = self.limits.run_as, {path for name, path in self.names.items() if name.startswith("files.")}
+        shown = " ".join(os.path.basename(word) if word in files else word for word in argv)  # else new at each try
+        before = os.fstat(self.output).st_size
+        account = pwd.getpwnam(user) if user is not None and not as_root and os.geteuid() == 0 else None
+        environment = {
+            "PATH": CHILD_PATH,
+            "LANG": "C.UTF-8",
+            "HOME": account.pw_dir if account is not None else os.environ.get("HOME", "/"),
+            "VERWALTER_ROLE": self.role,
+            "VERWALTER_DEPLOYMENT_ID": self.deployment,
+        }
+        try:
+            process = subprocess.Popen(
+                argv,
+                stdin=subprocess.DEVNULL,
+                stdout=self.output,
+                stderr=self.output,
+                cwd=self.directory,
+                env=environment,
+                process_group=0,  # to end what it started along with it
+                user=account.pw_uid if account is not None else None,
+                group=account.pw_gid if account is not None else None,
+                extra_groups=os.getgrouplist(account.pw_name, account.pw_gid) if account is not None else None,
+            )
+        except (OSError, ValueError) as error:
+            raise CommandFailed(f"`{shown}`: {getattr(error, 'strerror', None) or error}") from error
+        try:
+            status = process.wait(self.timeout_s)
+        except subprocess.TimeoutExpired as error:
+            _kill(process)
+            raise CommandFailed(f"`{shown}`: still running after {self.timeout_s:g} s, killed") from error
+        except BaseException:  # we are told to end
+            _kill(process)
+            raise
+        if status != 0:
+            how = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
+            raise CommandFailed(f"`{shown}`: {how}{self._last_words(before)}")
+
+    def _last_words(self, before: int) -> str:
+        """The last lines since the log was so long, for who reads only the error; a terminal has shown them."""
+        try:
+            begin = max(before, os.fstat(self.output).st_size - LAST_WORDS_BYTES)
+            text = os.pread(self.output, LAST_WORDS_BYTES, begin).decode(errors="replace")
+        except OSError:  # a pipe, or opened for writing only
+            return ""
+        lines = [line.strip() for line in text.splitlines() if line.strip()]
+        return "".join(f"; {line}" for line in lines[-LAST_WORDS:])
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # gone, or root's behind sudo
+        os.killpg(process.pid, signal.SIGKILL)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(5.0)
+
+
+class _Command(msgspec.Struct, frozen=True, kw_only=True):
+    """What most commands have in common."""
+
+    def texts(self) -> Iterable[str]:
+        """Every string that will be expanded."""
+        raise NotImplementedError
+
+    def directories(self) -> Iterable[str]:
+        """Directories to be looked at before the first command, unexpanded."""
+        return ()
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        """Why this node does not allow it; asked before any command runs, with names that are known to be complete."""
+        raise NotImplementedError
+
+    def execute(self, task: Task) -> None:
+        """Announce, then do; with `dry_run` only announce. Raises CommandFailed."""
+        raise NotImplementedError
+
+
+class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
+    """`!Cmd [PROGRAM, ARGUMENT...]`: run it as we are."""
+
+    content: ClassVar[str] = "argv"
+    argv: Annotated[tuple[str, ...], Length(1)]
+
+    def texts(self) -> Iterable[str]:
+        return self.argv
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        return limits.command_refusal(expand(self.argv[0], names))
+
+    def execute(self, task: Task) -> None:
+        argv = [expand(text, task.names) for text in self.argv]
+        task.announce("Cmd", argv)
+        task.run(argv)
+
+
+class RootCommand(_Command, frozen=True, kw_only=True, tag="RootCommand"):
+    """`!RootCommand [PROGRAM, ARGUMENT...]`: run it as root, by sudo where we are not."""
+
+    content: ClassVar[str] = "argv"
+    argv: Annotated[tuple[str, ...], Length(1)]
+
+    def texts(self) -> Iterable[str]:
+        return self.argv
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        return limits.command_refusal(expand(self.argv[0], names))
+
+    def execute(self, task: Task) -> None:
+        argv = [expand(text, task.names) for text in self.argv]
+        task.announce("RootCommand", argv)
+        task.run(argv if os.geteuid() == 0 else [*SUDO, *argv], as_root=True)
+
+
+class Sh(_Command, frozen=True, kw_only=True, tag="Sh"):
+    """`!Sh TEXT`: `sh -exc TEXT`."""
+
+    content: ClassVar[str] = "text"
+    text: str
+
+    def texts(self) -> Iterable[str]:
+        return (self.text,)
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        return limits.command_refusal("sh")
+
+    def execute(self, task: Task) -> None:
+        text = expand(self.text, task.names)
+        task.announce("Sh", text)
+        task.run(["/bin/sh", "-exc", text])
+
+
+class Copy(_Command, frozen=True, kw_only=True, tag="Copy"):
+    """`!Copy {src, dest, mode}`. A reader of `dest` sees the old or the new file, never a mixture."""
+
+    src: str
+    dest: str
+    mode: Mode = 0o644
+
+    def texts(self) -> Iterable[str]:
+        return (self.src, self.dest)
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        return limits.path_refusal(expand(self.dest, names))
+
+    def execute(self, task: Task) -> None:
+        source, dest = Path(expand(self.src, task.names)), Path(expand(self.dest, task.names))
+        task.announce("Copy", f"{{src: {source}, dest: {dest}, mode: {self.mode:04o}}}")
+        if task.dry_run:
+            return
+        with _told(f"`!Copy` to {dest}"):
+            content = source.read_bytes()
+            if stands_already(dest, content, self.mode):
+                task.say("unchanged")
+                return
+            if dest.is_dir():
+                raise IsADirectoryError(errno.EISDIR, "Is a directory; name the file in it")
+            dest.parent.mkdir(parents=True, exist_ok=True)
+            write_whole(dest, content, mode=self.mode, durable=True)
+
+
+def _is_expression(text: str) -> str | None:
+    try:
+        re.compile(text)
+    except re.error as error:
+        return f"no regular expression: {error}"
+    return None
+
+
+class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
+    """`!SplitText {section, validate, src, dest, mode}`: a rendered file cut into several, all of them or none."""
+
+    section: Annotated[str, Check(_is_expression)]  # found in the line that begins a section; group 1 is its name
+    validate: Annotated[str, Check(_is_expression)]
+    src: str
+    dest: str  # with `(*)` for the name, in its last component
+    mode: Mode = 0o644
+
+    def texts(self) -> Iterable[str]:
+        return (self.src, self.dest)
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        dest = expand(self.dest, names)
+        if dest.count("(*)") != 1 or "(*)" not in dest.rpartition("/")[2]:
+            return f"`dest: {dest}` needs `(*)` once, in its last component: the place of the name"
+        return limits.path_refusal(dest.replace("(*)", "x"))
+
+    def execute(self, task: Task) -> None:
+        source, dest = expand(self.src, task.names), expand(self.dest, task.names)
+        task.announce("SplitText", f"{{src: {source}, dest: {dest}, mode: {self.mode:04o}}}")
+        if task.dry_run:
+            return
+        with _told(f"`!SplitText` to {dest}"):
+            sections = dict(self._cut(Path(source).read_text()))
+            folder, before, after = Path(dest).parent, *Path(dest).name.split("(*)")
+            folder.mkdir(parents=True, exist_ok=True)
+            wanted = {f"{before}{name}{after}": text.encode() for name, text in sections.items()}
+            new = {name: text for name, text in wanted.items() if not stands_already(folder / name, text, self.mode)}
+            self._replace(folder, new)
+            pattern = re.compile(f"{re.escape(before)}(.+){re.escape(after)}", re.DOTALL)
+            for name in sorted(os.listdir(folder)):
+                if name not in wanted and pattern.fullmatch(name) and not name.startswith("."):
+                    task.say(f"removed {name}")
+                    (folder / name).unlink()
+            task.say(f"{len(new)} of {len(wanted)} files written")
+
+    def _cut(self, text: str) -> Iterator[tuple[str, str]]:
+        """Name and text of each section. Raises CommandFailed with the line."""
+        name, lines, seen = None, [], set()
+        for number, line in enumerate(text.splitlines(keepends=True), 1):
+            match = re.search(self.section, line.rstrip("\n"))
+            if match is None:
+                if name is None and line.strip():
+                    raise CommandFailed(f"line {number}: text before the first section")
+                lines.append(line)
+                continue
+            if name is not None:
+                yield name, "".join(lines)
+            name, lines = match[1], [line]
+            if not name or name.startswith(".") or "/" in name or "\0" in name or not re.fullmatch(self.validate, name):
+                raise CommandFailed(f"line {number}: `{name}` is not allowed as a name")
+            if name in seen:
+                raise CommandFailed(f"line {number}: a second section `{name}`")
+            seen.add(name)
+        if name is not None:
+            yield name, "".join(lines)
+
+    def _replace(self, folder: Path, files: Mapping[str, bytes]) -> None:
+        """All are written beside, then all are renamed."""
+        beside = {name: folder / f"{UNFINISHED}{name}" for name in files}
+        try:
+            for name, content in files.items():
+                write_whole(beside[name], content, mode=self.mode, durable=True)
+            for name, path in beside.items():
+                path.rename(folder / name)
+        finally:
+            for path in beside.values():
+                path.unlink(missing_ok=True)
+        sync_directory(folder)
+
+
+PlainCommand: TypeAlias = Copy | SplitText | Cmd | RootCommand | Sh
+
+
+class Condition(_Command, frozen=True, kw_only=True, tag="Condition"):
+    """`!Condition {dirs-changed, commands}`: the commands run if a directory differs from before the first command."""
+
+    dirs_changed: tuple[str, ...]
+    commands: tuple[PlainCommand, ...]
+
+    def texts(self) -> Iterable[str]:
+        return (*self.dirs_changed, *(text for command in self.commands for text in command.texts()))
+
+    def directories(self) -> Iterable[str]:
+        return self.dirs_changed
+
+    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
+        return next(filter(None, (command.refusal(names, limits) for command in self.commands)), None)
+
+    def execute(self, task: Task) -> None:
+        directories = [expand(text, task.names) for text in self.dirs_changed]
+        changed = task.dry_run or any(signature(Path(one)) != task.before[one] for one in directories)
+        task.announce("Condition", f"{{dirs-changed: {directories}}}{'' if changed else ' unchanged'}")
+        for command in self.commands if changed else ():
+            command.execute(task)
+
+
+AnyCommand: TypeAlias = PlainCommand | Condition
+
+
+def stands_already(dest: Path, content: bytes, mode: int) -> bool:
+    try:
+        facts = dest.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISREG(facts.st_mode) and stat.S_IMODE(facts.st_mode) == mode and dest.read_bytes() == content
+
+
+def signature(directory: Path) -> str:
+    """Changes with every name, mode, content and link target below. Raises CommandFailed where it cannot be read."""
+    digest = hashlib.blake2b(digest_size=16)
+    left = WATCHED_BYTES_MAX
+    with _told(f"`dirs-changed`: {directory}"):
+        for path in sorted(directory.rglob("*")):
+            try:
+                facts = path.lstat()
+                content = b""
+                if stat.S_ISREG(facts.st_mode):
+                    left -= facts.st_size
+                    if left < 0:
+                        raise CommandFailed(f"`dirs-changed`: {directory}: more than {WATCHED_BYTES_MAX >> 30} GiB")
+                    content = path.read_bytes()
+                elif stat.S_ISLNK(facts.st_mode):
+                    content = os.fsencode(os.readlink(path))
+            except FileNotFoundError:  # it vanished meanwhile, as pid files do
+                continue
+            name = os.fsencode(path.relative_to(directory))
+            digest.update(b"%d %d %d " % (len(name), facts.st_mode, len(content)) + name + content)
+    return digest.hexdigest()
+
+
+@contextlib.contextmanager
+def _told(what: str) -> Iterator[None]:
+    """The kernel's word, and the file where it is another one."""
+    try:
+        yield
+    except (OSError, UnicodeDecodeError) as error:
+        file = getattr(error, "filename", None)
+        reason = getattr(error, "strerror", None) or str(error)
+        raise CommandFailed(f"{what}: {reason if file is None else f'{file}: {reason}'}") from error

@@ -1,0 +1,507 @@
+"""Which roles this node renders, and when: the daemon's side, from a schedule to orders for the renderer.
+
+Theory of operation. After each schedule, and after each change of templates or facts, every role is looked at by
+itself. If nothing that its rendering can see has changed it is not touched; if the same text comes out, no command
+runs. While a role is busy only the newest schedule waits for it, and one that hangs or fails holds up no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import logging
+import os
+import re
+import secrets
+import shutil
+import socket
+import string
+import sys
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.verwalter.errors import Errors
+from manor.verwalter.render.logs import DeploymentLogs
+from manor.verwalter.render.protocol import (
+    REMOVE_SUFFIX,
+    ROLE_NAME,
+    Done,
+    Order,
+    answer_instances,
+    template_place,
+    template_problem,
+)
+from manor.verwalter.schedule import Envelope
+from manor.verwalter.settings import Options
+from manor.verwalter.storage import Deployed, DiskTrouble, JobRun, Storage
+
+log = logging.getLogger(__name__)
+
+ID_LETTERS: Final = string.ascii_letters + string.digits
+ID_LENGTH: Final = 24
+JOBS_KEPT: Final = 1_000
+JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,200}")  # it becomes part of a file's name
+RESTART_AFTER_S: Final = 1.0  # of a renderer that died
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
+
+@dataclass(frozen=True, slots=True)
+class RoleWork:
+    """A role as the schedule wants it here. With a `refusal` nothing is started, the role fails."""
+
+    role: str
+    variables: dict[str, Any]
+    template: str
+    refusal: str | None = None
+    removes: bool = False  # the role is no longer this node's: its `*.remove.yaml` run once
+
+
+class Renderer:
+    """The resident `verwalter-render`: started when it is needed, and again when it died."""
+
+    def __init__(self, *, use_sudo: bool) -> None:
+        self._use_sudo = use_sudo
+        self._channel: socket.socket | None = None
+        self._process: asyncio.subprocess.Process | None = None
+        self._waiting: dict[int, asyncio.Future[Done]] = {}
+        self._number = 0
+        self._starting = asyncio.Lock()
+
+    async def perform(self, order: Order, output: int) -> Done:
+        """One order, with the descriptor of its log. Raises OSError where the renderer cannot be started."""
+        async with self._starting:  # several roles are rendered at once, by one program
+            if self._channel is None:
+                await self._start()
+        if self._channel is None:
+            raise OSError("the renderer ended at once")
+        self._number += 1
+        number = self._number
+        answer = self._waiting[number] = asyncio.get_running_loop().create_future()
+        memory = os.memfd_create("order", os.MFD_CLOEXEC)
+        try:
+            os.write(memory, msgspec.json.encode(order))
+            os.lseek(memory, 0, os.SEEK_SET)
+            message = json.dumps([number, order.timeout_s]).encode()
+            socket.send_fds(self._channel, [message], [memory, output])
+        finally:
+            os.close(memory)
+        done: Done = await answer
+        return done
+
+    async def close(self) -> None:
+        """No more orders; it ends after the work in progress."""
+        if self._channel is not None:
+            self._channel.shutdown(socket.SHUT_WR)
+        if self._process is not None:
+            await self._process.wait()
+
+    async def _start(self) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        beside = Path(sys.executable).with_name("verwalter-render")
+        program = str(beside) if beside.exists() else shutil.which("verwalter-render") or "verwalter-render"
+        with theirs:
+            self._process = await asyncio.create_subprocess_exec(
+                *(["sudo", "-n"] if self._use_sudo else []),
+                *(program, "--resident"),
+                stdin=theirs.fileno(),
+                env={
+                    "PATH": os.environ.get("PATH", os.defpath),
+                    "LANG": "C.UTF-8",
+                    "HOME": os.environ.get("HOME", "/"),
+                },
+                start_new_session=True,
+            )
+        ours.setblocking(False)
+        self._channel = ours
+        asyncio.get_running_loop().add_reader(ours, self._receive)
+
+    def _receive(self) -> None:
+        channel = self._channel
+        assert channel is not None
+        with contextlib.suppress(BlockingIOError):
+            while message := channel.recv(1 << 16):
+                done = msgspec.json.decode(message, type=Done)
+                waiting = self._waiting.pop(done.number, None)
+                if waiting is not None and not waiting.done():
+                    waiting.set_result(done)
+            asyncio.get_running_loop().remove_reader(channel)
+            channel.close()
+            self._channel = None
+            for waiting in self._waiting.values():
+                waiting.set_exception(OSError("the renderer ended; as this user `sudo -n -l` may say why"))
+            self._waiting.clear()
+
+
+class Deployer:
+    """The deployments and jobs of one daemon. Give it schedules with `want`; `run` until cancelled."""
+
+    def __init__(self, options: Options, storage: Storage, errors: Errors, changed: Callable[[], None]) -> None:
+        """`changed` is called after each deployment and job, so that the leader may be told."""
+        self.deployed, trouble = storage.read_deployed()
+        self.jobs, trouble_of_jobs = storage.read_jobs()
+        for text in filter(None, (trouble, trouble_of_jobs)):
+            log.warning("state.unreadable reason=%s", text)
+        self.orphaned: tuple[str, ...] = ()
+        self.number_of_roles = 0
+        self.machine: dict[str, Any] = {}
+        self.logs = DeploymentLogs(options.log_dir)
+        self.noted: Callable[[str, str], None] = lambda _role, _result: None  # for the metrics
+        self._options, self._storage, self._errors, self._changed = options, storage, errors, changed
+        self._renderer = Renderer(use_sudo=options.settings.use_sudo)
+        self._wanted: Envelope | None = None
+        self._forced: set[str] = set()
+        self._busy: dict[str, asyncio.Task[None]] = {}
+        self._places = asyncio.Semaphore(options.settings.render.parallel)
+        self._job_places = asyncio.Semaphore(options.settings.jobs.max_parallel)
+        self._templates: dict[str, tuple[str, bool]] = {}  # directory -> hash, whether it mentions `full_schedule`
+        self._wake = asyncio.Event()
+        self._boot = BOOT_ID.read_text().strip() if BOOT_ID.exists() else ""
+        for id, job in self.jobs.items():
+            if job.status == "running":  # the daemon ended meanwhile
+                self.jobs[id] = msgspec.structs.replace(job, status="unknown", ended=_now_ms())
+
+    # What the daemon and people say.
+
+    def want(self, envelope: Envelope) -> None:
+        """This is the schedule in force."""
+        if self._wanted is None or envelope.key != self._wanted.key:
+            with contextlib.suppress(OSError):
+                self.logs.changes(envelope.hash, envelope.changes)
+        self._wanted = envelope
+        self._wake.set()
+
+    def force(self, roles: Collection[str] | None) -> None:
+        """Run the commands of these roles, or of all, whether anything changed or not."""
+        self._forced.update(self.deployed if roles is None else roles)
+        self._wake.set()
+
+    def look_again(self) -> None:
+        """Templates or facts may have changed."""
+        self._templates.clear()
+        self._wake.set()
+
+    def forget_orphan(self, role: str) -> bool:
+        """An operator took care of what the role left behind."""
+        if role not in self.orphaned or role in self._busy:
+            return False
+        self.deployed.pop(role, None)
+        self.orphaned = tuple(name for name in self.orphaned if name != role)
+        self._write()
+        return True
+
+    @property
+    def failed(self) -> tuple[str, ...]:
+        return tuple(sorted(name for name, role in self.deployed.items() if not role.ok and name not in self.orphaned))
+
+    # Deployments.
+
+    async def run(self) -> None:
+        """Until cancelled; then the work in progress is waited for."""
+        try:
+            while True:
+                await self._wait()
+                self._wake.clear()
+                if self._wanted is not None:
+                    await self._look(self._wanted)
+        finally:
+            if self._busy:
+                await asyncio.wait(self._busy.values())
+            await self._renderer.close()
+
+    async def _wait(self) -> None:
+        """Until something happened, or a failed role is to be tried again."""
+        retry_ms = min(
+            (self._retry_at(role) for name, role in self.deployed.items() if not role.ok and name not in self._busy),
+            default=None,
+        )
+        timeout_s = None if retry_ms is None else max(0.05, (retry_ms - _now_ms()) / 1000)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._wake.wait()
+
+    def _retry_at(self, role: Deployed) -> int:
+        settings = self._options.settings.render
+        doublings = min(max(0, role.failures - 1), 16)
+        return role.at + int(1000 * min(settings.retry * 2**doublings, settings.retry_max))
+
+    async def _look(self, envelope: Envelope) -> None:
+        works = self._works(envelope)
+        self._note_orphans({work.role for work in works if not work.removes})
+        for work in works:
+            if work.role in self._busy:
+                continue
+            inputs = await asyncio.to_thread(self._inputs, work, envelope, self._asked(work.role))
+            known = self.deployed.get(work.role)
+            again = work.role in self._forced or known is None or known.boot != self._boot
+            if (
+                not again
+                and known is not None
+                and known.inputs == inputs
+                and (known.ok or self._retry_at(known) > _now_ms())
+            ):
+                continue
+            self._forced.discard(work.role)
+            task = asyncio.create_task(self._deploy(work, envelope, run_anyway=again))
+            self._busy[work.role] = task
+        self._start_jobs(envelope)
+        self._changed()
+
+    def _works(self, envelope: Envelope) -> list[RoleWork]:
+        """The roles of this node, and those that left it and say how to be taken away."""
+        hostname = self._options.identity.hostname
+        roles = variables_of_node(envelope.data, hostname)
+        self.number_of_roles = len(roles)
+        works = []
+        for role, variables in roles.items():
+            refusal = None if ROLE_NAME.fullmatch(role) else "bad role name"
+            refusal = refusal or template_problem(variables.get("template"))
+            works.append(RoleWork(role, variables, str(variables.get("template") or ""), refusal))
+        for role in sorted(self.deployed.keys() - roles.keys()):
+            known = self.deployed[role]
+            directory, _ = template_place(self._options.config_dir, known.template)
+            if template_problem(known.template) is None and any(
+                path.name.endswith(REMOVE_SUFFIX) for path in _files_below(directory)
+            ):
+                works.append(RoleWork(role, {**known.variables, "removed": True}, known.template, removes=True))
+        return works
+
+    def _asked(self, role: str) -> tuple[str, ...]:
+        known = self.deployed.get(role)
+        return known.asked if known is not None else ()
+
+    def _inputs(self, work: RoleWork, envelope: Envelope, asked: tuple[str, ...]) -> str:
+        """A hash of everything that the rendering can see. Blocks: it reads the template directory."""
+        answers = {question: _answer(question, envelope.data) for question in asked}
+        depends = [work.variables, self._template_hash(work.template)[0], self.machine, answers]
+        text = json.dumps(depends, sort_keys=True, separators=(",", ":"))
+        return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()
+
+    def _template_hash(self, template: str) -> tuple[str, bool]:
+        if template not in self._templates:
+            digest, mentions = hashlib.sha256(), False
+            directory, _ = template_place(self._options.config_dir, template)
+            safe = template_problem(template) is None
+            for path in _files_below(directory) if safe else ():
+                with contextlib.suppress(OSError):  # the renderer will say what is wrong with it
+                    if path.is_file():
+                        content = path.read_bytes()
+                        digest.update(os.fsencode(path) + b"%d " % len(content) + content)
+                        mentions |= b"full_schedule" in content
+            self._templates[template] = digest.hexdigest(), mentions
+        return self._templates[template]
+
+    async def _deploy(self, work: RoleWork, envelope: Envelope, *, run_anyway: bool) -> None:
+        began = time.monotonic()
+        id = "".join(secrets.choice(ID_LETTERS) for _ in range(ID_LENGTH))
+        known = self.deployed.get(work.role)
+        try:
+            async with self._places:
+                done, log_name = await self._render(work, envelope, id, "" if run_anyway or known is None else known)
+        except OSError as error:
+            self._errors.set("renderer", f"{error.filename or 'verwalter-render'}: {error.strerror or error}")
+            done, log_name = Done(number=0, status=1, error=str(error)), None
+            await asyncio.sleep(RESTART_AFTER_S)
+        else:
+            self._errors.set("renderer", None)
+        finally:
+            del self._busy[work.role]
+        same = done.status == 0 and known is not None and known.ok and not run_anyway and done.text == known.text
+        result = "dry-run" if self._options.dry_run else "same" if same else "done" if done.status == 0 else "failed"
+        self.noted(work.role, result)
+        took_ms = round(1000 * (time.monotonic() - began), 1)
+        with contextlib.suppress(OSError):  # a full disk is told by the next write of the state
+            self.logs.deployment(id, work.role, envelope.hash, result, took_ms, done.error, log_name)
+        self._remember(work, envelope, done, id if not same or known is None else known.deployment)
+        self._wake.set()  # what came meanwhile
+
+    async def _render(self, work: RoleWork, envelope: Envelope, id: str, known: Any) -> tuple[Done, str | None]:
+        if work.refusal is not None:
+            log.warning("role.refused role=%r reason=%s", work.role, work.refusal)
+            return Done(number=0, status=3, error=work.refusal), None
+        options, identity = self._options, self._options.identity
+        data = envelope.data
+        own = {
+            "role": work.role,
+            "node": identity.hostname,
+            "cluster": identity.cluster,
+            "machine": self.machine,
+            "timestamp": datetime.fromtimestamp(envelope.timestamp / 1000, UTC).isoformat(timespec="seconds"),
+            "deployment_id": id,
+        }
+        mentions = (await asyncio.to_thread(self._template_hash, work.template))[1]
+        order = Order(
+            kind="render",
+            config_dir=str(options.config_dir),
+            timeout_s=options.settings.render.timeout,
+            variables={**work.variables, **own},
+            instances=data.get("instances", {}),
+            addresses=data.get("addresses", {}),
+            full_schedule={key: value for key, value in data.items() if key != "state"} if mentions else None,
+            known_text=known.text if isinstance(known, Deployed) and known.ok else "",
+            command_timeout_s=options.settings.render.command_timeout,
+            dry_run=options.dry_run,
+        )
+        with self.logs.open_role(work.role, id) as (output, name):
+            return await self._renderer.perform(order, output), name
+
+    def _remember(self, work: RoleWork, envelope: Envelope, done: Done, deployment: str) -> None:
+        ok = done.status == 0
+        if work.removes and ok:
+            self.deployed.pop(work.role, None)
+            self.orphaned = tuple(name for name in self.orphaned if name != work.role)
+            self._write()
+            return
+        inputs = self._inputs(work, envelope, done.asked)
+        before = self.deployed.get(work.role)
+        again = before.failures if before is not None and before.inputs == inputs else 0
+        self.deployed[work.role] = Deployed(
+            inputs=inputs,
+            text=done.text if ok else "",
+            asked=done.asked,
+            ok=ok,
+            deployment=deployment,
+            at=_now_ms(),
+            error=done.error,
+            failures=0 if ok else again + 1,
+            removing=work.removes,
+            boot=self._boot,
+            variables={key: value for key, value in work.variables.items() if key != "removed"},
+            template=work.template,
+        )
+        self._write()
+        if not ok:
+            log.warning("role.failed role=%s deployment=%s error=%s", work.role, deployment, done.error)
+
+    def _write(self) -> None:
+        if self._options.dry_run:  # nothing of this happened
+            return
+        try:
+            self._storage.write_deployed(self.deployed)
+        except DiskTrouble as error:
+            self._errors.set("disk", str(error), "deployed")
+        else:
+            self._errors.set("disk", None, "deployed")
+
+    def _note_orphans(self, present: set[str]) -> None:
+        orphaned = tuple(sorted(self.deployed.keys() - present))
+        for role in set(orphaned) - set(self.orphaned):
+            log.warning("role.orphaned role=%s", role)
+        self.orphaned = orphaned
+
+    # Jobs.
+
+    def _start_jobs(self, envelope: Envelope) -> None:
+        """Each once, after the deployment that brings its command."""
+        listed = (envelope.data.get("jobs") or {}).get(self._options.identity.hostname) or []
+        for job in listed:
+            id, sandbox, command = (job.get(key, "") for key in ("id", "sandbox", "command"))
+            if id in self.jobs or JOB_ID.fullmatch(id) is None or self._options.dry_run:
+                continue
+            of_sandbox = [
+                role
+                for role, part in (envelope.data.get("roles") or {}).items()
+                if isinstance(part, Mapping) and part.get("sandbox", role) == sandbox
+            ]
+            if any(
+                role in self._busy or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
+            ):
+                continue
+            self.jobs[id] = JobRun(started=_now_ms())
+            try:
+                self._storage.write_jobs(self.jobs)
+            except DiskTrouble as error:
+                self._errors.set("disk", str(error), "jobs")
+                del self.jobs[id]
+                continue
+            seconds = max(1.0, (job.get("deadline", 0) - _now_ms()) / 1000)
+            order = Order(
+                kind="job",
+                config_dir=str(self._options.config_dir),
+                lithos_master=self._options.settings.lithos.master,
+                timeout_s=seconds,
+                sandbox=sandbox,
+                command=command,
+                args=tuple(job.get("args", ())),
+            )
+            self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order))
+
+    async def _run_job(self, id: str, sandbox: str, order: Order) -> None:
+        last_line = ""
+        try:
+            async with self._job_places:
+                with self.logs.open_role(sandbox if ROLE_NAME.fullmatch(sandbox) else "jobs", id) as (output, name):
+                    done = await self._renderer.perform(order, output)
+                    last_line = done.error or self.logs.last_line(name)
+            status = "done" if done.status == 0 else "failed"
+            exit_status: int | None = done.status
+        except OSError as error:
+            status, exit_status, last_line = "failed", None, str(error)
+        finally:
+            del self._busy[f"job {id}"]
+        self.jobs[id] = msgspec.structs.replace(
+            self.jobs[id], status=status, exit=exit_status, last_line=last_line[:500], ended=_now_ms()
+        )
+        ended = [name for name, job in self.jobs.items() if job.ended is not None]
+        for name in ended[: max(0, len(ended) - JOBS_KEPT)]:
+            del self.jobs[name]
+        with contextlib.suppress(DiskTrouble):  # it is known here, and told by the next one
+            self._storage.write_jobs(self.jobs)
+        self._wake.set()
+        self._changed()
+
+    async def clean(self) -> None:
+        """Have lithos remove images that nobody uses."""
+        options = self._options
+        order = Order(kind="clean", config_dir=str(options.config_dir), lithos_master=options.settings.lithos.master)
+        with self.logs.open_role("lithos_clean", "clean") as (output, _):
+            await self._renderer.perform(order, output)
+
+
+def _files_below(directory: Path) -> list[Path]:
+    """Sorted, links to directories aside; what cannot be looked at is left out, where `rglob` would raise."""
+    return sorted(Path(folder, name) for folder, _, names in os.walk(directory) for name in names)
+
+
+def variables_of_node(data: Mapping[str, Any], hostname: str) -> dict[str, dict[str, Any]]:
+    """Role -> its variables here. For role R on node H four mappings are joined; the first that has a key wins:
+    `nodes[H].roles[R]`, `nodes[H].vars`, `roles[R]`, `vars`."""
+    node = (data.get("nodes") or {}).get(hostname) or {}
+    roles = data.get("roles") or {}
+    return {
+        role: merge(here, node.get("vars") or {}, roles.get(role) or {}, data.get("vars") or {})
+        for role, here in sorted((node.get("roles") or {}).items())
+    }
+
+
+def merge(*sources: Mapping[str, Any]) -> dict[str, Any]:
+    """Earlier sources win, and mappings of the same key are joined one level deep.
+    `{"a": {"x": 1}}`, `{"a": 5}`, `{"a": {"x": 2, "y": 3}}` -> `{"a": {"x": 1, "y": 3}}`."""
+    merged: dict[str, Any] = {}
+    for source in sources:
+        for key, value in source.items():
+            if key not in merged:
+                merged[key] = dict(value) if isinstance(value, dict) else value
+            elif isinstance(merged[key], dict) and isinstance(value, dict):
+                merged[key] = {**value, **merged[key]}
+    return merged
+
+
+def _answer(question: str, data: Mapping[str, Any]) -> Any:
+    kind, *words = question.split(" ")
+    if kind == "instances":
+        return answer_instances(data.get("instances") or {}, words[0], words[1])
+    if kind == "address":
+        return (data.get("addresses") or {}).get(words[0])
+    return {key: value for key, value in data.items() if key != "state"}
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)

@@ -1,0 +1,313 @@
+"""What this node reports of itself: made from what is here, told to the leader after changes and every half minute."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+
+from manor import VERSION
+from manor.config.errors import ConfigError
+from manor.kernel.inotify import Watches
+from manor.lithos import process_config as lithos
+from manor.verwalter.election.network import Peers
+from manor.verwalter.election.node import Node
+from manor.verwalter.render.deployer import Deployer
+from manor.verwalter.scheduler.reports import (
+    REPORT_BYTES_MAX,
+    Instance,
+    Job,
+    NodeReport,
+    Reports,
+    RoleReport,
+    Sandbox,
+    machine_problem,
+)
+
+log = logging.getLogger(__name__)
+
+LOOK_EVERY_S: Final = 0.1  # at lithos' status, where nobody tells of changes
+RENAMED_OR_GONE: Final = 0x280  # sys/inotify.h
+IMAGES_EVERY_S: Final = 5.0
+MAKE_EVERY_S: Final = 1.0  # a report, when nothing seems to have happened
+REPORT_EVERY_S: Final = 30.0
+BETWEEN_S: Final = 0.2
+SEND_WITHIN_S: Final = 3.0
+IMAGES_MAX: Final = 1_000  # of one sandbox; lithos_clean keeps far fewer
+PATH: Final = "/v1/node_report"
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """Where the images of a sandbox lie, and how many components their names have."""
+
+    image_dir: Path
+    levels: int
+
+
+@dataclass(frozen=True, slots=True)
+class LithosHere:
+    """Where lithos keeps what concerns us, as its config files say."""
+
+    status_file: Path
+    sandboxes: Mapping[str, Place]
+
+
+def find_lithos(master: Path) -> LithosHere | None:
+    """None on a node without lithos. A sandbox whose file is wrong is left out; lithos_check says why.
+
+    Raises ConfigError: the master config is there, but wrong."""
+    if not master.exists():
+        return None
+    places = lithos.Places.of(lithos.read_master(master).value, master)
+    sandboxes: dict[str, Place] = {}
+    names: list[str] = []
+    with contextlib.suppress(OSError):  # no sandboxes yet
+        names = lithos.sandbox_names(places.sandboxes)
+    for name in names:
+        try:
+            config = lithos.read_sandbox(places.sandboxes / f"{name}.yaml").value
+        except ConfigError as error:
+            log.warning("lithos.sandbox_unreadable sandbox=%s reason=%s", name, str(error).splitlines()[0])
+            continue
+        sandboxes[name] = Place(Path(config.image_dir), config.image_dir_levels)
+    return LithosHere(places.runtime / "status.json", sandboxes)
+
+
+def images_of(place: Place) -> list[str]:
+    """Names of images, sorted; an image is a directory as many levels deep as its names are long."""
+    return sorted(_directories(place.image_dir, place.levels))[:IMAGES_MAX]
+
+
+def _directories(directory: Path, levels: int) -> Iterator[str]:
+    try:
+        entries = [
+            entry
+            for entry in os.scandir(directory)
+            if entry.name.isprintable() and not entry.name.startswith(".") and entry.is_dir()
+        ]
+    except OSError:  # not there yet
+        return
+    for entry in entries:
+        below = [""] if levels == 1 else [f"/{name}" for name in _directories(Path(entry.path), levels - 1)]
+        yield from (f"{entry.name}{name}" for name in below)
+
+
+def measured_capacity() -> dict[str, float]:
+    """Processors and memory, where `machine/` does not say it."""
+    pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
+    return {"cpu": float(os.cpu_count() or 1), "memory": float(pages * size)}
+
+
+class Reporter:
+    """The node's own report, kept up to date and told to the leader."""
+
+    def __init__(
+        self,
+        node: Node,
+        deployer: Deployer,
+        reports: Reports,
+        peers: Peers,
+        *,
+        image_id: Callable[[str, str], str | None],
+        incoming: Callable[[str], dict[str, float]],
+        wake_round: Callable[[str], None],
+    ) -> None:
+        """
+        Args:
+            image_id: sandbox, image -> the id of its manifest, if it was delivered.
+            incoming: sandbox -> images on their way, each with the share that is here.
+        """
+        self.lithos: LithosHere | None = None
+        self.woken = asyncio.Event()
+        self._node, self._deployer, self._reports, self._peers = node, deployer, reports, peers
+        self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
+        self._status: lithos.MasterStatus | None = None
+        self._status_stamp: tuple[int, int, int] | None = None
+        self._sandboxes: dict[str, Sandbox] = {}
+        self._images_at = float("-inf")
+        self._sent_at = float("-inf")
+        self._sent_to: str | None = None
+        self._sent: bytes = b""
+
+    def machine(self, values: Mapping[str, Any]) -> tuple[dict[str, Any], str | None]:
+        """The facts of `machine/` with what was measured, and what is wrong with them; that part is left out."""
+        facts = {**values}
+        problem = machine_problem(facts)
+        if problem is not None:
+            facts = {key: value for key, value in facts.items() if key not in ("labels", "capacity")}
+        return {**facts, "capacity": measured_capacity() | facts.get("capacity", {})}, problem
+
+    def look_at_images_soon(self) -> None:
+        """An image may just have come."""
+        self._images_at = float("-inf")
+        self.woken.set()
+
+    def look_for_lithos(self) -> None:
+        """Read lithos' configuration: at the start, and again now and then, since sandboxes come and go."""
+        try:
+            self.lithos = find_lithos(Path(self._node.settings.lithos.master))
+        except (ConfigError, OSError) as error:
+            self._node.errors.set("config", str(error).splitlines()[0], "lithos")
+        else:
+            self._node.errors.set("config", None, "lithos")
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        loop, watches = asyncio.get_running_loop(), Watches()
+
+        def hear() -> None:
+            watches.read()
+            self.woken.set()
+
+        loop.add_reader(watches.fd, hear)
+        try:
+            await self._keep_reporting(watches)
+        finally:
+            loop.remove_reader(watches.fd)
+            watches.close()
+
+    async def _keep_reporting(self, watches: Watches) -> None:
+        made_at, report, essence, look_every_s = float("-inf"), self._report(), b"", LOOK_EVERY_S
+        is_told = False
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(look_every_s if is_told else min(look_every_s, BETWEEN_S)):
+                    await self.woken.wait()
+            now, status = time.monotonic(), self._status_stamp
+            if now - self._images_at >= IMAGES_EVERY_S:
+                self._images_at = now
+                await asyncio.to_thread(self._look_at_images)
+                look_every_s = MAKE_EVERY_S if self._is_watched(watches) else LOOK_EVERY_S
+            self._look_at_status()
+            if self.woken.is_set() or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
+                self.woken.clear()
+                made_at, report = now, self._report()
+                essence = msgspec.json.encode(msgspec.structs.replace(report, at=0))
+                if self._reports.put(report, report.at):
+                    self._wake_round("report")
+            is_told = await self._tell_leader(report, essence)
+
+    def _report(self) -> NodeReport:
+        node, deployer = self._node, self._deployer
+        stable = node.transport.stable
+        status = self._status
+        return NodeReport(
+            id=node.identity.id,
+            hostname=node.identity.hostname,
+            version=VERSION,
+            at=node.outside.wall_ms(),
+            schedule=None if stable is None else stable.hash,
+            roles={
+                name: RoleReport(ok=role.ok, deployment=role.deployment, at=role.at, error=role.error)
+                for name, role in sorted(deployer.deployed.items())
+            },
+            orphaned_roles=list(deployer.orphaned),
+            errors=node.errors.document(),
+            machine=deployer.machine,
+            sandboxes=self._sandboxes,
+            instances=None
+            if self.lithos is None
+            else {
+                one.name: Instance(
+                    state=one.state,
+                    since=one.since,
+                    restarts=one.restarts,
+                    image=one.image,
+                    address=one.address,
+                    error=one.error,
+                )
+                for one in (status.instances if status is not None else ())
+            },
+            jobs={
+                id: Job(status=job.status, exit=job.exit, last_line=job.last_line, started=job.started, ended=job.ended)
+                for id, job in deployer.jobs.items()
+            },
+        )
+
+    def _look_at_images(self) -> None:
+        self.look_for_lithos()
+        places = self.lithos.sandboxes if self.lithos is not None else {}
+        self._sandboxes = {
+            name: Sandbox(
+                images={image: self._image_id(name, image) for image in images_of(place)}, incoming=self._incoming(name)
+            )
+            for name, place in places.items()
+        }
+
+    def _is_watched(self, watches: Watches) -> bool:
+        """Whether we are told when lithos replaces its status."""
+        try:
+            if self.lithos is not None:
+                watches.add(self.lithos.status_file.parent, RENAMED_OR_GONE)
+        except FileNotFoundError:
+            return True  # lithos has not run yet
+        except OSError:
+            return False
+        return True
+
+    def _look_at_status(self) -> None:
+        if self.lithos is None:
+            self._status = None
+            return
+        try:
+            found = self.lithos.status_file.stat()
+            stamp = (found.st_mtime_ns, found.st_ino, found.st_size)
+        except OSError:
+            self._status, self._status_stamp = None, None
+            return
+        if stamp == self._status_stamp:
+            return
+        try:
+            self._status, self._status_stamp = lithos.read_status(self.lithos.status_file), stamp
+        except (ValueError, OSError) as error:
+            log.warning("lithos.status_unreadable reason=%s", error)
+
+    async def _tell_leader(self, report: NodeReport, essence: bytes) -> bool:
+        """When something changed, or half a minute has passed; at most five times a second. False: later."""
+        node, now = self._node, time.monotonic()
+        leader = node.election.leader
+        address = None if node.is_leader else node.api_address(leader)
+        if address is None or leader is None:
+            self._sent_to = None
+            return True
+        due = leader != self._sent_to or essence != self._sent or now - self._sent_at >= REPORT_EVERY_S
+        if not due or now - self._sent_at < BETWEEN_S:
+            return not due
+        self._sent_at = now
+        body = msgspec.json.encode(msgspec.structs.replace(report, at=node.outside.wall_ms()))
+        if not await self._send(leader, address, body):
+            return False
+        self._sent_to, self._sent = leader, essence
+        return True
+
+    async def _send(self, leader: str, address: str, body: bytes) -> bool:
+        if len(body) > REPORT_BYTES_MAX:
+            text = f"the node report has {len(body)} bytes; {REPORT_BYTES_MAX} are the most"
+            self._node.errors.set("nodes", text, "report")
+            return False
+        headers = {"Content-Type": "application/json"}
+        try:
+            async with (
+                asyncio.timeout(SEND_WITHIN_S),
+                self._peers.request("POST", address, PATH, to=leader, body=body, headers=headers) as response,
+            ):
+                if response.status == 200:
+                    self._node.errors.set("nodes", None, "report")
+                    return True
+                text = (await response.text())[:200]
+                log.info("report.refused leader=%s status=%s reason=%s", address, response.status, text)
+                if response.status == 400:
+                    self._node.errors.set("nodes", f"the leader refused this node's report: {text}", "report")
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            log.info("report.unsent leader=%s reason=%s", address, error or type(error).__name__)
+        return False

@@ -1,0 +1,233 @@
+"""Rendering a role: everything is read, rendered and checked, then the commands of the render files run in order.
+
+    variables, schedule --templates--> private files --commands--> the machine
+
+What is wrong with variables, templates, render files or limits is found before the first command runs, and leaves the
+machine as it is.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import pwd
+import re
+import tempfile
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.dialect import VERWALTER
+from manor.config.errors import ConfigError, Position
+from manor.config.loader import load_file
+from manor.verwalter.render.commands import AnyCommand, Task, UnknownName, expand, signature
+from manor.verwalter.render.errors import BadInput, BadTemplate, BadTemplateName, CommandFailed
+from manor.verwalter.render.limits import Limits
+from manor.verwalter.render.protocol import REMOVE_SUFFIX, RENDER_SUFFIX, ROLE_NAME, template_problem
+from manor.verwalter.render.templates import SUFFIX, Asked, Templates, template_files
+from manor.verwalter.schedule import ADDRESS_OF
+
+SECRET_SUFFIX: Final = f".secret{SUFFIX}"
+NOWHERE: Final = "127.0.0.1"  # before it has ever run
+OWN_NAMES: Final = ("role", "node", "deployment_id", "template_dir")
+
+
+class RenderFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The format of `*.render.yaml`."""
+
+    templates: dict[str, str] = {}
+    commands: tuple[AnyCommand, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Work:
+    """One role to render."""
+
+    role: str
+    deployment: str
+    variables: Mapping[str, Any]
+    asked: Asked
+    template_dir: Path
+    root: Path  # links among the templates must not lead out of it
+    limits: Limits
+    output: int  # descriptor
+    command_timeout_s: float = 120.0
+    dry_run: bool = False
+    known_text: str = ""  # hash of the last success: if nothing else comes out, no command runs
+
+
+@dataclass(frozen=True, slots=True)
+class _Ready:
+    """A render file whose templates are rendered and whose commands are checked."""
+
+    name: str
+    path: Path
+    file: RenderFile
+    names: dict[str, str]
+    shown: str
+
+
+def check_names(variables: Mapping[str, Any]) -> None:
+    """Raises BadInput, BadTemplateName."""
+    role = variables.get("role")
+    if not isinstance(role, str):
+        raise BadInput("`role` is missing in the variables, or not a text")
+    if not ROLE_NAME.fullmatch(role):
+        raise BadInput("bad role name")
+    if problem := template_problem(variables.get("template")):
+        raise BadTemplateName(problem)
+
+
+def render_role(work: Work) -> str:
+    """Render, and run the commands unless the same came out as the last time; the hash of what came out.
+
+    Raises RenderFailed; only CommandFailed can have changed the machine.
+    """
+    if not work.template_dir.is_dir():
+        raise BadTemplate(f"{work.template_dir}: no such template directory")
+    templates = Templates(work.template_dir, work.root)
+    with tempfile.TemporaryDirectory(prefix="verwalter-render.") as private:
+        ready = list(_prepared(work, templates, Path(private)))
+        texts = "".join(f"{one.path.read_text()}\0{one.shown}\0" for one in ready)
+        found = hashlib.sha256(texts.encode(errors="replace")).hexdigest()
+        if found == work.known_text:
+            return found
+        _give_to(work.limits.run_as, Path(private))
+        for one in ready:
+            _execute(work, one)
+    return found
+
+
+def _with_addresses(variables: Mapping[str, Any], asked: Asked) -> dict[str, Any]:
+    """In variables of daemons and commands, `@{ROLE/DAEMON}` is the address of the machine where that runs."""
+
+    def address(named: re.Match[str]) -> str:
+        return asked.address(named[1]) or NOWHERE
+
+    def filled(entry: Any) -> Any:
+        if not isinstance(entry, dict) or not isinstance(entry.get("variables"), dict):
+            return entry
+        texts = {name: text for name, text in entry["variables"].items() if isinstance(text, str)}
+        return {**entry, "variables": entry["variables"] | {n: ADDRESS_OF.sub(address, t) for n, t in texts.items()}}
+
+    found = dict(variables)
+    for kind in ("daemons", "commands"):
+        if isinstance(found.get(kind), dict):
+            found[kind] = {name: filled(entry) for name, entry in found[kind].items()}
+    return found
+
+
+def _prepared(work: Work, templates: Templates, private: Path) -> Iterator[_Ready]:
+    suffix = REMOVE_SUFFIX if work.variables.get("removed") is True else RENDER_SUFFIX
+    found = [name for name in template_files(work.template_dir, work.root) if name.endswith(suffix)]
+    if not found:
+        raise BadTemplate(f"{work.template_dir}: no `*{suffix}`; a template directory has at least one")
+    variables = _with_addresses(work.variables, work.asked)
+    own = (work.role, str(work.variables.get("node", "")), work.deployment, str(work.template_dir))
+    for place, name in enumerate(found):
+        path = work.template_dir / name
+        try:
+            document = load_file(path, RenderFile, VERWALTER)
+        except ConfigError as error:
+            raise BadTemplate(str(error)) from error
+        names = dict(zip(OWN_NAMES, own, strict=True))
+        shown = []
+        for number, (key, template) in enumerate(sorted(document.value.templates.items())):
+            inside = os.path.normpath(os.path.join(os.path.dirname(name), template))
+            if inside not in templates:
+                raise BadTemplate(f"{document.at('templates', key)}: no template `{inside}` here")
+            text = templates.render(inside, variables, work.asked)
+            target = private / f"{place}.{number}" / Path(template).name.removesuffix(SUFFIX)
+            target.parent.mkdir(mode=0o700)
+            target.write_bytes(text.encode())
+            names[f"files.{key}"] = str(target)
+            shown.append(_shown(inside, text))
+        _check(document.value, names, work.limits, lambda at, document=document: document.at("commands", at))
+        yield _Ready(name, path, document.value, names, "\n".join(shown))
+
+
+def _check(file: RenderFile, names: Mapping[str, str], limits: Limits, at: Any) -> None:
+    """Find unknown names and what is not allowed, before the first command of any render file runs."""
+    for number, command in enumerate(file.commands):
+        position: Position = at(number)
+        try:
+            for text in command.texts():
+                expand(text, names)
+        except UnknownName as error:
+            raise BadTemplate(f"{position}: {error}") from error
+        if refusal := command.refusal(names, limits):
+            raise CommandFailed(f"{position}: {refusal}")
+
+
+def _execute(work: Work, one: _Ready) -> None:
+    watched = [expand(text, one.names) for command in one.file.commands for text in command.directories()]
+    task = Task(
+        role=work.role,
+        deployment=work.deployment,
+        names=one.names,
+        directory=one.path.parent,
+        dry_run=work.dry_run,
+        output=work.output,
+        timeout_s=work.command_timeout_s,
+        limits=work.limits,
+        before={} if work.dry_run else {directory: signature(Path(directory)) for directory in watched},
+    )
+    task.say(f"--- {one.name}\n{one.shown}")
+    for command in one.file.commands:
+        command.execute(task)
+
+
+def _shown(template: str, text: str) -> str:
+    """A rendered file as a block of the log; of a secret one only its size and hash."""
+    if template.endswith(SECRET_SUFFIX):
+        text = f"({len(text.encode())} bytes, SHA-256 {hashlib.sha256(text.encode()).hexdigest()})"
+    end = "" if text.endswith("\n") or not text else "\n"
+    return f"+++ {template}\n{text}{end}+++"
+
+
+def _give_to(user: str | None, private: Path) -> None:
+    """Rendered files are for those who work with them, and nobody else. Their directories stay root's: who could put a
+    link in a file's place would have root copy what it leads to."""
+    if user is None or os.geteuid() != 0:
+        return
+    try:
+        account = pwd.getpwnam(user)
+    except KeyError:
+        raise BadInput(f"`run-as: {user}`: no such user") from None
+    for path in (private, *private.rglob("*")):
+        if path.is_dir():
+            path.chmod(0o711)
+        else:
+            path.chmod(0o600)
+            os.chown(path, account.pw_uid, account.pw_gid)
+
+
+# Without rendering: what `verwalter --check` finds.
+
+
+def template_problems(templates: Path) -> Iterator[str]:
+    """One line a problem, for every directory below `templates/` that holds render files."""
+    for folder, folders, names in os.walk(templates, followlinks=True):
+        folders[:] = sorted(name for name in folders if not name.startswith("."))
+        if any(name.endswith((RENDER_SUFFIX, REMOVE_SUFFIX)) for name in names):
+            folders.clear()
+            yield from _problems(Path(folder), templates)
+
+
+def _problems(directory: Path, root: Path) -> Iterator[str]:
+    try:
+        parsed = Templates(directory, root)
+        for name in template_files(directory, root):
+            if not name.endswith((RENDER_SUFFIX, REMOVE_SUFFIX)):
+                continue
+            document = load_file(directory / name, RenderFile, VERWALTER)
+            for key, template in document.value.templates.items():
+                if os.path.normpath(os.path.join(os.path.dirname(name), template)) not in parsed:
+                    yield f"{document.at('templates', key)}: no template `{template}` here"
+            names = dict.fromkeys((*OWN_NAMES, *(f"files.{key}" for key in document.value.templates)), "/x")
+            _check(document.value, names, Limits(), lambda at, document=document: document.at("commands", at))
+    except (BadTemplate, CommandFailed, ConfigError) as error:
+        yield from str(error).splitlines()

@@ -1,0 +1,241 @@
+"""`verwalter-render`: render one role on this machine, or stay and do so for the daemon. Start reading here.
+
+Theory of operation of the resident one. Standard input is a socket. Each message on it names a piece of work and brings
+two descriptors: the work itself as JSON, and the log that it may write to, opened by the daemon: so nothing is ever
+created by root where somebody else may write. For each a child is forked, which reads templates and limits anew, does
+the work, and answers on the same socket. Everything is imported already, so a role whose text has not changed costs
+some milliseconds. It ends when its input closes, after the work in progress.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import select
+import signal
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor import VERSION
+from manor.config.errors import ManorError
+from manor.verwalter.render.errors import BadInput
+from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_dir
+from manor.verwalter.render.pipeline import Work, check_names, render_role
+from manor.verwalter.render.protocol import Done, Order, template_place
+from manor.verwalter.render.templates import Asked
+
+INPUT_BYTES_MAX: Final = 256 << 20
+MESSAGE_BYTES_MAX: Final = 60_000
+ERROR_CHARACTERS_MAX: Final = 2_000
+KILL_AFTER_S: Final = 5.0  # between TERM and KILL
+TERMINATED: Final = 128 + signal.SIGTERM
+NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = _parser().parse_args(argv)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))  # an exception: private files are removed
+    try:
+        if options.resident:
+            return serve(socket.socket(fileno=0))
+        render_by_hand(options)
+    except ManorError as error:
+        print(f"verwalter-render: {error}", file=sys.stderr)
+        return error.exit_status
+    return 0
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="verwalter-render", description="Render one role on this machine.")
+    parser.add_argument("variables", nargs="?", metavar="VARS_JSON|@FILE", help="the variables, a JSON object")
+    parser.add_argument("--schedule", type=Path, metavar="FILE", help="for `instances` and `full_schedule`")
+    parser.add_argument("--config-dir", type=Path, default=Path("/etc/verwalter"), metavar="D")
+    parser.add_argument("--dry-run", action="store_true", help="print what would be done, do nothing")
+    parser.add_argument(
+        "-C", "--check", dest="check", type=Path, metavar="DIR", help="render the templates of DIR; implies --dry-run"
+    )
+    parser.add_argument("--resident", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--version", action="version", version=f"verwalter-render v{VERSION}")
+    return parser
+
+
+def render_by_hand(options: argparse.Namespace) -> None:
+    """Raises RenderFailed."""
+    if options.variables is None:
+        raise BadInput('no variables; a JSON object such as \'{"role": "site", "template": "site/v1"}\' would be right')
+    given = options.variables
+    variables = _object(Path(given[1:]).read_bytes() if given.startswith("@") else given.encode(), "variables")
+    schedule = _object(options.schedule.read_bytes(), "schedule") if options.schedule is not None else {}
+    data = schedule.get("data", schedule)
+    config_dir = trusted_config_dir(options.config_dir)
+    checking: Path | None = options.check
+    check_names({**variables, "template": "checked"} if checking is not None else variables)
+    if checking is not None:
+        template_dir = root = checking.absolute()
+    else:
+        template_dir, root = template_place(config_dir, str(variables["template"]))
+    render_role(
+        Work(
+            role=variables["role"],
+            deployment=str(variables.get("deployment_id", "by-hand")),
+            variables={"deployment_id": "by-hand", "node": "", **variables},
+            asked=Asked(data.get("instances", {}), data.get("addresses", {}), data),
+            template_dir=template_dir,
+            root=root,
+            limits=read_limits(config_dir / "sandbox"),
+            output=1,
+            dry_run=options.dry_run or checking is not None,
+        )
+    )
+
+
+def _object(text: bytes, what: str) -> dict[str, Any]:
+    try:
+        value = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise BadInput(f"the {what} are no JSON: {error}") from error
+    if not isinstance(value, dict):
+        raise BadInput(f"the {what} are no JSON object")
+    return value
+
+
+# The resident renderer.
+
+
+def serve(channel: socket.socket) -> int:
+    """Until the daemon closes its end, and the work in progress is done."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a service manager tells the whole group; the daemon decides
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    waiting = select.poll()
+    waiting.register(channel, select.POLLIN)
+    running: dict[int, tuple[int, int, float, int]] = {}  # pidfd -> order, pid, ends at, next signal
+    is_open = True
+    while is_open or running:
+        for descriptor, _ in waiting.poll(500 if running else None):
+            if descriptor in running:
+                number, pid, *_ = running.pop(descriptor)
+                waiting.unregister(descriptor)
+                os.close(descriptor)
+                _, status = os.waitpid(pid, 0)
+                if status != 0:
+                    how = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "a bug"
+                    _answer(channel, Done(number=number, status=1, error=f"ended by {how}"))
+                continue
+            message, descriptors, _, _ = socket.recv_fds(channel, MESSAGE_BYTES_MAX, 2)
+            if not message:
+                waiting.unregister(channel)
+                is_open = False
+                continue
+            number, timeout_s = msgspec.json.decode(message, type=tuple[int, float])
+            pid = os.fork()
+            if pid == 0:
+                _work(channel, number, *descriptors)
+            for one in descriptors:
+                os.close(one)
+            watched = os.pidfd_open(pid)
+            running[watched] = (number, pid, time.monotonic() + timeout_s, signal.SIGTERM)
+            waiting.register(watched, select.POLLIN)
+        for watched, (number, pid, ends_at, how_to_end) in list(running.items()):
+            if time.monotonic() >= ends_at:
+                os.kill(pid, how_to_end)
+                running[watched] = (number, pid, time.monotonic() + KILL_AFTER_S, signal.SIGKILL)
+    return 0
+
+
+def _work(channel: socket.socket, number: int, order_file: int, output: int) -> None:
+    """One order, in a process of its own. Never returns."""
+    status = 1
+    try:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
+        os.setpgid(0, 0)
+        os.dup2(output, 1)
+        os.dup2(output, 2)
+        with open(order_file, "rb") as file:
+            order = msgspec.json.decode(file.read(INPUT_BYTES_MAX), type=Order)
+        _answer(channel, _perform(order, number))
+        status = 0
+    except SystemExit:
+        _answer(channel, Done(number=number, status=20, error="did not end in time"))
+        status = 0
+    finally:
+        os._exit(status)
+
+
+def _perform(order: Order, number: int) -> Done:
+    asked = Asked(order.instances, order.addresses, order.full_schedule)
+    text = ""
+    try:
+        if order.version != VERSION:
+            raise BadInput(f"this program is v{VERSION}, the daemon v{order.version}; restart verwalter")
+        config_dir = trusted_config_dir(Path(order.config_dir))
+        if order.kind != "render":
+            return Done(number=number, status=_run_lithos(order))
+        check_names(order.variables)
+        template_dir, root = template_place(config_dir, order.variables["template"])
+        text = render_role(
+            Work(
+                role=order.variables["role"],
+                deployment=order.variables["deployment_id"],
+                variables=order.variables,
+                asked=asked,
+                template_dir=template_dir,
+                root=root,
+                limits=read_limits(config_dir / "sandbox"),
+                output=1,
+                command_timeout_s=order.command_timeout_s,
+                dry_run=order.dry_run,
+                known_text=order.known_text,
+            )
+        )
+    except (ManorError, OSError) as error:
+        said = str(error).strip().encode(errors="backslashreplace").decode()  # a file's name may be no text
+        os.write(2, f"ERROR: {said}\n".encode())
+        status = error.exit_status if isinstance(error, ManorError) else 1
+        return Done(number=number, status=status, error=said[:ERROR_CHARACTERS_MAX], asked=_questions(asked))
+    return Done(number=number, text=text, asked=_questions(asked))
+
+
+def _questions(asked: Asked) -> tuple[str, ...]:
+    """Who asked more than a message holds has asked for everything."""
+    found = tuple(sorted(asked.questions))
+    return found if len(msgspec.json.encode(found)) < MESSAGE_BYTES_MAX // 2 else ("full_schedule",)
+
+
+def _run_lithos(order: Order) -> int:
+    """The exit status of `lithos_cmd` or `lithos_clean`. Names that could be options are none."""
+    master = [] if by_sudo() else [order.lithos_master]  # its config says what containers may do
+    words = ["lithos_clean", *(f"--config={path}" for path in master), "--delete-unused", "--verbose"]
+    if order.kind == "job":
+        for name in (order.sandbox, order.command):
+            if NAME.fullmatch(name) is None:
+                raise BadInput(f"`{name}` is no name of a sandbox or command")
+        words = ["lithos_cmd", *(f"--master={path}" for path in master), order.sandbox, order.command, *order.args]
+    program = Path(sys.executable).with_name(words[0])
+    child = os.posix_spawnp(
+        str(program) if program.exists() else words[0], words, {"PATH": os.environ.get("PATH", os.defpath)}
+    )
+    try:
+        _, status = os.waitpid(child, 0)
+    except SystemExit:
+        os.kill(child, signal.SIGTERM)
+        os.waitpid(child, 0)
+        raise
+    return os.waitstatus_to_exitcode(status)
+
+
+def _answer(channel: socket.socket, done: Done) -> None:
+    with contextlib.suppress(BrokenPipeError):  # the daemon died: the next one looks for itself
+        channel.send(msgspec.json.encode(done))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,165 @@
+"""Which engine runs a scheduler, and what all engines have in common: files in, a function from input to result out.
+
+Adding an engine: a file with `load`, one row in `ENGINES`, a test that the same policy gives the same schedule.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+
+SOURCES_BYTES_MAX: Final = 32 * 1024 * 1024
+LOG_BYTES_MAX: Final = 1024 * 1024
+
+
+class SchedulerLoadFailed(ManorError):
+    """cannot load scheduler/v1: roles.yaml:3:1: …; the scheduler that worked before goes on"""
+
+    exit_status = 7
+
+
+class SchedulerFailed(ManorError):
+    """scheduler raised: … One round gives no schedule."""
+
+    exit_status = 7
+
+    def __init__(self, error: str, log: str = "") -> None:
+        super().__init__(error)
+        self.log = log  # what the scheduler had said until then
+
+
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """What a run gave. `reasons` only if they were asked for, and only from engines that know them."""
+
+    schedule: dict[str, Any]
+    log: str = ""
+    answers: dict[str, Any] = {}
+    reasons: dict[str, Any] = {}
+
+
+Run = Callable[[dict[str, Any], bool], Result]  # input, whether to note down reasons
+
+
+class Sources(msgspec.Struct, frozen=True, kw_only=True):
+    """All files of a scheduler's directory, so that a decision can be replayed when they are long gone."""
+
+    directory: str  # for messages
+    files: dict[str, bytes]
+
+    @property
+    def hash(self) -> str:
+        digest = hashlib.sha256()
+        for name, content in sorted(self.files.items()):
+            digest.update(b"%d %d " % (len(name.encode(errors="replace")), len(content)))
+            digest.update(name.encode(errors="replace") + content)
+        return digest.hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class Engine:
+    """`module` has a function `load(sources) -> Run`, imported when it is needed."""
+
+    name: str
+    file: str
+    module: str
+
+
+ENGINES: Final = (  # the first whose file is there decides
+    Engine("lua", "main.lua", "manor.verwalter.scheduler.lua_engine"),
+    Engine("python", "main.py", "manor.verwalter.scheduler.python_engine"),
+    Engine("roles", "roles.yaml", "manor.verwalter.scheduler.roles.round"),
+)
+
+
+def read_sources(directory: Path) -> Sources:
+    """Raises SchedulerLoadFailed: not there, unreadable, or too large."""
+    files: dict[str, bytes] = {}
+    left = SOURCES_BYTES_MAX
+    try:
+        if not directory.is_dir():
+            raise SchedulerLoadFailed(f"cannot load {directory}: no such directory")
+        for path in sorted(directory.rglob("*")):
+            name = str(path.relative_to(directory))
+            if (
+                not name.isprintable()
+                or not path.is_file()
+                or name.endswith(("~", ".pyc"))
+                or any(part[0] in ".#" for part in name.split("/"))
+            ):
+                continue
+            content = path.read_bytes()
+            left -= len(content)
+            if left < 0:
+                raise SchedulerLoadFailed(f"cannot load {directory}: more than {SOURCES_BYTES_MAX >> 20} MiB of files")
+            files[name] = content
+    except OSError as error:
+        raise SchedulerLoadFailed(f"cannot load {error.filename}: {error.strerror}") from error
+    return Sources(directory=str(directory), files=files)
+
+
+def engine_of(sources: Sources) -> tuple[Engine, tuple[str, ...]]:
+    """The engine that decides, and a warning for each file of another one. Raises SchedulerLoadFailed."""
+    found = [engine for engine in ENGINES if engine.file in sources.files]
+    if not found:
+        names = ", ".join(f"`{engine.file}`" for engine in ENGINES)
+        raise SchedulerLoadFailed(f"cannot load {sources.directory}: no scheduler here; one of {names} would be right")
+    warnings = (f"{sources.directory}: `{other.file}` is ignored, `{found[0].file}` decides" for other in found[1:])
+    return found[0], tuple(warnings)
+
+
+def load(sources: Sources) -> Run:
+    """Raises SchedulerLoadFailed with the reason in one line, or several for a file with several problems.
+
+    Outside of the worker's process only what administrators trust may be loaded: the code is theirs.
+    """
+    engine, _ = engine_of(sources)
+    try:
+        run: Run = importlib.import_module(engine.module).load(sources)
+    except SchedulerLoadFailed:
+        raise
+    except ManorError as error:
+        raise SchedulerLoadFailed(f"cannot load {sources.directory}: {str(error).strip()}") from error
+    return run
+
+
+def checked(schedule: Any, log: Any = "", answers: Any = None) -> Result:
+    """What a program returned, with the types it must have. Raises SchedulerFailed."""
+    if schedule is None:
+        raise SchedulerFailed("scheduler returned nothing")
+    if not isinstance(schedule, dict):
+        raise SchedulerFailed(f"scheduler returned a {type(schedule).__name__}; an object would be right")
+    if not isinstance(log, str):
+        raise SchedulerFailed("scheduler returned a log that is no text")
+    if answers is not None and not isinstance(answers, Mapping) and answers != []:
+        raise SchedulerFailed("scheduler returned answers that are no object")
+    return Result(schedule=schedule, log=log, answers={str(key): value for key, value in dict(answers or {}).items()})
+
+
+class Log:
+    """What a scheduler prints, up to the limit."""
+
+    def __init__(self) -> None:
+        self._pieces: list[str] = []
+        self._left = LOG_BYTES_MAX
+
+    def write(self, text: str) -> int:
+        """As a file does, so that `print` can write here."""
+        kept = text[: max(0, self._left)]
+        self._left -= len(text)
+        if kept:
+            self._pieces.append(kept)
+        return len(text)
+
+    def flush(self) -> None:
+        pass
+
+    def __str__(self) -> str:
+        return "".join(self._pieces)

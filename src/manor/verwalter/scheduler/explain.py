@@ -1,0 +1,117 @@
+"""`explain`, `plan`, `history replay`: a scheduler is a pure function and its inputs are kept, so all of this is
+running it again.
+
+A reason's way: `roles/placement.py` finds why a node is excluded, `roles/output.py` gathers that, `explanation` puts it
+beside what nodes report, `ctl/queries.py` prints it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from manor.verwalter.schedule import canonical, count_of, differences, entries, summary, take_apart
+from manor.verwalter.scheduler.endpoints import add_instances, seen
+from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed
+from manor.verwalter.scheduler.history import Round
+
+
+def difference(old: Mapping[str, Any], new: Mapping[str, Any], *, state: bool = False) -> dict[str, Any]:
+    """For people and for programs."""
+    found = differences(old, new, state=state)
+    changes = [{"path": one.path, "op": one.op, "old": one.old, "new": one.new} for one in found]
+    return {"summary": summary(old, new), "changes": changes}
+
+
+async def replay(round: Round, run: Callable[[msgspec.Raw], Awaitable[Result]]) -> dict[str, Any]:
+    """The stored input once more: the same bytes, or what differs."""
+    try:
+        result = await run(round.input)
+    except (SchedulerFailed, SchedulerLoadFailed) as error:
+        return {"same": str(error) == round.error, "error": str(error), "difference": None}
+    if round.schedule is not None and canonical(result.schedule) == canonical(round.schedule):
+        return {"same": True, "error": None, "difference": None}
+    return {"same": False, "error": None, "difference": difference(round.schedule or {}, result.schedule, state=True)}
+
+
+def planned(last: Round, result: Result, in_force: Mapping[str, Any]) -> dict[str, Any]:
+    """The difference of a result to the schedule in force."""
+    data = add_instances(take_apart(result.schedule).data, msgspec.json.decode(last.input))
+    return difference(in_force, data)
+
+
+def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], result: Result) -> dict[str, Any]:
+    """Why each instance is where it is, and each missing one is not there. Engines that know no reasons give what is
+    placed, and the lines of their log that name the role."""
+    reasons = result.reasons.get(role) or {}
+    daemons: dict[str, Any] = reasons.get("daemons") or {}
+    part = (data.get("roles") or {}).get(role) or {}
+    sandbox = part.get("sandbox", role)
+    instances = []
+    counted: dict[str, dict[str, int]] = {}
+    for name, host, entry_name, entry in entries(data):
+        if name != role:
+            continue
+        daemon = str(entry.get("daemon") or entry_name)
+        of_versions = counted.setdefault(daemon, {})
+        of_versions[str(entry.get("version"))] = of_versions.get(str(entry.get("version")), 0) + count_of(entry)
+        why = (daemons.get(daemon) or {}).get("nodes", {}).get(f"{host}/{entry_name}", "placed by the scheduler")
+        for number in range(count_of(entry)):
+            full = f"{entry_name}.{number}" if sandbox is None else f"{sandbox}/{entry_name}.{number}"
+            instances.append(
+                {"name": full, "node": host, "why": why, **_reported(nodes.get(host) or {}, full, entry, sandbox)}
+            )
+    shown = {
+        daemon: {"wanted": one["wanted"], "why": one["why"], "versions": one["versions"]}
+        for daemon, one in daemons.items()
+    } or {
+        daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": versions}
+        for daemon, versions in counted.items()
+    }
+    update, waits_for = part.get("update"), part.get("waits_for")
+    text = f"{update['from']} -> {update['to']}, {update['step']}; waits for {update['waits_for']}" if update else None
+    return {
+        "daemons": shown,
+        "instances": instances,
+        "missing": [
+            {"daemon": daemon, "count": one["unplaced"], "nodes": one["excluded"]}
+            for daemon, one in daemons.items()
+            if one["unplaced"]
+        ],
+        "update": text or (f"waits for {waits_for}" if waits_for else None),
+        "bad_versions": part.get("bad_versions") or {},
+        "log": [line for line in result.log.splitlines() if role in line],
+    }
+
+
+def counted(data: Mapping[str, Any], nodes: Mapping[str, Any]) -> dict[str, dict[str, int]]:
+    """Role -> how many instances it should have, and how many of them are ready."""
+    found = {
+        name: {"wanted": sum((role.get("unplaced") or {}).values()), "ready": 0}
+        for name, role in (data.get("roles") or {}).items()
+    }
+    for role, host, name, entry in entries(data):
+        sandbox = (data["roles"].get(role) or {}).get("sandbox", role) if role in found else role
+        one = found.setdefault(role, {"wanted": 0, "ready": 0})
+        one["wanted"] += count_of(entry)
+        one["ready"] += sum(
+            seen(nodes.get(host) or {}, sandbox, f"{name}.{number}")[1] is True for number in range(count_of(entry))
+        )
+    return found
+
+
+def _reported(node: Mapping[str, Any], name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:
+    """What the node's lithos says of an instance, or why it says nothing."""
+    report = node.get("report")
+    found = ((report or {}).get("instances") or {}).get(name)
+    if found is not None:
+        return {key: found[key] for key in ("state", "since", "restarts", "error")}
+    state, error = None, None
+    if report is None:
+        error = f"the node is {node.get('state', 'unknown')} and has not reported"
+    elif sandbox is not None and report.get("instances") is not None:
+        images = ((report.get("sandboxes") or {}).get(sandbox) or {}).get("images", {})
+        error = "not started yet" if entry.get("image") in images else f"the image {entry.get('image')} is not there"
+    return {"state": state, "since": None, "restarts": 0, "error": error}

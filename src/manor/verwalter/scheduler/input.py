@@ -1,0 +1,119 @@
+"""The one document a scheduler is given: everything known, put together from what the node knows at this moment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from manor.verwalter.election.leader_election import needed_votes
+from manor.verwalter.election.node import Node
+from manor.verwalter.metadata import Tree
+from manor.verwalter.schedule import Envelope
+from manor.verwalter.scheduler.reports import Reports
+from manor.verwalter.storage import Member
+
+CLOCK_AHEAD_MAX_MS: Final = 3_600_000
+
+
+def moment(wall_ms: int, parents: Sequence[Envelope]) -> tuple[int, str | None]:
+    """`now` of a round: never behind the newest parent, but for one whose clock was absurdly ahead."""
+    newest_ms = max((parent.timestamp for parent in parents), default=0)
+    if newest_ms - wall_ms > CLOCK_AHEAD_MAX_MS:
+        return wall_ms, f"the newest schedule is {(newest_ms - wall_ms) // 60_000} minutes ahead of this node's clock"
+    return max(wall_ms, newest_ms), None
+
+
+def scheduler_input(
+    node: Node,
+    reports: Reports,
+    runtime: Tree,
+    *,
+    now_ms: int,
+    parents: Sequence[Envelope],
+    restored: bool,
+    actions: Mapping[str, Any],
+    round_number: int,
+    metrics: Mapping[str, Any],
+    metrics_errors: Mapping[str, str],
+) -> dict[str, Any]:
+    """Nothing in it is changed later by anybody."""
+    identity = node.identity
+    hosts = {member.id: member.hostname for member in node.membership.members.values()} | {
+        identity.id: identity.hostname
+    }
+    return {
+        "now": now_ms,
+        "current_host": identity.hostname,
+        "current_id": identity.id,
+        "cluster": identity.cluster,
+        "epoch": node.election.epoch,
+        "round": round_number,
+        "parents": [parent.data for parent in parents],
+        "parent_info": [
+            {
+                "hash": parent.hash,
+                "timestamp": parent.timestamp,
+                "origin": parent.origin,
+                "epoch": parent.epoch,
+                "host": hosts.get(parent.origin),
+                **({"restored": True} if restored else {}),
+            }
+            for parent in parents
+        ],
+        "actions": dict(actions),
+        "runtime": runtime.values,
+        "runtime_errors": [{"path": trouble.path, "message": trouble.message} for trouble in runtime.troubles],
+        "nodes": nodes_document(node, reports),
+        "metrics": dict(metrics),
+        "metrics_errors": dict(metrics_errors),
+        "partition": partition(node),
+    }
+
+
+def partition(node: Node) -> dict[str, Any]:
+    membership = node.membership
+    total, responsive = 1 + len(membership.known), 1 + len(membership.responsive)
+    return {
+        "total": total,
+        "responsive": responsive,
+        "majority": responsive >= needed_votes(total),
+        "minority_allowed": node.settings.allow_minority_cluster,
+    }
+
+
+def nodes_document(node: Node, reports: Reports) -> dict[str, Any]:
+    """All nodes by host name, this one included. Of two with one name the living one has it, else the lower id."""
+    identity = node.identity
+    found = {
+        identity.hostname: {
+            "id": identity.id,
+            "name": identity.name,
+            "address": identity.host,
+            "self": True,
+            "state": "alive",
+            "silence_ms": 0,
+            "errors": node.errors_counted(),
+            "report": reports.by_id.get(identity.id),
+        }
+    }
+    for member in sorted(node.membership.members.values(), key=lambda member: member.id):
+        entry = _node(member, node, reports)
+        owner = found.get(member.hostname)
+        if owner is None or (owner["state"] == "dead" != entry["state"]):
+            found[member.hostname] = entry
+    return dict(sorted(found.items()))
+
+
+def _node(member: Member, node: Node, reports: Reports) -> dict[str, Any]:
+    now, since = node.outside.now(), node.leads_since if node.is_leader else float("-inf")
+    silence_s = node.membership.silence_s(member.id, now, since)
+    return {
+        "id": member.id,
+        "name": member.name,
+        "address": member.address,
+        "self": False,
+        "state": node.membership.state(member.id, now, since),
+        "silence_ms": None if silence_s == float("inf") else int(1000 * silence_s),
+        "errors": said.errors if (said := node.heard.get(member.id)) is not None else 0,
+        "report": reports.by_id.get(member.id),
+    }

@@ -1,0 +1,142 @@
+"""What nodes report to their leader, with the shape it must have: what is wrong harms its sender only."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+
+REPORT_BYTES_MAX: Final = 256 * 1024
+
+Label = str | int | float | bool | None
+
+
+class BadReport(ManorError):
+    """node report of beta: Expected `object`, got `int` - at `$.instances`"""
+
+
+class RoleReport(msgspec.Struct, kw_only=True):
+    ok: bool
+    deployment: str
+    at: int
+    error: str | None = None
+
+
+class Sandbox(msgspec.Struct, kw_only=True):
+    images: dict[str, str | None] = {}  # name -> id of its manifest, where it has one
+    incoming: dict[str, float] = {}
+
+
+class Instance(msgspec.Struct, kw_only=True):
+    state: str
+    since: int
+    restarts: int = 0
+    image: str = ""
+    address: str | None = None
+    error: str | None = None
+
+
+class Job(msgspec.Struct, kw_only=True):
+    status: str
+    exit: int | None = None
+    last_line: str = ""
+    started: int = 0
+    ended: int | None = None
+
+
+class MachineFacts(msgspec.Struct, kw_only=True):
+    """What is looked at of the files below `machine/`; a node may report more."""
+
+    labels: dict[str, Label] = {}
+    capacity: dict[str, float] = {}
+
+
+class NodeReport(msgspec.Struct, kw_only=True):
+    """The whole document. Fields that are not known are kept out of the scheduler's sight.
+
+    A field that moves by itself, such as a load, has to be left out of both comparisons: `_essence` below, or there is
+    a round for each report; and the one in `render/node_report.py`, or there is a report every second.
+    """
+
+    id: str
+    hostname: str
+    version: str = ""
+    at: int
+    schedule: str | None = None
+    roles: dict[str, RoleReport] = {}
+    orphaned_roles: list[str] = []
+    errors: dict[str, str] = {}
+    machine: dict[str, Any] = {}
+    sandboxes: dict[str, Sandbox] = {}
+    instances: dict[str, Instance] | None = None  # None: there is no lithos
+    jobs: dict[str, Job] = {}
+
+
+def machine_problem(machine: Mapping[str, Any]) -> str | None:
+    """Why no scheduler could use these facts; None if it can."""
+    try:
+        msgspec.convert(machine, MachineFacts)
+    except msgspec.ValidationError as error:
+        return str(error)
+    return None
+
+
+class Reports:
+    """The last good report of each node, as plain data with its times on our clock."""
+
+    def __init__(self) -> None:
+        self.by_id: dict[str, dict[str, Any]] = {}
+
+    def accept(self, body: bytes, signer: str | None, now_ms: int) -> tuple[str, bool]:
+        """The id of the node that reported, and whether it said anything new.
+
+        Args:
+            signer: the node whose signature the report bore, None where there is no cluster key.
+        Raises:
+            BadReport: it has not this shape, or speaks for another node.
+        """
+        try:
+            report = msgspec.json.decode(body, type=NodeReport)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise BadReport(f"node report of {signer or 'somebody'}: {error}") from error
+        problem = machine_problem(report.machine)
+        if problem is not None:
+            raise BadReport(f"node report of {report.hostname}: machine: {problem}")
+        if signer is not None and report.id != signer:
+            raise BadReport(f"node report of {report.id} was signed by {signer}")
+        return report.id, self.put(report, now_ms)
+
+    def put(self, report: NodeReport, now_ms: int) -> bool:
+        """Keep it; whether it says anything new."""
+        _move_times(report, now_ms - report.at)
+        document: dict[str, Any] = msgspec.to_builtins(report)
+        before = self.by_id.get(report.id)
+        self.by_id[report.id] = document
+        return before is None or _essence(before) != _essence(document)
+
+    def forget_others(self, own_id: str) -> None:
+        """This node leads no more."""
+        self.by_id = {id: report for id, report in self.by_id.items() if id == own_id}
+
+
+def _move_times(report: NodeReport, by_ms: int) -> None:
+    report.at += by_ms
+    for instance in (report.instances or {}).values():
+        instance.since += by_ms
+    for role in report.roles.values():
+        role.at += by_ms
+    for job in report.jobs.values():
+        job.started += by_ms
+        job.ended = None if job.ended is None else job.ended + by_ms
+
+
+def _essence(report: dict[str, Any]) -> Any:
+    """Without the times, which differ a little with the delay of each message."""
+    instances = report["instances"]
+    states = instances and {name: {**one, "since": 0} for name, one in instances.items()}
+    jobs = {name: one["status"] for name, one in report["jobs"].items()}
+    roles = {name: {**one, "at": 0} for name, one in report["roles"].items()}
+    return {**report, "at": 0, "instances": states, "jobs": jobs, "roles": roles}

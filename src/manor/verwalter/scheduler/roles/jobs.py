@@ -1,0 +1,184 @@
+"""One-shot commands: run because an update or a person says so, or by time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+import msgspec
+from croniter import croniter
+
+from manor.config.units import parse_duration
+from manor.verwalter.scheduler.roles.declaration import Command
+from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.roles.placement import tie_value
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Cron, Run
+
+ENDED: Final = ("done", "failed", "unknown")
+GAP_MINUTES_MAX: Final = 24 * 60  # no time zone ever left out more
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    ok: bool
+    text: str  # why not
+
+
+def start(
+    this: RoleRound,
+    command: str,
+    slot: str,
+    *,
+    args: Sequence[str] = (),
+    host: str | None = None,
+    at: int | None = None,
+) -> str | None:
+    """Order a run; its id, None if there is no node that could do it now."""
+    declared, setup = this.role.commands[command], this.state.slots[slot].commands.get(command)
+    if setup is None:
+        return None
+    seconds = (this.now if at is None else at) // 1000
+    suffix = f".{host}" if host is not None and declared.on == "each" else ""
+    while (id := f"{this.name}.{command}.{seconds}{suffix}") in this.state.runs:
+        seconds += 1
+    able = [node for node in this.nodes.values() if _is_able(node, this, setup.image) and host in (None, node.host)]
+    if not able:
+        return None
+    chosen = min(able, key=lambda node: (_running(node), tie_value(this.name, id, node.host)))
+    run = Run(
+        command=command,
+        host=chosen.host,
+        started_ts=this.now,
+        deadline_ts=this.now + int(declared.timeout * 1000),
+        args=list(args or declared.args),
+        slot=slot,
+    )
+    this.state.runs = {**this.state.runs, id: run}
+    this.say(f"run {command} on {chosen.host}")
+    return id
+
+
+def outcome(this: RoleRound, id: str) -> Outcome | None:
+    """How a run ended; None while it has not. One that nobody can tell of any more has failed."""
+    run = this.state.runs.get(id)
+    if run is None:
+        return Outcome(False, "it was forgotten")
+    node = this.nodes.get(run.host)
+    if node is None or node.state == "dead":
+        return Outcome(False, f"{run.host} died meanwhile")
+    job = node.jobs.get(id)
+    if job is not None and job["status"] in ENDED:
+        said = f": {job['last_line']}" if job["last_line"] else ""
+        if job["status"] == "done":
+            return Outcome(True, said)
+        return Outcome(
+            False, f"exit status {job['exit']}{said}" if job["status"] == "failed" else f"{run.host} was restarted"
+        )
+    if this.now > run.deadline_ts + 60_000:
+        return Outcome(False, f"{run.host} has not answered in time")
+    return None
+
+
+def forget_ended(this: RoleRound) -> None:
+    """Runs that nobody waits for any more."""
+    update = this.state.update
+    awaited = {this.state.preparing_run, update.run if update is not None else None}
+    left = {}
+    for id, run in this.state.runs.items():
+        ended = outcome(this, id)
+        if ended is None or id in awaited:
+            left[id] = run
+        else:
+            this.say(f"{run.command} on {run.host} {'done' if ended.ok else f'failed, {ended.text}'}")
+    if len(left) != len(this.state.runs):
+        this.state.runs = left
+
+
+def start_due(this: RoleRound) -> None:
+    """What the clock says. Several missed times count as one."""
+    for name, command in this.role.commands.items():
+        if command.schedule is None:
+            continue
+        due = due_time(command, this.now)
+        known = this.state.cron.get(name)
+        this.wake(next_time(command, this.now))
+        if known is not None and due <= known.last_ts:
+            continue
+        run = None
+        if known is not None:
+            if this.now - due > command.start_deadline * 1000:
+                this.say(f"{name} missed its time")
+            elif command.overlap == "forbid" and known.run in this.state.runs:
+                this.say(f"{name} skipped, the run before goes on")
+            else:
+                hosts = (
+                    [None]
+                    if command.on == "one"
+                    else [host for host in this.nodes if this.nodes[host].state == "alive"]
+                )
+                ids = [start(this, name, this.state.slot, host=host, at=due) for host in hosts]
+                run = next((id for id in ids if id is not None), None)
+                if run is None:
+                    this.say(f"{name} has no node to run on")
+        this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
+
+
+def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
+    """The runs under way, by host name."""
+    found: dict[str, list[dict[str, Any]]] = {}
+    for id, run in sorted(this.state.runs.items()):
+        if this.sandbox is not None and outcome(this, id) is None:
+            job = {
+                "id": id,
+                "sandbox": this.sandbox,
+                "command": run.command,
+                "args": run.args,
+                "deadline": run.deadline_ts,
+            }
+            found.setdefault(run.host, []).append(job)
+    return found
+
+
+def _is_able(node: Node, this: RoleRound, image: str) -> bool:
+    return node.state == "alive" and node.mode == "active" and node.reported and node.has_image(this.sandbox, image)
+
+
+def _running(node: Node) -> int:
+    return sum(job["status"] == "running" for job in node.jobs.values())
+
+
+# Time.
+
+
+def due_time(command: Command, now: int) -> int:
+    """The latest moment at or before `now` that the schedule names, ms."""
+    assert command.schedule is not None
+    if command.schedule.startswith("every "):
+        length = int(parse_duration(command.schedule.removeprefix("every ")) * 1000)
+        return now - now % length
+    local = datetime.fromtimestamp(now / 1000, ZoneInfo(command.timezone)).replace(tzinfo=None)
+    match = croniter(command.schedule, local + timedelta(seconds=1)).get_prev(datetime)
+    return _moment(match, ZoneInfo(command.timezone))
+
+
+def next_time(command: Command, now: int) -> int:
+    assert command.schedule is not None
+    if command.schedule.startswith("every "):
+        length = int(parse_duration(command.schedule.removeprefix("every ")) * 1000)
+        return now - now % length + length
+    local = datetime.fromtimestamp(now / 1000, ZoneInfo(command.timezone)).replace(tzinfo=None)
+    match = croniter(command.schedule, local).get_next(datetime)
+    return max(now + 1000, _moment(match, ZoneInfo(command.timezone)))
+
+
+def _moment(local: datetime, zone: ZoneInfo) -> int:
+    """A local time in ms since 1970. One that the clocks left out is the next that exists; of a doubled one the
+    first."""
+    for _ in range(GAP_MINUTES_MAX):
+        moment = local.replace(tzinfo=zone)
+        if moment.astimezone(UTC).astimezone(zone).replace(tzinfo=None) == local:
+            return int(moment.timestamp() * 1000)
+        local += timedelta(minutes=1)
+    raise AssertionError(f"{zone} has no time after {local}")

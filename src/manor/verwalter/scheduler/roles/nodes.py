@@ -1,0 +1,86 @@
+"""The nodes of a round: who lives, what each has and runs. Parsed once from the round's input."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from manor.verwalter.scheduler.roles.declaration import Declaration, PortRange, holds
+from manor.verwalter.scheduler.roles.state import Mode
+
+READY = "ready"
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """One node as this round sees it."""
+
+    host: str
+    state: str  # alive, unmanaged, suspect, dead
+    mode: str  # active, drain, maintenance
+    leaves_at_once: bool  # its drain has a deadline that has passed
+    reported: bool  # without a report its labels, images and instances are not known, not empty
+    labels: dict[str, str]
+    capacity: Mapping[str, float]  # reserved amounts are taken off; what is not in it is unlimited
+    reserved_ports: tuple[PortRange, ...]
+    sandboxes: Mapping[str, Mapping[str, Any]]
+    instances: Mapping[str, Mapping[str, Any]] | None  # by `SANDBOX/PROCESS.N`; None: there is no lithos
+    jobs: Mapping[str, Mapping[str, Any]]
+    roles: Mapping[str, Mapping[str, Any]]  # how their configuration was applied
+
+    def unmet(self, expressions: Iterable[str]) -> str | None:
+        """The first condition that does not hold."""
+        return next((one for one in expressions if not holds(one, self.host, self.labels)), None)
+
+    def has_image(self, sandbox: str | None, image: str) -> bool:
+        """Without lithos, or in a role that does without it, always."""
+        if sandbox is None or self.instances is None:
+            return self.reported
+        return image in (self.sandboxes.get(sandbox) or {}).get("images", ())
+
+
+def read_nodes(
+    declaration: Declaration, nodes: Mapping[str, Any], modes: Mapping[str, Mode], now: int
+) -> dict[str, Node]:
+    """The input's `nodes`, with the declaration's facts laid over the nodes' own; by host name, in order."""
+    result = {}
+    for host, value in sorted(nodes.items()):
+        report = value.get("report") or {}
+        machine = report.get("machine") or {}
+        labels = {key: _label(label) for key, label in (machine.get("labels") or {}).items()}
+        capacity = {key: float(amount) for key, amount in (machine.get("capacity") or {}).items()}
+        reserved_ports: tuple[PortRange, ...] = ()
+        reserved: dict[str, float] = {}
+        for pattern, facts in declaration.nodes.items():
+            if fnmatch.fnmatchcase(host, pattern):
+                labels |= facts.labels
+                capacity |= amounts(facts.capacity.cpu, facts.capacity.memory)
+                reserved |= amounts(facts.reserved.cpu, facts.reserved.memory)
+                reserved_ports = facts.reserved.ports or reserved_ports
+        mode = modes.get(host)
+        result[host] = Node(
+            host=host,
+            state=value["state"],
+            mode=mode.mode if mode is not None else "active",
+            leaves_at_once=mode is not None and mode.mode == "drain" and (mode.until_ts or now + 1) <= now,
+            reported=bool(report),
+            labels=labels,
+            capacity={key: amount - reserved.get(key, 0.0) for key, amount in capacity.items()},
+            reserved_ports=reserved_ports,
+            sandboxes=report.get("sandboxes") or {},
+            instances=report.get("instances") if report else {},
+            jobs=report.get("jobs") or {},
+            roles=report.get("roles") or {},
+        )
+    return result
+
+
+def amounts(cpu: float | None, memory: int | None) -> dict[str, float]:
+    given = {"cpu": cpu, "memory": memory}
+    return {key: float(amount) for key, amount in given.items() if amount}
+
+
+def _label(value: object) -> str:
+    return str(value).lower() if isinstance(value, bool) else str(value)

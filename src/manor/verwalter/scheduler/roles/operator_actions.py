@@ -1,0 +1,223 @@
+"""What operators ask: each action changes a role or the cluster, or is refused, and gets an answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from manor.config.units import parse_duration
+from manor.verwalter.schedule import COUNT_MAX
+from manor.verwalter.scheduler.roles import jobs, rollout
+from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import ClusterState, Mode, Override, Update
+
+Action = Mapping[str, Any]
+
+
+class Refused(Exception):
+    """Becomes the answer `{"ok": false, "error": …}`; nothing has changed."""
+
+
+def apply(this: RoleRound, action: Action) -> str:
+    """Change the role's state; the text for the answer and the change log. Raises Refused."""
+    name = action.get("action")
+    handler = _ACTIONS.get(name) if isinstance(name, str) else None
+    if handler is None:
+        raise Refused(f"unknown action `{name}`; known are {', '.join(f'`{one}`' for one in _ACTIONS)}")
+    for key in ("daemon", "version", "command", "node"):
+        if not isinstance(action.get(key, ""), str | None):
+            raise Refused(f"`{key}` has to be a text")
+    return handler(this, action)
+
+
+def _start_update(this: RoleRound, action: Action) -> str:
+    version, state = _usable(this, action.get("version")), this.state
+    if state.update is not None and state.update.switched_ts is not None:
+        rollout.finish(this, state.update.target)  # the old side of a blue-green update has had its time
+    if state.update is not None and state.update.backward and rollout.is_lost(this):
+        rollout.finish(this, state.update.source)
+    if state.update is not None and rollout.has_served(this):
+        source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
+        if state.update.backward:
+            raise Refused(f"an update is on its way back to {source}; wait for its end, or `force` a version")
+        raise Refused(f"an update to {target} is running; revert it or wait for its end")
+    if version == state.version:
+        raise Refused(f"{version} is the present version already; `restart` starts its instances anew")
+    state.failed = {name: one for name, one in state.failed.items() if name != version}
+    text = f"update {state.version} -> {version}"
+    rollout.begin(this, version)
+    return text
+
+
+def _force_version(this: RoleRound, action: Action) -> str:
+    version, state = _usable(this, action.get("version")), this.state
+    slot = "b" if state.slot == "a" else "a"
+    if state.update is not None and state.slots[state.update.target].version == version:
+        slot = state.update.target
+    state.previous = state.version if state.version != version else state.previous
+    state.preparing_ts = None
+    rollout.replace(this, slot, version)
+    return f"version set to {version} at once"
+
+
+def _running(this: RoleRound) -> Update:
+    if this.state.update is None:
+        raise Refused("no update is running")
+    return this.state.update
+
+
+def _pause(this: RoleRound, _action: Action) -> str:
+    update = _running(this)
+    if update.paused_ts is not None or update.switched_ts is not None:
+        raise Refused(
+            "the update is paused already" if update.paused_ts is not None else "the update has switched over"
+        )
+    update.paused_ts, update.reason = this.now, None
+    return "update paused"
+
+
+def _resume(this: RoleRound, _action: Action) -> str:
+    update = _running(this)
+    if update.paused_ts is None:
+        raise Refused("the update is not paused")
+    update.paused_ts, update.reason, update.run, update.goal_ts = None, None, None, this.now
+    return "update resumed"
+
+
+def _revert(this: RoleRound, _action: Action) -> str:
+    update = _running(this)
+    if update.backward:
+        raise Refused("the update is on its way back already")
+    source = this.state.slots[update.source].version
+    rollout.turn_back(this, None)
+    return f"back to {source}"
+
+
+def _proceed(this: RoleRound, _action: Action) -> str:
+    update = _running(this)
+    if update.hold_ts is None or update.backward:
+        raise Refused("the update holds nowhere")
+    update.proceed = True
+    return "update proceeds"
+
+
+def _auto_update(this: RoleRound, action: Action) -> str:
+    on = action.get("on")
+    if not isinstance(on, bool):
+        raise Refused("`on` has to be true or false")
+    this.state.auto_update = (on, this.now)
+    return f"automatic updates {'on' if on else 'off'}"
+
+
+def _scale(this: RoleRound, action: Action) -> str:
+    name, count = action.get("daemon"), action.get("count")
+    if name not in this.role.daemons:
+        raise Refused(f"unknown daemon `{name}`; known are {', '.join(this.role.daemons) or 'none'}")
+    if count != "auto" and (isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= COUNT_MAX):
+        raise Refused(f"count `{count}` is not a number from 0 to {COUNT_MAX}, nor `auto`")
+    override = Override(count=None if count == "auto" else count, ts=this.now, by=str(action.get("by") or ""))
+    this.state.overrides = {**this.state.overrides, name: override}
+    return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
+
+
+def _restart(this: RoleRound, _action: Action) -> str:
+    state = this.state
+    if state.update is not None:
+        raise Refused("an update is running; its instances are new anyway")
+    rollout.begin(this, state.version)
+    return f"restart of {state.version}"
+
+
+def _run(this: RoleRound, action: Action) -> str:
+    command, args, host = action.get("command"), action.get("args") or [], action.get("node")
+    if command not in this.role.commands:
+        raise Refused(f"unknown command `{command}`; known are {', '.join(this.role.commands) or 'none'}")
+    if not isinstance(args, list) or not all(isinstance(word, str) for word in args):
+        raise Refused("`args` has to be a list of texts")
+    if host is not None and host not in this.nodes:
+        raise Refused(f"unknown node `{host}`")
+    id = jobs.start(this, command, this.state.slot, args=args, host=host)
+    if id is None:
+        raise Refused("no node that could run it has its image")
+    return id
+
+
+def _usable(this: RoleRound, version: object) -> str:
+    if isinstance(version, str) and version in this.versions.usable:
+        return version
+    if version in this.versions.bad:
+        raise Refused(f"version {version} cannot be used: {this.versions.bad[str(version)]}")
+    raise Refused(f"unknown version `{version}`; known are {', '.join(this.versions.newest_first) or 'none'}")
+
+
+_ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
+    "start_update": _start_update,
+    "force_version": _force_version,
+    "pause": _pause,
+    "resume": _resume,
+    "revert": _revert,
+    "proceed": _proceed,
+    "auto_update": _auto_update,
+    "scale": _scale,
+    "restart": _restart,
+    "run": _run,
+}
+
+
+# The cluster.
+
+
+def apply_to_cluster(cluster: ClusterState, nodes: Mapping[str, Node], action: Action, now: int) -> str:
+    """Actions on nodes. Raises Refused."""
+    name, host = action.get("action"), action.get("node")
+    if name not in ("drain_node", "maintenance_node", "active_node", "forget_node"):
+        raise Refused(
+            f"unknown action `{name}`; known are `drain_node`, `maintenance_node`, `active_node`, `forget_node`"
+        )
+    if not isinstance(host, str) or host not in nodes:
+        raise Refused(f"unknown node `{host}`; known are {', '.join(nodes)}")
+    by = str(action.get("by") or "")
+    if name == "forget_node":
+        if nodes[host].state in ("alive", "unmanaged"):
+            raise Refused(f"{host} lives; stop its verwalter first")
+        cluster.forgotten = {**cluster.forgotten, host: now}
+        cluster.modes = {other: mode for other, mode in cluster.modes.items() if other != host}
+        return f"{host} is forgotten"
+    if name == "drain_node":
+        mode = Mode(mode="drain", ts=now, until_ts=_time(action.get("deadline"), now), by=by)
+    elif name == "maintenance_node":
+        mode = Mode(mode="maintenance", ts=now, until_ts=_time(action.get("until"), now), by=by)
+    else:
+        mode = Mode(mode="active", ts=now, by=by)
+    cluster.modes = dict(sorted({**cluster.modes, host: mode}.items()))
+    return f"{host} is {'active' if mode.mode == 'active' else f'in {mode.mode}'}"
+
+
+def _time(value: object, now: int) -> int | None:
+    """ms since 1970 of such a number, of `1h` from now, or of `2027-01-01T12:00Z`."""
+    if value is None or (isinstance(value, int) and not isinstance(value, bool)):
+        return value
+    try:
+        return now + int(parse_duration(str(value)) * 1000)
+    except ValueError:
+        pass
+    try:
+        moment = datetime.fromisoformat(str(value))
+    except ValueError:
+        raise Refused(f"`{value}` is no time; `1h` or `2027-01-01T12:00Z` would be right") from None
+    return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
+
+
+def end_modes(cluster: ClusterState, busy: set[str], now: int, say: Callable[[str], None]) -> None:
+    """Maintenance that is over, and nodes that have been emptied."""
+    for host, mode in list(cluster.modes.items()):
+        if mode.mode == "maintenance" and mode.until_ts is not None and now >= mode.until_ts:
+            cluster.modes[host] = Mode(mode="active", ts=now)
+            say(f"{host} is active again")
+        elif mode.mode == "drain" and mode.drained != (host not in busy):
+            cluster.modes[host] = msgspec.structs.replace(mode, drained=host not in busy)
+            say(f"{host} is {'empty' if host not in busy else 'no longer empty'}")

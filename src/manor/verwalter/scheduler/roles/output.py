@@ -1,0 +1,206 @@
+"""What a role contributes to the schedule: to itself, to each node, and to whoever asks why."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles import rollout
+from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode
+from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.roles.placement import Placed
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Setup, plain
+
+SETTLED_MS: Final = 5_000  # within this time a node has rendered what it got, and its instances are seen to restart
+
+
+@dataclass(slots=True)
+class Part:
+    role: dict[str, Any]
+    nodes: dict[str, dict[str, Any]]  # host name -> variables of the role there
+    state: object
+    images: list[str] = field(default_factory=list)
+    reasons: dict[str, Any] = field(default_factory=dict)
+
+
+def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> Part:
+    """Everything the role says in this round. `newest` is the schedule before it."""
+    role, versions, state = this.role, this.versions, this.state
+    named = {state.version, state.previous, *(slot.version for slot in state.slots.values())}
+    newest_ones = versions.newest_first[: role.keep_versions]
+    alive = [name for name in versions.newest_first if name in newest_ones or name in named]
+    templates = _old_templates(this, newest)
+    images = {image for name in alive for image in versions.usable[name].images}
+    images |= {one.image for slot in state.slots.values() for one in (*slot.daemons.values(), *slot.commands.values())}
+    part: dict[str, Any] = {
+        **role.vars,
+        "template": role.template,
+        "sandbox": this.sandbox,
+        "version": state.version,
+        "versions": alive,
+        "unplaced": {key: one.unplaced for key, one in placed.items() if one.unplaced},
+        "info": {"title": role.title or this.name},
+    }
+    if versions.bad:
+        part["bad_versions"] = dict(versions.bad)
+    if state.failed:
+        part["failed_versions"] = {
+            version: {"reason": one.reason, "entries": one.entries} for version, one in sorted(state.failed.items())
+        }
+    if state.update is not None:
+        part["update"] = _update(this)
+    elif this.waits_for:
+        part["waits_for"] = this.waits_for
+    nodes = {
+        host: _on_node(this, host, newest) | ({"template": templates[host]} if host in templates else {})
+        for host in state.hosts
+        if host in this.nodes and this.nodes[host].state != "dead"
+    }
+    return Part(part, nodes, plain(state), sorted(images), _reasons(this, placed, newest))
+
+
+def _update(this: RoleRound) -> dict[str, Any]:
+    update, steps = this.state.update, this.role.update.steps
+    assert update is not None
+    step = steps[update.step] if update.step < len(steps) else rollout.EVERYTHING
+    shown: dict[str, Any] = {
+        "from": this.state.slots[update.source].version,
+        "to": this.state.slots[update.target].version,
+        "step": f"run {step.run}" if step.run is not None else f"share {step.share:g}%",
+        "direction": "backward" if update.backward else "forward",
+        "paused": update.paused_ts is not None,
+        "waits_for": this.waits_for,
+    }
+    return {**shown, "reason": update.reason} if update.reason else shown
+
+
+def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
+    """The role's variables on one node; one in maintenance keeps what it had."""
+    state = this.state
+    known = (((newest.get("nodes") or {}).get(host) or {}).get("roles") or {}).get(this.name)
+    if this.is_in_maintenance(host) and known is not None:
+        return {name: value for name, value in known.items() if name != "template"}
+    daemons: dict[str, Any] = {}
+    for key, slots in state.place.items():
+        for slot, counts in slots.items():
+            setup = state.slots[slot].daemons.get(key) if slot in state.slots else None
+            if host in counts and setup is not None:
+                daemons |= _entries(this, key, slot, setup, host, counts[host])
+    runs = [run for run in state.runs.values() if run.host == host]
+    commands = dict(state.slots[state.slot].commands) if daemons or runs else {}
+    for run in runs:  # where a run is under way its command has the version that the run is for
+        if run.slot in state.slots and run.command in state.slots[run.slot].commands:
+            commands[run.command] = state.slots[run.slot].commands[run.command]
+    part: dict[str, Any] = {
+        "daemons": daemons,
+        "commands": {
+            name: {"image": one.image, "config": one.config, **({"variables": one.variables} if one.variables else {})}
+            for name, one in sorted(commands.items())
+        },
+        "active": state.slot,
+    }
+    if state.update is not None and this.role.update.strategy == "blue-green":
+        part["hidden"] = "b" if state.slot == "a" else "a"
+    return part
+
+
+def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
+    """One lithos entry for all instances, or one for each where they have ports of their own."""
+    entry = {
+        "daemon": key,
+        "slot": slot,
+        "version": this.state.slots[slot].version,
+        "image": setup.image,
+        "config": setup.config,
+        "instances": count,
+        "variables": dict(setup.variables),
+    }
+    ports = this.state.ports.get(key, {}).get(slot, {}).get(host)
+    if ports is None:
+        return {this.entry(key, slot): entry}
+    return {
+        this.entry(key, slot, int(index)): {
+            **entry, "instances": 1, "variables": {**setup.variables, **{name: str(port) for name, port in one.items()}}
+        }
+        for index, one in ports.items()
+    }  # fmt: skip
+
+
+# A changed template.
+
+
+def _old_templates(this: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]:
+    """Host name -> the template it keeps for now. Another one may restart all that runs there, so it goes from node to
+    node: to the next when everything serves, or does not for `up-timeout`; at once where nothing serves."""
+    role, state = this.role, this.state
+    before = ((newest.get("roles") or {}).get(this.name) or {}).get("template", role.template)
+    had = {
+        host: node["roles"][this.name].get("template", before)
+        for host, node in (newest.get("nodes") or {}).items()
+        if this.name in node.get("roles", {}) and host in this.nodes and this.nodes[host].state != "dead"
+    }
+    old = {host: template for host, template in sorted(had.items()) if template != role.template}
+    if not old:
+        return {}
+    placed = [(key, slot, this.placed(key, slot)) for key, slots in state.place.items() for slot in slots]
+
+    def serve(hosts: Container[str]) -> int:
+        return sum(
+            this.ready(key, slot, {host: count for host, count in counts.items() if host in hosts})
+            for key, slot, counts in placed
+        )
+
+    waiting = [host for host in old if not this.is_in_maintenance(host)]
+    moving = [host for host in waiting if this.nodes[host].reported and not serve((host,))]
+    waiting = [host for host in waiting if host not in moving]
+    ends_at = state.renewed_ts + SETTLED_MS
+    if waiting and not moving and this.now >= ends_at:
+        whole = serve(this.nodes) >= sum(sum(counts.values()) for _, _, counts in placed)
+        ends_at = state.renewed_ts + int(role.update.up_timeout * 1000)
+        if whole or this.now >= ends_at:
+            moving.append(waiting.pop(0))
+    for host in moving:
+        this.say(f"template {role.template} on {host}")
+        state.renewed_ts = this.now
+    if waiting:
+        this.wake(max(ends_at, state.renewed_ts + SETTLED_MS))
+        this.waits_for = this.waits_for or f"template {role.template} on {', '.join(waiting[:5])}"
+    return {host: template for host, template in old.items() if host not in moving}
+
+
+# Why.
+
+
+def _reasons(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> dict[str, Any]:
+    before: Any = found_at(newest, "state", this.name, "place") or {}
+    daemons = {}
+    for key, one in placed.items():
+        versions = {slot: this.state.slots[slot].version for slot in one.slots if slot in this.state.slots}
+        daemons[key] = {
+            "wanted": this.total(key),
+            "why": this.why[key],
+            "versions": {
+                versions[slot]: sum(counts.values()) for slot, counts in one.slots.items() if slot in versions
+            },
+            "nodes": {
+                f"{host}/{this.entry(key, slot)}": "kept"
+                if before.get(key, {}).get(slot, {}).get(host, 0) >= count
+                else _why_here(this.role.daemons[key], this.nodes[host])
+                for slot, counts in one.slots.items()
+                for host, count in counts.items()
+                if host in this.nodes
+            },
+            "unplaced": one.unplaced,
+            "excluded": dict(sorted(one.excluded.items())),
+        }
+    return {"daemons": daemons, "waits_for": this.waits_for}
+
+
+def _why_here(daemon: Daemon, node: Node) -> str:
+    if isinstance(daemon.instances, PerNode):
+        return "on each node"
+    label = next(iter(daemon.placement.spread), "host")
+    return "fewest on this node" if label == "host" else f"fewest in {label} {node.labels.get(label)}"

@@ -1,0 +1,270 @@
+"""Which node gets which instances: keep what fits, take surplus away, place what is missing. Nothing moves for beauty.
+
+Theory of operation. Daemons are placed one after another in the order the caller gives them, each in its slots. What
+the round before placed is kept while its node lives, satisfies `require` and has room. Surplus goes first from nodes
+that are being left or may be dying, then from the fullest; missing instances are put one by one on the node that has
+the least. Ties are broken by a hash of role, daemon and host, so that small roles do not all sit on the first node.
+Nodes in maintenance keep what they have and are none of this.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from manor.verwalter.scheduler.roles.declaration import Placement
+from manor.verwalter.scheduler.roles.nodes import Node
+
+Counts = dict[str, int]  # host name -> instances
+Needs = Mapping[str, float]  # of the nodes' capacity, what one instance takes
+
+
+class Room:
+    """What is used of every node in this round."""
+
+    def __init__(self, nodes: Mapping[str, Node]) -> None:
+        self._nodes = nodes
+        self._used: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+
+    def lacks(self, host: str, need: Needs) -> str | None:
+        """The resource that does not suffice for one more."""
+        capacity, used = self._nodes[host].capacity, self._used[host]
+        return next((key for key, one in need.items() if key in capacity and used[key] + one > capacity[key]), None)
+
+    def take(self, host: str, need: Needs, count: int = 1) -> None:
+        for key, amount in need.items():
+            self._used[host][key] += amount * count
+
+    def share(self, host: str) -> float:
+        """Used share of the scarcest resource, 0.0 where nothing is limited."""
+        capacity, used = self._nodes[host].capacity, self._used[host]
+        return max((used[key] / amount for key, amount in capacity.items() if amount > 0), default=0.0)
+
+
+@dataclass(slots=True)
+class Budget:
+    """How many instances may still be placed in this round; None is no limit."""
+
+    left: int | None = None
+    spent: int = 0
+
+    def spend(self) -> bool:
+        if self.left is not None and self.spent >= self.left:
+            return False
+        self.spent += 1
+        return True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """One daemon, and how many instances of it are wanted in each slot."""
+
+    role: str
+    daemon: str
+    rules: Placement
+    sandbox: str | None
+    wanted: Mapping[str, int]  # slot -> instances; those that grow come last
+    images: Mapping[str, str]  # slot -> image
+    needs: Mapping[str, Needs]  # slot -> of one instance
+    most: Mapping[str, int] = field(default_factory=dict)  # host name -> instances, where ports limit them
+    avoid: Mapping[str, str] = field(default_factory=dict)  # host name -> who is there that must not be beside it
+
+
+@dataclass(slots=True)
+class Placed:
+    slots: dict[str, Counts]
+    unplaced: int = 0
+    excluded: dict[str, str] = field(default_factory=dict)  # host name -> the first rule that excludes it
+
+
+def may_keep(request: Request, node: Node) -> bool:
+    """A node keeps what it has while it is not dead and does not break a rule as far as is known."""
+    known_bad = node.reported and node.unmet(request.rules.require) is not None
+    return node.state != "dead" and not node.leaves_at_once and not known_bad
+
+
+def exclusion(request: Request, node: Node, slot: str) -> str | None:
+    """Why nothing new may be placed on a node, room aside."""
+    if node.state != "alive":
+        return node.state
+    if node.mode != "active":
+        return node.mode
+    if not node.reported:
+        return "no report yet"
+    if unmet := node.unmet(request.rules.require):
+        return f"require {unmet}"
+    if node.host in request.avoid:
+        return f"not-with {request.avoid[node.host]}"
+    return None if node.has_image(request.sandbox, request.images[slot]) else "image not there"
+
+
+def place(
+    request: Request, before: Mapping[str, Counts], nodes: Mapping[str, Node], room: Room, budget: Budget
+) -> Placed:
+    """Place the instances of one daemon. `before` is slot -> host name -> instances of the round before."""
+    result = Placed({slot: {} for slot in request.wanted})
+    # Each side is spread for itself: when the other one is gone, what is left is even.
+    tallies = {slot: _Tally(request.rules.spread, nodes) for slot in request.wanted}
+    total: Counts = defaultdict(int)
+    ties = _Ties(request.role, request.daemon)
+    most = request.rules.max_per_node
+
+    def full(host: str, slot: str) -> str | None:
+        if most is not None and total[host] >= most:
+            return "max-per-node"
+        if host in request.most and total[host] >= request.most[host]:
+            return "no-port"
+        lacking = room.lacks(host, request.needs[slot])
+        return f"no room: {lacking}" if lacking else None
+
+    def put(slot: str, host: str, count: int = 1) -> None:
+        room.take(host, request.needs[slot], count)
+        tallies[slot].add(host, count)
+        total[host] += count
+        result.slots[slot][host] = result.slots[slot].get(host, 0) + count
+
+    for slot in request.wanted:
+        for host, count in sorted(before.get(slot, {}).items()):
+            if host in nodes and may_keep(request, nodes[host]):
+                for _ in range(count):
+                    if full(host, slot) is None:
+                        put(slot, host)
+
+    for slot, count in request.wanted.items():
+        here, tally = result.slots[slot], tallies[slot]
+        while sum(here.values()) > count:
+            order = {host: (_worst(nodes[host]), tally.counts(host)[:1], total[host], ties[host]) for host in here}
+            victim = max(here, key=order.__getitem__)
+            put(slot, victim, -1)
+            if not here[victim]:
+                del here[victim]
+
+    for slot, count in request.wanted.items():
+        missing = count - sum(result.slots[slot].values())
+        if missing <= 0:
+            continue
+        eligible = []
+        for host, node in nodes.items():
+            if why := exclusion(request, node, slot):
+                result.excluded.setdefault(host, why)
+            else:
+                eligible.append(host)
+        queue = _Queue(eligible, tallies[slot], room, ties)
+        for done in range(missing):
+            chosen = queue.take_best(lambda host, slot=slot: full(host, slot) is None)  # type: ignore[misc]
+            if chosen is None or not budget.spend():
+                result.unplaced += missing - done
+                for host in eligible:
+                    result.excluded.setdefault(host, full(host, slot) or "many nodes died at once; it goes slowly")
+                break
+            put(slot, chosen)
+            queue.give_back(chosen)
+    return result
+
+
+def place_on(
+    request: Request, wanted: Mapping[str, Counts], before: Mapping[str, Counts], nodes: Mapping[str, Node], room: Room
+) -> Placed:
+    """Instances whose nodes are given: what does not fit is unplaced. What is there already needs no image."""
+    result = Placed({slot: {} for slot in wanted})
+    for slot, counts in wanted.items():
+        for host, count in sorted(counts.items()):
+            for number in range(count):
+                is_new = number >= before.get(slot, {}).get(host, 0)
+                why = exclusion(request, nodes[host], slot) if is_new else None
+                lacking = room.lacks(host, request.needs[slot])
+                why = why or (f"no room: {lacking}" if lacking else None)
+                if why is not None:
+                    result.unplaced += count - number
+                    result.excluded.setdefault(host, why)
+                    break
+                room.take(host, request.needs[slot])
+                result.slots[slot][host] = result.slots[slot].get(host, 0) + 1
+    return result
+
+
+def _worst(node: Node) -> int:
+    """Surplus goes first from nodes that are being left, then from those that may be dying."""
+    return 2 if node.mode == "drain" else 1 if node.state != "alive" else 0
+
+
+def tie_value(role: str, daemon: str, host: str) -> int:
+    return int.from_bytes(hashlib.sha256(f"{role}/{daemon}/{host}".encode()).digest()[:8], "big")
+
+
+class _Ties:
+    """Tie values, made when they are needed: most rounds place nothing."""
+
+    def __init__(self, role: str, daemon: str) -> None:
+        self._role, self._daemon = role, daemon
+        self._known: dict[str, int] = {}
+
+    def __getitem__(self, host: str) -> int:
+        if host not in self._known:
+            self._known[host] = tie_value(self._role, self._daemon, host)
+        return self._known[host]
+
+
+class _Tally:
+    """How many instances of the daemon are on every node, and on all nodes of one value of each spread label."""
+
+    def __init__(self, spread: tuple[str, ...], nodes: Mapping[str, Node]) -> None:
+        self.total: Counts = defaultdict(int)
+        self._spread, self._nodes = spread, nodes
+        self._by_value: dict[tuple[str, str | None], int] = defaultdict(int)
+        self.spreads_over_hosts = "host" in spread
+
+    def values(self, host: str) -> tuple[str | None, ...]:
+        """The node's values of the spread labels; nodes that agree in them differ in nothing but themselves."""
+        return tuple(None if label == "host" else self._nodes[host].labels.get(label) for label in self._spread)
+
+    def counts(self, host: str) -> tuple[int, ...]:
+        labels = self._nodes[host].labels
+        return tuple(
+            self.total[host] if label == "host" else self._by_value[label, labels.get(label)] for label in self._spread
+        )
+
+    def add(self, host: str, count: int) -> None:
+        self.total[host] += count
+        for label in self._spread:
+            if label != "host":
+                self._by_value[label, self._nodes[host].labels.get(label)] += count
+
+
+class _Queue:
+    """Finds the best node again and again, without looking at all of them for every instance.
+
+    Nodes that agree in their spread labels form a group. Inside a group the order depends on the node alone, so a heap
+    holds it; the heads of the groups, which are few, are compared in full.
+    """
+
+    def __init__(self, hosts: Iterable[str], tally: _Tally, room: Room, ties: _Ties) -> None:
+        self._tally, self._room, self._ties = tally, room, ties
+        self._groups: dict[tuple[str | None, ...], list[tuple[int, float, int, str]]] = defaultdict(list)
+        for host in hosts:
+            self._groups[tally.values(host)].append(self._key(host))
+        for heap in self._groups.values():
+            heapq.heapify(heap)
+
+    def _key(self, host: str) -> tuple[int, float, int, str]:
+        on_host = self._tally.total[host] if self._tally.spreads_over_hosts else 0
+        return on_host, self._room.share(host), self._ties[host], host
+
+    def take_best(self, has_room: Callable[[str], bool]) -> str | None:
+        """The node with the least tuple that has room, taken out of the queue; None if there is none."""
+        best: tuple[tuple[int, ...], tuple[float, int, str]] | None = None
+        best_heap: list[tuple[int, float, int, str]] | None = None
+        for heap in self._groups.values():
+            while heap and not has_room(heap[0][3]):
+                heapq.heappop(heap)  # what is full stays full while only this daemon is placed
+            if heap:
+                candidate = (self._tally.counts(heap[0][3]), heap[0][1:])
+                if best is None or candidate < best:
+                    best, best_heap = candidate, heap
+        return heapq.heappop(best_heap)[3] if best_heap else None
+
+    def give_back(self, host: str) -> None:
+        heapq.heappush(self._groups[self._tally.values(host)], self._key(host))

@@ -1,0 +1,83 @@
+"""Ports that instances have for themselves: which are free on a node, and who gets which. An instance keeps its own."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from manor.verwalter.scheduler.roles.declaration import Daemon
+from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.roles.placement import Placed
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import ClusterState, Ports
+
+RESTS_MS: Final = 60_000  # before somebody else gets a port that was released
+
+
+@dataclass(frozen=True, slots=True)
+class PortBook:
+    """All ports of the cluster in one round."""
+
+    rounds: Mapping[str, RoleRound]
+    cluster: ClusterState
+    now: int
+
+    def taken(self, node: Node, role: str, key: str) -> set[int]:
+        """Ports of a node that somebody but this daemon has, or had until a moment ago."""
+        released = self.cluster.released.get(node.host, {})
+        found = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
+        found |= {port for one in node.reserved_ports for port in range(one.first, one.last + 1)}
+        for name, this in self.rounds.items():
+            for other, slots in this.state.place.items():
+                for slot, counts in slots.items():
+                    if node.host in counts and (name, other) != (role, key):
+                        found |= _ports_of(this, other, slot, node.host)
+        return found
+
+    def room(self, this: RoleRound, key: str, daemon: Daemon) -> dict[str, int]:
+        """Host name -> how many instances there can have a port of each range."""
+        found = {}
+        for host, node in this.nodes.items():
+            taken = self.taken(node, this.name, key)
+            ranges = [range(one.first, one.last + 1) for one in daemon.ports.values()]
+            found[host] = min(sum(port not in taken for port in one) for one in ranges)
+        return found
+
+    def give(self, this: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
+        """A new instance gets the lowest number and ports that are free; what left is written down as released."""
+        before = this.state.ports.get(key, {})
+        ports: Ports = {key: {}}
+        own: dict[str, set[int]] = defaultdict(set)
+        for slot, counts in placed.slots.items():
+            for host, count in counts.items():
+                known = sorted(before.get(slot, {}).get(host, {}).items(), key=lambda item: int(item[0]))
+                ports[key].setdefault(slot, {})[host] = dict(known[:count])
+                own[host] |= {port for _, one in known[:count] for port in one.values()}
+        for slot, hosts in before.items():
+            for host, indexes in hosts.items():
+                for index in indexes.keys() - ports[key].get(slot, {}).get(host, {}).keys():
+                    released = {str(port): self.now for port in indexes[index].values()}
+                    self.cluster.released[host] = {**self.cluster.released.get(host, {}), **released}
+        for slot, counts in placed.slots.items():
+            for host, count in counts.items():
+                here, taken = ports[key][slot][host], self.taken(this.nodes[host], this.name, key)
+                while len(here) < count:
+                    index = next(str(number) for number in range(count) if str(number) not in here)
+                    here[index] = {}
+                    for variable, one in sorted(daemon.ports.items()):
+                        free = (port for port in range(one.first, one.last + 1) if port not in taken | own[host])
+                        here[index][variable] = next(free)  # placement has counted them
+                        own[host].add(here[index][variable])
+        this.state.ports = {**this.state.ports, **ports}
+
+
+def _ports_of(this: RoleRound, key: str, slot: str, host: str) -> set[int]:
+    """Those given to single instances, else the constant one that all share."""
+    known = this.state.ports.get(key, {}).get(slot, {}).get(host)
+    if known is not None:
+        return {port for one in known.values() for port in one.values()}
+    setup = this.state.slots[slot].daemons.get(key) if slot in this.state.slots else None
+    constant = setup.variables.get("port", "") if setup is not None else ""
+    return {int(constant)} if constant.isdecimal() else set()

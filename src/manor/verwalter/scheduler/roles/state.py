@@ -1,0 +1,305 @@
+"""What the scheduler remembers from round to round, and how the memories of several parents become one.
+
+Times are stored only where something was decided, never measured values: a round that decides nothing gives the
+state of the round before, and so the same schedule.
+
+During an upgrade leaders of two versions take turns. So what a struct does not know it leaves out, and a field that is
+new has a default with which the older version's decisions stay right.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, TypeVar
+
+import msgspec
+
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.versions import version_key
+
+Places = dict[str, dict[str, dict[str, int]]]  # daemon -> slot -> host name -> instances
+Ports = dict[
+    str, dict[str, dict[str, dict[str, dict[str, int]]]]
+]  # daemon -> slot -> host -> index -> variable -> port
+T = TypeVar("T")
+
+
+class _State(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """Times end in `_ts` and are ms since 1970."""
+
+
+class _Fixed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A part that is replaced as a whole."""
+
+
+class Setup(_Fixed, frozen=True, kw_only=True):
+    """What the instances of a daemon, or the runs of a command, are started with."""
+
+    image: str
+    config: str
+    variables: dict[str, str] = {}
+    cpu: float | None = None
+    memory: int | None = None
+
+
+class Slot(_Fixed, frozen=True, kw_only=True):
+    """One side of a role: it keeps what its instances were started with, whatever happens to files meanwhile."""
+
+    version: str
+    daemons: dict[str, Setup] = {}
+    commands: dict[str, Setup] = {}
+
+
+class Update(_State, kw_only=True):
+    """On the way from one slot to the other."""
+
+    id: str
+    source: str
+    target: str
+    started_ts: int
+    step: int = 0  # of the declared steps; after the last one: all the rest
+    step_ts: int = 0
+    goals: dict[str, int] = {}  # daemon -> how many of the growing side are asked for by now
+    goal_ts: int = 0  # when one of them rose
+    hold_ts: int | None = None  # since when the present share is reached
+    proceed: bool = False
+    image_ts: int | None = None  # since when nodes without the image have been waited for
+    run: str | None = None  # of the present step
+    switched_ts: int | None = None  # blue-green: since when the target serves
+    backward: bool = False
+    paused_ts: int | None = None
+    reason: str | None = None  # of turning back or pausing
+    auto: bool = False
+
+
+class Failure(_Fixed, frozen=True, kw_only=True):
+    """Why a version was turned back by itself, and whose output says more."""
+
+    ts: int
+    reason: str
+    entries: list[str] = []  # of lithos: a command, or the daemons of that side
+
+
+class Override(_Fixed, frozen=True, kw_only=True):
+    """What an operator said in place of `instances`; None: as declared."""
+
+    count: int | None
+    ts: int
+    by: str = ""
+
+
+class Scaling(_Fixed, frozen=True, kw_only=True):
+    count: int
+    changed_ts: int = 0
+    left: float = 0.0  # tokens after the last step
+    low_since: int | None = None
+    low_max: int = 0
+
+
+class Run(_Fixed, frozen=True, kw_only=True):
+    """A one-shot job that was ordered and is not known to have ended."""
+
+    command: str
+    host: str
+    started_ts: int
+    deadline_ts: int
+    args: list[str] = []
+    slot: str = "a"
+
+
+class Cron(_Fixed, frozen=True, kw_only=True):
+    last_ts: int  # due time of the last run, or when the command was first known
+    run: str | None = None
+
+
+class RoleState(_State, kw_only=True):
+    """What is remembered of a role."""
+
+    version: str
+    version_ts: int
+    slot: str = "a"
+    slots: dict[str, Slot]
+    previous: str | None = None
+    served: bool = False  # whether an instance was ever ready: then there is something to go back to
+    update: Update | None = None
+    preparing_ts: int | None = None  # the first version waits for its first commands; when they were tried last
+    preparing: int = 0  # which of the steps
+    preparing_run: str | None = None
+    preparing_tries: int = 0
+    failed: dict[str, Failure] = {}  # by version
+    auto_update: tuple[bool, int] | None = None  # None: as declared
+    overrides: dict[str, Override] = {}
+    scaling: dict[str, Scaling] = {}
+    place: Places = {}
+    ports: Ports = {}
+    runs: dict[str, Run] = {}
+    cron: dict[str, Cron] = {}
+    hosts: list[str] = []  # where the role has, or ever had, something
+    renewed_ts: int = 0  # when the last node got a changed template
+
+
+class Mode(_Fixed, frozen=True, kw_only=True):
+    mode: Literal["active", "drain", "maintenance"]
+    ts: int
+    until_ts: int | None = None  # of maintenance; the deadline of a drain
+    by: str = ""
+    drained: bool = False
+
+
+class ClusterState(_State, kw_only=True):
+    """What is remembered of the cluster as a whole."""
+
+    modes: dict[str, Mode] = {}
+    forgotten: dict[str, int] = {}
+    died: dict[str, int] = {}  # host name -> when it was found dead
+    moved_ts: int = 0  # when instances of many dead nodes were placed anew last
+    released: dict[str, dict[str, int]] = {}  # host name -> port -> when it became free
+
+
+@dataclass(frozen=True, slots=True)
+class Parent:
+    """A schedule this round starts from."""
+
+    hash: str
+    timestamp: int
+    data: Mapping[str, Any]
+
+    def state(self, role: str) -> object:
+        return found_at(self.data, "state", role)
+
+
+def read_parents(document: Mapping[str, Any]) -> list[Parent]:
+    """The input's `parents` with their `parent_info`, newest first."""
+    pairs = zip(document.get("parents") or (), document.get("parent_info") or (), strict=False)
+    parents = [Parent(str(info["hash"]), int(info["timestamp"]), data) for data, info in pairs]
+    return sorted(parents, key=lambda parent: (-parent.timestamp, parent.hash))
+
+
+class InvalidState(Exception):
+    """The state of a role cannot be read: it is frozen, never started from nothing."""
+
+
+def plain(state: RoleState | ClusterState) -> dict[str, Any]:
+    document: dict[str, Any] = msgspec.to_builtins(state)
+    return document
+
+
+# Merging. The order of the parents does not matter.
+
+
+def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str | None]) -> RoleState | None:
+    """The role's state, None if no parent has one.
+
+    Args:
+        parents: newest first.
+        deployed: host name -> hash of the schedule that the node reports as deployed.
+    """
+    try:
+        states = [
+            (parent, msgspec.convert(value, RoleState))
+            for parent in parents
+            if (value := parent.state(role)) is not None
+        ]
+    except msgspec.ValidationError as error:
+        raise InvalidState(str(error)) from error
+    if len(states) < 2:
+        return states[0][1] if states else None
+    every = [state for _, state in states]
+    chosen = max(every, key=lambda state: (state.version_ts, version_key(state.version), state.version))
+    update = _merge_updates(every, chosen)
+    # Slots, places and ports belong together: those of the side whose update goes on, else of the chosen version.
+    base = next((state for state in every if update is not None and state.update == update), chosen)
+    by_hash = {parent.hash: state for parent, state in states}
+    merged = msgspec.structs.replace(
+        base,
+        version=chosen.version if update is None else base.version,
+        version_ts=chosen.version_ts,
+        served=any(state.served for state in every),
+        update=update,
+        failed=_best((state.failed for state in every), lambda one: (one.ts, one.reason)),
+        auto_update=max(
+            (state.auto_update for state in every if state.auto_update),
+            key=lambda auto: (auto[1], not auto[0]),
+            default=None,
+        ),
+        overrides=_best((state.overrides for state in every), lambda one: (one.ts, -(one.count or 0), one.by)),
+        scaling=_best((state.scaling for state in every), lambda one: (one.count, one.changed_ts)),
+        cron=_best((state.cron for state in every), lambda one: (one.last_ts, one.run or "")),
+        runs=_best((state.runs for state in every), lambda one: (one.started_ts, one.host)),
+        hosts=sorted({host for state in every for host in state.hosts}),
+    )
+    merged.place, merged.ports = _merge_places(by_hash, states[0][1], merged.slots, deployed)
+    return merged
+
+
+def _merge_updates(states: Sequence[RoleState], chosen: RoleState) -> Update | None:
+    updates = [state.update for state in states if state.update is not None]
+    if not updates:
+        return None
+    newest = max((update.started_ts, update.id) for update in updates)
+    same = [update for update in updates if (update.started_ts, update.id) == newest]
+    if len(updates) < len(states) and newest[0] <= chosen.version_ts:
+        return None
+    # The one further back skips nothing.
+    return min(same, key=lambda update: (update.step, sum(update.goals.values()), not update.backward))
+
+
+def _latest(times: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    return _best(times, lambda at: at)
+
+
+def _best(parts: Iterable[Mapping[str, T]], key: Callable[[T], Any]) -> dict[str, T]:
+    """Per name the greatest of all parts."""
+    found: dict[str, T] = {}
+    for part in parts:
+        for name, value in part.items():
+            if name not in found or key(value) > key(found[name]):
+                found[name] = value
+    return dict(sorted(found.items()))
+
+
+def _merge_places(
+    by_hash: Mapping[str, RoleState], newest: RoleState, slots: Mapping[str, Slot], deployed: Mapping[str, str | None]
+) -> tuple[Places, Ports]:
+    """Per node the entry of the parent whose schedule the node has deployed, else of the newest. What stands in a slot
+    of another version is none of ours: it is placed anew."""
+    hosts = {
+        host
+        for state in by_hash.values()
+        for by_slot in state.place.values()
+        for counts in by_slot.values()
+        for host in counts
+    }
+    place: Places = {}
+    ports: Ports = {}
+    for host in sorted(hosts):
+        source = by_hash.get(deployed.get(host) or "", newest)
+        for daemon, by_slot in source.place.items():
+            for slot, counts in by_slot.items():
+                if host not in counts or source.slots.get(slot) != slots.get(slot):
+                    continue
+                place.setdefault(daemon, {}).setdefault(slot, {})[host] = counts[host]
+                known = source.ports.get(daemon, {}).get(slot, {}).get(host)
+                if known:
+                    ports.setdefault(daemon, {}).setdefault(slot, {})[host] = known
+    return place, ports
+
+
+def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
+    """What cannot be read counts as nothing: it is about nodes, which can be asked again."""
+    states = []
+    for parent in parents:
+        try:
+            states.append(msgspec.convert(parent.state("_cluster") or {}, ClusterState))
+        except msgspec.ValidationError:
+            continue
+    careful = {"drain": 2, "maintenance": 1, "active": 0}
+    released = _best((state.released for state in states), lambda ports: max(ports.values(), default=0))
+    return ClusterState(
+        modes=_best((state.modes for state in states), lambda one: (one.ts, careful[one.mode])),
+        forgotten=_latest(state.forgotten for state in states),
+        died=_latest(state.died for state in states),
+        moved_ts=max((state.moved_ts for state in states), default=0),
+        released=released,
+    )

@@ -1,0 +1,448 @@
+"""The leader's rounds: when to run the scheduler, with what, and what becomes of its result. Start reading here.
+
+something happened --RoundTimes--> input --Runner--> result --shape, hash--> envelope --Node--> everybody
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.verwalter.election.node import Node
+from manor.verwalter.metadata import Tree
+from manor.verwalter.schedule import (
+    BadSchedule,
+    Envelope,
+    canonical,
+    descent,
+    differences,
+    hash_of,
+    in_order,
+    take_apart,
+)
+from manor.verwalter.scheduler.actions import PendingActions
+from manor.verwalter.scheduler.endpoints import add_instances
+from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed, read_sources
+from manor.verwalter.scheduler.history import History, Round
+from manor.verwalter.scheduler.input import moment, scheduler_input
+from manor.verwalter.scheduler.metrics import Metrics
+from manor.verwalter.scheduler.reports import Reports
+from manor.verwalter.scheduler.runner import GaveWay, Runner
+from manor.verwalter.scheduler.versions import version_key
+from manor.verwalter.scheduler.worker import as_json
+
+log = logging.getLogger(__name__)
+
+TOGETHER_S: Final = 0.05  # reasons that come within this time share a round
+PAUSE: Final = 2.0  # times as long as the round took: so rounds never take more than a third of the time
+IDLE_S: Final = 30.0
+SAME_METRICS_S: Final = 2.0
+AFTER_FAILURE_S: Final = 1.0
+FIRST_ROUND_WAITS_S: Final = 1.0  # of a new leader, for the reports of those who answered
+FIRST_SCHEDULE_WAITS_S: Final = 5.0  # the same where there is no schedule yet: what it places is not moved for beauty
+UNSTORED_S_MAX: Final = 60.0  # then another node may have a better disk
+PURITY_EVERY: Final = 100
+SHADOW_MISSES_MAX: Final = 5
+SHADOW_REST_S: Final = 300.0
+
+
+@dataclass(slots=True)
+class RoundTimes:
+    """When a round is due: told what happened, never looks at a clock."""
+
+    reasons: dict[str, float]  # what a round is for -> when
+    not_before: float = float("-inf")
+    failing_since: float | None = None
+    failures_in_row: int = 0
+
+    def wake(self, reason: str, at: float) -> None:
+        """A reason to run one at this moment."""
+        self.reasons[reason] = min(at, self.reasons.get(reason, at))
+
+    def next_at(self) -> float:
+        return max(min(self.reasons.values(), default=float("inf")), self.not_before)
+
+    def starts(self, now: float) -> str:
+        """What the round is for; what comes from now on is for the next one."""
+        due = [reason for reason, at in self.reasons.items() if at <= now + TOGETHER_S]
+        self.reasons.clear()  # times that are still to come are told again by the result
+        return ", ".join(due)
+
+    def ended(self, began: float, now: float, *, ok: bool) -> None:
+        self.not_before = now + PAUSE * (now - began)
+        self.wake(*(("time", now + IDLE_S) if ok else ("failure", now + AFTER_FAILURE_S)))
+        self.failures_in_row = 0 if ok else self.failures_in_row + 1
+        self.failing_since = None if ok else (self.failing_since or began)
+
+
+@dataclass(slots=True)
+class Leadership:
+    """What is remembered between the rounds of one leadership."""
+
+    parents: tuple[Envelope, ...]  # of the first round
+    times: RoundTimes
+    first_at: float  # without further waiting for reports
+    number: int = 0
+    restored: bool = False  # the parent was put there by an operator
+    late: tuple[Envelope, ...] = ()  # parents that came later and that no successful round has had yet
+    queries: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Shadow:
+    """A scheduler that runs beside the active one and is never listened to."""
+
+    runner: Runner
+    schedule: dict[str, Any] | None = None  # its own last result
+    error: str | None = None
+    last_ms: float = 0.0
+    misses: int = 0
+    rests_until: float = 0.0
+
+
+class Rounds:
+    """The schedulers of one daemon, and its rounds while the node leads."""
+
+    def __init__(self, node: Node, metrics: Metrics, history: History, config_dir: Path) -> None:
+        self.node = node
+        self.history = history
+        self.metrics = metrics
+        self.actions = PendingActions()
+        self.reports = Reports()
+        self.runtime = Tree({}, ())
+        self.runner: Runner | None = None
+        self.shadows: dict[str, Shadow] = {}
+        self.leadership: Leadership | None = None
+        self.rounds_run = 0
+        self.last_ms = 0.0
+        self.noted: Callable[[str, float], None] = lambda _result, _seconds: None  # for the metrics
+        self._config_dir = config_dir
+        self._woken = asyncio.Event()
+        self._beside: asyncio.Task[None] | None = None  # shadows and the check of purity
+        self._states: dict[str, str] = {}  # of the nodes, as the last round may have seen them
+
+    # Schedulers.
+
+    async def load(self) -> None:
+        """Read the active scheduler and the shadows again; one that does not load leaves the old one working."""
+        settings, errors = self.node.settings.scheduler, self.node.errors
+        active = active_directory(self._config_dir, settings.active)
+        if active is None:
+            errors.set("scheduler_load", "cannot load: no directory below `scheduler/`; `scheduler/v1` would be right")
+        else:
+            found = await self._loaded(active, "active", self.runner)
+            if found is not None and found is not self.runner:
+                old, self.runner = self.runner, found
+                if old is not None:
+                    await old.close()
+                self.node.may_schedule = True
+                self.wake("scheduler")
+        for name in settings.shadow:
+            known = self.shadows.get(name)
+            runner = await self._loaded(self._config_dir / "scheduler" / name, name, known.runner if known else None)
+            if runner is not None and (known is None or runner is not known.runner):
+                self.shadows[name] = Shadow(runner)
+                if known is not None:
+                    await known.runner.close()
+
+    async def _loaded(self, directory: Path, source: str, known: Runner | None) -> Runner | None:
+        """The scheduler of a directory; the known one if nothing has changed."""
+        errors = self.node.errors
+        runner = None
+        try:
+            sources = await asyncio.to_thread(read_sources, directory)
+            if known is not None and known.hash == sources.hash and known.sources.directory == sources.directory:
+                errors.set("scheduler_load", None, source)
+                return known
+            runner = Runner(sources, self.node.settings.scheduler, nice=0 if source == "active" else 10)
+            loaded = await runner.load()
+        except SchedulerLoadFailed as error:
+            errors.set("scheduler_load", str(error), source)
+            return None
+        errors.set("scheduler_load", None, source)
+        log.info("scheduler.loaded engine=%s directory=%s hash=%s", loaded.engine, directory, runner.hash[:8])
+        return runner
+
+    async def close(self) -> None:
+        if self._beside is not None:
+            self._beside.cancel()
+        for runner in (self.runner, *(shadow.runner for shadow in self.shadows.values())):
+            if runner is not None:
+                await runner.close()
+
+    # What happens.
+
+    def begin(self, parents: tuple[Envelope, ...]) -> None:
+        """This node leads, and rounds may be run."""
+        now = time.monotonic()
+        first_at = now + (FIRST_ROUND_WAITS_S if parents else FIRST_SCHEDULE_WAITS_S)
+        self.leadership = Leadership(parents, RoundTimes({"leadership": now}), first_at)
+        self._woken.set()
+
+    def end(self) -> None:
+        self.leadership = None
+        self.reports.forget_others(self.node.identity.id)
+        self.actions.lose_all()
+        for domain in ("scheduler", "schedule_shape", "scheduler_impure", "metrics"):
+            self.node.errors.set(domain, None)
+
+    def wake(self, reason: str) -> None:
+        """Something happened that a round should see."""
+        if self.leadership is not None:
+            self.leadership.times.wake(reason, time.monotonic() + TOGETHER_S)
+            self._woken.set()
+
+    def restore(self, envelope: Envelope) -> None:
+        """Make a past schedule the only parent of the next round."""
+        assert self.leadership is not None
+        self.leadership.parents, self.leadership.restored = (envelope,), True
+        self.wake("restore")
+
+    # Rounds.
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            leadership, runner = self.leadership, self.runner
+            due_at = float("inf") if leadership is None or runner is None else self._due_at(leadership)
+            pause_s = due_at - time.monotonic()
+            if leadership is None or runner is None or pause_s > 0:
+                self._woken.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None if leadership is None else min(1.0, max(0.001, pause_s))):
+                        await self._woken.wait()
+                self._look_at_nodes()
+                continue
+            await self._run_one(leadership, runner)
+
+    async def ask_metrics(self) -> None:
+        """Every `round-interval`, what the last result asks for. New answers are a reason for a round, and old ones now
+        and then: counts may only grow or fall at some speed. Until cancelled."""
+        known: object = None
+        woken_at = float("-inf")
+        while True:
+            began = time.monotonic()
+            leadership = self.leadership
+            if leadership is not None and leadership.queries:
+                await self.metrics.ask(leadership.queries, began)
+                troubles = self.metrics.errors()
+                shown = "; ".join(f"{name}: {text}" for name, text in troubles.items())
+                self.node.errors.set("metrics", shown or None)
+                found = (self.metrics.values(began), troubles)
+                if found != known or began - woken_at >= SAME_METRICS_S:
+                    known, woken_at = found, began
+                    self.wake("metrics")
+            await asyncio.sleep(max(0.05, began + self.node.settings.scheduler.round_interval - time.monotonic()))
+
+    def _due_at(self, leadership: Leadership) -> float:
+        """The first round also waits a little for the reports of those who answered."""
+        due_at = leadership.times.next_at()
+        if leadership.number == 0:
+            answered = {id for id in self.node.heard if id in self.node.membership.responsive}
+            answered -= {id for id in answered if self.node.membership.silence_s(id, time.monotonic(), 0.0) > 1.0}
+            if not answered <= self.reports.by_id.keys():
+                return max(due_at, leadership.first_at)
+        return due_at
+
+    def _look_at_nodes(self) -> None:
+        """A node whose state has changed is a reason for a round."""
+        leadership = self.leadership
+        if leadership is None:
+            return
+        node = self.node
+        now = time.monotonic()
+        states: dict[str, str] = {
+            id: node.membership.state(id, now, node.leads_since) for id in node.membership.members
+        }
+        if states != self._states:
+            self._states = states
+            self.wake("nodes")
+        verdict_at = node.membership.next_verdict_at(now, node.leads_since)
+        if verdict_at < now + 1.0:
+            asyncio.get_running_loop().call_later(max(0.01, verdict_at - now + 0.01), self._woken.set)
+
+    async def _run_one(self, leadership: Leadership, runner: Runner) -> None:
+        node, began = self.node, time.monotonic()
+        epoch, reason = node.election.epoch, leadership.times.starts(began)
+        leadership.number += 1
+        restored = leadership.parents if leadership.restored else None
+        for shadow in self.shadows.values():
+            shadow.runner.stop()
+        parents, given = self._parents(leadership), self.actions.documents()
+        now_ms, behind = moment(node.outside.wall_ms(), parents)
+        node.errors.set("config", behind, "clock")
+        round = Round(id=f"{now_ms:013d}-{leadership.number}", reason=reason, input=msgspec.Raw(b"null"))
+        try:
+            document = scheduler_input(
+                node,
+                self.reports,
+                self.runtime,
+                now_ms=now_ms,
+                parents=parents,
+                restored=leadership.restored,
+                actions=given,
+                round_number=leadership.number,
+                metrics=self.metrics.values(began),
+                metrics_errors=self.metrics.errors(),
+            )
+            round = msgspec.structs.replace(round, input=_input_text(document))
+            result = await runner.run(round.input)
+            took_s = time.monotonic() - began
+            if self.leadership is not leadership or node.election.epoch != epoch:
+                log.warning("round.dropped epoch=%s", epoch)
+                leadership.times.ended(began, time.monotonic(), ok=False)
+                return
+            envelope, next_run = self._envelope(leadership, result, document, parents, now_ms)
+        except (SchedulerFailed, SchedulerLoadFailed, BadSchedule) as error:
+            self._failed(leadership, error, began)
+            await self._note(round, runner, began, error=str(error), log=getattr(error, "log", ""))
+            return
+        self.last_ms, self.rounds_run = 1000 * took_s, self.rounds_run + 1
+        self.noted("ok", took_s)
+        leadership.late = ()
+        if leadership.parents is restored:  # else another one was restored while this round ran: the next one's parent
+            leadership.restored = False
+        node.errors.set("scheduler", None)
+        leadership.times.ended(began, time.monotonic(), ok=True)
+        if next_run is not None:
+            leadership.times.wake("next_run", time.monotonic() + max(0.0, (next_run - now_ms) / 1000 - took_s))
+        node.published(envelope)
+        if node.unstored_s() > UNSTORED_S_MAX:
+            self._resign("the disk fails")
+        for id in self.actions.succeeded(given, result.answers):
+            log.error("action.unknown id=%s", id)
+        await self._note(round, runner, began, schedule=result.schedule, log=result.log, answers=result.answers)
+        if self._beside is None or self._beside.done():
+            self._beside = asyncio.create_task(self._run_beside(leadership.number, runner, round.input, result))
+
+    def _parents(self, leadership: Leadership) -> tuple[Envelope, ...]:
+        """Those found after the election in the first successful round; then the own last one and late ones."""
+        transport = self.node.transport
+        if leadership.restored:
+            return leadership.parents
+        leadership.late = (*leadership.late, *transport.take_late_parents())
+        if transport.owned is not None:
+            return in_order(transport.owned, leadership.late)
+        return in_order(next(iter(leadership.parents), None), (*leadership.parents, *leadership.late))
+
+    def _envelope(
+        self,
+        leadership: Leadership,
+        result: Result,
+        document: dict[str, Any],
+        parents: tuple[Envelope, ...],
+        now_ms: int,
+    ) -> tuple[Envelope, int | None]:
+        """The schedule in its envelope, and when the scheduler wants to be asked again."""
+        node = self.node
+        outcome = take_apart(result.schedule)
+        node.errors.set("schedule_shape", "; ".join(outcome.misshapen[:5]) or None)
+        data = add_instances(outcome.data, document)
+        text = canonical(data)
+        limit = node.settings.scheduler.max_schedule
+        if len(text) > limit:
+            raise SchedulerFailed(f"scheduler exceeded its limit of {limit >> 20} MiB for a schedule")
+        if leadership.queries.keys() != data.get("query_metrics", {}).keys():
+            self._woken.set()
+        leadership.queries = data.get("query_metrics", {})
+        in_force = () if node.transport.owned is None else (node.transport.owned,)  # after `restore` no parent
+        return Envelope(
+            hash=hash_of(data),
+            timestamp=now_ms,
+            origin=node.identity.id,
+            epoch=node.election.epoch,
+            ancestors=descent((*parents, *in_force)),
+            changes=outcome.changes,
+            data=data,
+        ), outcome.next_run
+
+    def _failed(self, leadership: Leadership, error: Exception, began: float) -> None:
+        node, now = self.node, time.monotonic()
+        leadership.times.ended(began, now, ok=False)
+        self.noted("failed", now - began)
+        node.errors.set("scheduler", str(error))
+        if now - (leadership.times.failing_since or now) >= node.settings.scheduler.fail_limit:
+            self._resign("the scheduler fails")
+
+    def _resign(self, reason: str) -> None:
+        """Somebody else may do better; a leader who is alone would only lose time."""
+        if self.node.membership.responsive:
+            log.error("leader.resigns reason=%s", reason)
+            self.node.resign()
+
+    async def _note(self, round: Round, runner: Runner, began: float, **what: Any) -> None:
+        engine = runner.loaded.engine if runner.loaded is not None else ""
+        shadows = {
+            name: {"error": shadow.error, "last_ms": shadow.last_ms} for name, shadow in sorted(self.shadows.items())
+        }
+        took_ms = round_ms(time.monotonic() - began)
+        done = msgspec.structs.replace(
+            round, took_ms=took_ms, engine=engine, sources=runner.hash, shadows=shadows, **what
+        )
+        try:
+            await asyncio.to_thread(self.history.add, done, runner.sources)
+        except OSError as error:
+            self.node.errors.set("disk", f"{error.filename}: {error.strerror}", "history")
+        else:
+            self.node.errors.set("disk", None, "history")
+
+    # Beside the rounds.
+
+    async def _run_beside(self, number: int, runner: Runner, input: msgspec.Raw, result: Result) -> None:
+        """Whether the scheduler is pure, now and then; and what its shadows would do. The next round stops all this."""
+        if number == 1 or number % PURITY_EVERY == 0:
+            with contextlib.suppress(SchedulerFailed, SchedulerLoadFailed):
+                again = await runner.run_later(input)
+                found = differences(result.schedule, again.schedule, state=True)
+                text = f"equal input gives different results, the first at `{found[0].path}`" if found else None
+                self.node.errors.set("scheduler_impure", text)
+        for shadow in self.shadows.values():
+            await self._run_shadow(shadow, input)
+
+    async def _run_shadow(self, shadow: Shadow, input: msgspec.Raw) -> None:
+        began = time.monotonic()
+        if began < shadow.rests_until:
+            return
+        document = msgspec.json.decode(input)
+        if shadow.schedule is not None:
+            document["parents"], document["parent_info"] = [shadow.schedule], document["parent_info"][:1]
+        try:
+            result = await shadow.runner.run(document)
+            shadow.schedule, shadow.error, shadow.misses = take_apart(result.schedule).data, None, 0
+        except GaveWay:
+            shadow.misses += 1
+            if shadow.misses >= SHADOW_MISSES_MAX:
+                shadow.rests_until, shadow.misses = began + SHADOW_REST_S, 0
+        except (SchedulerFailed, SchedulerLoadFailed) as error:
+            shadow.error = str(error)
+        shadow.last_ms = round_ms(time.monotonic() - began)
+
+
+def _input_text(document: dict[str, Any]) -> msgspec.Raw:
+    try:
+        return as_json(document)
+    except (ValueError, TypeError, msgspec.MsgspecError) as error:
+        raise SchedulerFailed(f"the scheduler's input cannot be written: {error}") from error
+
+
+def round_ms(seconds: float) -> float:
+    return round(1000 * seconds, 3)
+
+
+def active_directory(config_dir: Path, active: str | None) -> Path | None:
+    """The scheduler to run: as set, else `v1`, else the highest version."""
+    schedulers = config_dir / "scheduler"
+    if active is not None:
+        return schedulers / active
+    if (schedulers / "v1").is_dir():
+        return schedulers / "v1"
+    found = [path for path in schedulers.glob("[A-Za-z0-9]*") if path.is_dir()]
+    return max(found, key=lambda path: version_key(path.name), default=None)

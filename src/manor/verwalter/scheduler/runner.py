@@ -1,0 +1,199 @@
+"""The daemon's end of a scheduler's process: start it, give it runs, replace it when it dies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sys
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from manor.verwalter.scheduler.engines import LOG_BYTES_MAX, Result, SchedulerFailed, SchedulerLoadFailed, Sources
+from manor.verwalter.scheduler.worker import (
+    LENGTH_BYTES,
+    Ask,
+    Failed,
+    Load,
+    Loaded,
+    Ran,
+    Stop,
+    ToDaemon,
+    ToWorker,
+    as_json,
+    pack,
+)
+from manor.verwalter.settings import Scheduler as SchedulerSettings
+
+LOAD_WITHIN_S: Final = 10.0
+PATIENCE_S: Final = 10.0  # beyond the limit that the worker itself keeps
+ANSWERS_BYTES_MAX: Final = 8 * 1024 * 1024
+TRIES: Final = 5  # of a run that had to give way
+
+_DECODER: Final[msgspec.json.Decoder[ToDaemon]] = msgspec.json.Decoder(ToDaemon)
+
+
+class GaveWay(SchedulerFailed):
+    """the run was stopped, because the active scheduler was wanted"""
+
+
+@dataclass(slots=True)
+class _Child:
+    process: asyncio.subprocess.Process
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    asked: deque[asyncio.Future[ToDaemon]] = field(default_factory=deque)
+    reading: asyncio.Task[None] | None = None
+
+
+class Runner:
+    """One loaded scheduler in its process. Rounds run at once; what people ask runs when there is nothing to do."""
+
+    def __init__(self, sources: Sources, settings: SchedulerSettings, *, nice: int = 0) -> None:
+        self.sources = sources
+        self.hash = sources.hash
+        self.loaded: Loaded | None = None
+        self._settings = settings
+        self._nice = nice
+        self._child: _Child | None = None
+        self._urgent = 0
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._turn = asyncio.Lock()  # of those who are in no hurry
+
+    async def load(self) -> Loaded:
+        """Start the process. Raises SchedulerLoadFailed."""
+        settings = self._settings
+        order = Load(
+            sources=self.sources,
+            timeout_s=settings.timeout,
+            memory_bytes=settings.memory,
+            result_bytes_max=settings.max_schedule + LOG_BYTES_MAX + ANSWERS_BYTES_MAX,
+            nice=self._nice,
+        )
+        self._child = await self._start()
+        try:
+            answer = await self._ask(order, LOAD_WITHIN_S)
+        except SchedulerFailed as error:
+            await self.close()
+            raise SchedulerLoadFailed(f"cannot load {self.sources.directory}: {error}") from error
+        if not isinstance(answer, Loaded):
+            await self.close()
+            raise SchedulerLoadFailed(answer.error if isinstance(answer, Failed) else "cannot load: nonsense")
+        self.loaded = answer
+        return answer
+
+    async def run(self, document: msgspec.Raw | dict[str, Any]) -> Result:
+        """One round: whatever else runs is stopped. Raises SchedulerFailed, and SchedulerLoadFailed if the process had
+        to be started again and could not."""
+        self._urgent += 1
+        self._idle.clear()
+        try:
+            return await self._run(document, explain=False)
+        finally:
+            self._urgent -= 1
+            if not self._urgent:
+                self._idle.set()
+
+    async def run_later(self, document: msgspec.Raw | dict[str, Any], *, explain: bool = False) -> Result:
+        """When there is nothing to do; again if it had to give way. Raises as `run`, and GaveWay in the end."""
+        async with self._turn:
+            for left in reversed(range(TRIES)):
+                await self._idle.wait()
+                try:
+                    return await self._run(document, explain=explain)
+                except GaveWay:
+                    if not left:
+                        raise
+        raise AssertionError("unreachable")
+
+    def stop(self) -> None:
+        """Whatever runs gives way to something outside of this process."""
+        if self._child is not None and self._child.asked:
+            self._child.writer.write(pack(Stop()))
+
+    async def close(self) -> None:
+        """End the process, whatever it does."""
+        child, self._child = self._child, None
+        if child is None:
+            return
+        child.writer.close()
+        with contextlib.suppress(ProcessLookupError):  # it ended by itself
+            os.killpg(child.process.pid, signal.SIGKILL)
+        await child.process.wait()
+        if child.reading is not None:
+            await asyncio.wait([child.reading])
+
+    async def _run(self, document: msgspec.Raw | dict[str, Any], *, explain: bool) -> Result:
+        try:
+            raw = document if isinstance(document, msgspec.Raw) else as_json(document)
+        except (ValueError, TypeError, msgspec.MsgspecError) as error:
+            raise SchedulerFailed(f"the scheduler's input cannot be written: {error}") from error
+        if self._child is None or self._child.process.returncode is not None:
+            await self.close()
+            await self.load()
+        answer = await self._ask(Ask(document=raw, explain=explain), self._settings.timeout + PATIENCE_S)
+        if isinstance(answer, Ran):
+            return answer.result
+        assert isinstance(answer, Failed)
+        raise (GaveWay if answer.stopped else SchedulerFailed)(answer.error, answer.log)
+
+    async def _start(self) -> _Child:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            process = await asyncio.create_subprocess_exec(
+                sys.executable,
+                *("-s", "-P", "-m", "manor.verwalter.scheduler.worker", str(theirs.fileno())),
+                pass_fds=[theirs.fileno()],
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.DEVNULL,
+                env={"PATH": "/usr/bin:/bin", "LANG": "C.UTF-8", "PYTHONHASHSEED": "0"},  # equal results everywhere
+                cwd="/",
+                start_new_session=True,
+            )
+        ours.setblocking(False)
+        reader, writer = await asyncio.open_connection(sock=ours, limit=1 << 20)
+        child = _Child(process, reader, writer)
+        child.reading = asyncio.create_task(self._read(child))
+        return child
+
+    async def _ask(self, message: ToWorker, within_s: float) -> ToDaemon:
+        """Raises SchedulerFailed after having killed a process that died, is late or talks nonsense."""
+        child = self._child
+        assert child is not None
+        answer: asyncio.Future[ToDaemon] = asyncio.get_running_loop().create_future()
+        child.asked.append(answer)
+        try:
+            async with asyncio.timeout(within_s):
+                child.writer.write(pack(message))
+                await child.writer.drain()
+                return await answer
+        except TimeoutError:
+            await self.close()
+            raise SchedulerFailed(f"scheduler exceeded its limit of {within_s:g} s") from None
+        except ConnectionError:
+            return await answer  # the reader says why it died
+
+    async def _read(self, child: _Child) -> None:
+        """Hand out the answers in the order of asking; at the end tell all who wait that there is none."""
+        try:
+            while True:
+                size = int.from_bytes(await child.reader.readexactly(LENGTH_BYTES), "big")
+                answer = _DECODER.decode(await child.reader.readexactly(size))
+                waiting = child.asked.popleft()
+                if not waiting.done():  # nobody waits any more
+                    waiting.set_result(answer)
+        except (asyncio.IncompleteReadError, ConnectionError, msgspec.MsgspecError):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child.process.pid, signal.SIGKILL)  # the library's own way reaps it too early
+            status = await child.process.wait()
+            reason = f"signal {signal.Signals(-status).name}" if status < 0 else f"status {status}"
+            for waiting in child.asked:
+                if not waiting.done():
+                    waiting.set_exception(SchedulerFailed(f"scheduler process died with {reason}"))
+            child.asked.clear()

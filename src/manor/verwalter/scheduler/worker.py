@@ -1,0 +1,248 @@
+"""The process a scheduler runs in: `python -s -P -m manor.verwalter.scheduler.worker FD`.
+
+Theory of operation. It gets the scheduler's files, gives up its rights, loads them once, and then forks for each run:
+so nothing leaks from run to run, and a run can be killed without loading anew. A run leaves its result in a file in
+memory, and the process that watches it passes that on; so a run that is killed in the middle leaves no half message.
+What exceeds its time or memory is killed from outside, where no code can catch it. An order that comes during a run
+ends that run. Each run is answered once, in the order of asking.
+
+On the socket a message is its length in four bytes, then JSON.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import os
+import pwd
+import resource
+import select
+import signal
+import socket
+import sys
+import time
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.kernel import namespaces, process, syscalls
+from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources, engine_of, load
+
+LENGTH_BYTES: Final = 4
+USER: Final = "nobody"
+OPEN_FILES_MAX: Final = 64
+LOOK_EVERY_MS: Final = 20  # at the memory of a run
+_PR_SET_NO_NEW_PRIVS: Final = 38  # linux/prctl.h
+_PAGE: Final = resource.getpagesize()
+
+
+class Load(msgspec.Struct, frozen=True, kw_only=True, tag="load"):
+    """The first message: the scheduler, and the limits of its runs."""
+
+    sources: Sources
+    timeout_s: float
+    memory_bytes: int
+    result_bytes_max: int
+    nice: int = 0
+
+
+class Ask(msgspec.Struct, frozen=True, kw_only=True, tag="run"):
+    """One run. `document` is the input as JSON text, made once for the active scheduler and its shadows."""
+
+    document: msgspec.Raw
+    explain: bool = False
+
+
+class Stop(msgspec.Struct, frozen=True, kw_only=True, tag="stop"):
+    """End the run in progress, if there is one; it is answered with `Failed`."""
+
+
+class Loaded(msgspec.Struct, frozen=True, kw_only=True, tag="loaded"):
+    engine: str
+    warnings: tuple[str, ...] = ()
+
+
+class Ran(msgspec.Struct, frozen=True, kw_only=True, tag="ran"):
+    result: Result
+
+
+class Failed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
+    """Loading or one run failed; `log` is what was collected until then."""
+
+    error: str
+    log: str = ""
+    stopped: bool = False  # by another order, not by itself
+
+
+ToWorker = Load | Ask | Stop
+ToDaemon = Loaded | Ran | Failed
+
+
+def pack(message: ToWorker | ToDaemon) -> bytes:
+    body = msgspec.json.encode(message)
+    return len(body).to_bytes(LENGTH_BYTES, "big") + body
+
+
+def main() -> int:
+    channel = socket.socket(fileno=int(sys.argv[1]))
+    order = _receive(channel)
+    assert isinstance(order, Load)
+    try:
+        engine, warnings = engine_of(order.sources)
+        importlib.import_module(engine.module)  # a checkout may lie where nobody else may look
+        _give_up_rights(order)
+        run = load(order.sources)
+    except (ManorError, OSError, KeyError) as error:
+        channel.sendall(pack(Failed(error=str(error))))
+        return 1
+    channel.sendall(pack(Loaded(engine=engine.name, warnings=warnings)))
+    message = _receive(channel)
+    while message is not None:
+        following = _run_forked(channel, run, message, order) if isinstance(message, Ask) else None
+        message = following or _receive(channel)
+    return 0
+
+
+def _run_forked(channel: socket.socket, run: Run, ask: Ask, limits: Load) -> ToWorker | None:
+    """Answer one run; the order that ended it, if one did."""
+    result = os.memfd_create("result", os.MFD_CLOEXEC)
+    before = _resident_bytes(os.getpid())
+    child = os.fork()
+    if child == 0:
+        _child(run, ask, limits, result)
+    watched = os.pidfd_open(child)
+    ends_at, problem, following = time.monotonic() + limits.timeout_s, None, None
+    waiting = select.poll()
+    waiting.register(watched, select.POLLIN)
+    waiting.register(channel, select.POLLIN)
+    while True:
+        ready = {descriptor for descriptor, _ in waiting.poll(LOOK_EVERY_MS)}
+        if watched in ready:
+            break
+        if channel.fileno() in ready:
+            following, problem = _receive(channel), "stopped"
+            if following is None:
+                problem = "the daemon is gone"
+        elif time.monotonic() > ends_at:
+            problem = f"scheduler exceeded its limit of {limits.timeout_s:g} s"
+        elif _resident_bytes(child) - before > limits.memory_bytes:
+            problem = _too_much_memory(limits)
+        if problem is not None:
+            os.kill(child, signal.SIGKILL)
+            break
+    _, status = os.waitpid(child, 0)
+    os.close(watched)
+    try:
+        if problem is not None:
+            channel.sendall(pack(Failed(error=problem, stopped=following is not None)))
+        elif status != 0:
+            channel.sendall(pack(Failed(error=f"scheduler process died: {_ending(status)}")))
+        else:
+            size = os.fstat(result).st_size
+            channel.sendall(size.to_bytes(LENGTH_BYTES, "big"))
+            os.lseek(result, 0, os.SEEK_SET)
+            while piece := os.read(result, 1 << 20):
+                channel.sendall(piece)
+    finally:
+        os.close(result)
+    return following
+
+
+def _child(run: Run, ask: Ask, limits: Load, result: int) -> None:
+    """Runs, and never returns."""
+    status = 1
+    gc.disable()  # it would go through millions of objects again and again; the process ends with the run
+    try:
+        process.set_parent_death_signal(signal.SIGKILL)
+        address_space = _address_space_bytes() + 2 * limits.memory_bytes  # for what allocates faster than we look
+        resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
+        answer = _answer(run, ask, limits)
+        content = memoryview(msgspec.json.encode(answer))
+        while content:
+            content = content[os.write(result, content) :]
+        status = 0
+    except MemoryError:
+        with contextlib.suppress(OSError):
+            os.ftruncate(result, 0)
+            os.pwrite(result, msgspec.json.encode(Failed(error=_too_much_memory(limits))), 0)
+            status = 0
+    finally:
+        os._exit(status)
+
+
+def _answer(run: Run, ask: Ask, limits: Load) -> ToDaemon:
+    try:
+        answer: ToDaemon = Ran(result=run(msgspec.json.decode(ask.document), ask.explain))
+        size = len(msgspec.json.encode(answer))
+    except SchedulerFailed as error:
+        return Failed(error=str(error), log=error.log)
+    except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+        return Failed(error=f"scheduler returned something that is no JSON: {error}")
+    if size > limits.result_bytes_max:
+        return Failed(error=f"scheduler exceeded its limit of {limits.result_bytes_max >> 20} MiB for a schedule")
+    return answer
+
+
+def _too_much_memory(limits: Load) -> str:
+    return f"scheduler exceeded its limit of {limits.memory_bytes >> 20} MiB of memory"
+
+
+def _ending(status: int) -> str:
+    return f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else f"exit status {os.WEXITSTATUS(status)}"
+
+
+def _resident_bytes(pid: int) -> int:
+    try:
+        with open(f"/proc/{pid}/statm", "rb") as file:
+            return int(file.read().split()[1]) * _PAGE
+    except (OSError, IndexError):  # it has just ended
+        return 0
+
+
+def _address_space_bytes() -> int:
+    with open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[0]) * _PAGE
+
+
+def _give_up_rights(order: Load) -> None:
+    """Raises KeyError for a user that does not exist, OSError where the kernel refuses."""
+    if os.geteuid() == 0:
+        user = pwd.getpwnam(USER)
+        namespaces.unshare(namespaces.NEWNET)  # an empty one: not even loopback is up
+        os.setgroups([])
+        os.setgid(user.pw_gid)
+        os.setuid(user.pw_uid)
+    syscalls.check(syscalls.libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    process.set_parent_death_signal(signal.SIGKILL)  # last: a change of user takes it away
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES_MAX, OPEN_FILES_MAX))
+    os.nice(order.nice)
+
+
+def _receive(channel: socket.socket) -> ToWorker | None:
+    """None when the other side closed."""
+    header = _read_exactly(channel, LENGTH_BYTES)
+    body = None if header is None else _read_exactly(channel, int.from_bytes(header, "big"))
+    return None if body is None else msgspec.json.decode(body, type=ToWorker)
+
+
+def _read_exactly(channel: socket.socket, size: int) -> bytes | None:
+    content = bytearray()
+    while len(content) < size:
+        piece = channel.recv(min(size - len(content), 1 << 20))
+        if not piece:
+            return None
+        content += piece
+    return bytes(content)
+
+
+def as_json(document: Any) -> msgspec.Raw:
+    """Raises ValueError for half characters and the like."""
+    return msgspec.Raw(msgspec.json.encode(document))
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(KeyboardInterrupt, BrokenPipeError, ConnectionResetError):
+        sys.exit(main())

@@ -1,0 +1,374 @@
+"""The daemon's parts put together, started, reloaded and stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import signal
+import ssl
+from collections.abc import Awaitable, Iterable
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+
+from manor import VERSION
+from manor.cantal.query_client import Client
+from manor.config.errors import ConfigError, ManorError
+from manor.http.service import Asked, Running, Service, start
+from manor.http.static_files import APPLICATION, single_page_application
+from manor.trust.requests import RequestVerifier
+from manor.verwalter import service_manager
+from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.api.routes import Parts, routes
+from manor.verwalter.daemon_metrics import OwnMetrics
+from manor.verwalter.election.network import Network, Peers, open_port
+from manor.verwalter.election.node import Node
+from manor.verwalter.errors import Errors
+from manor.verwalter.images.service import Delivered
+from manor.verwalter.metadata import read_tree, watch
+from manor.verwalter.render.deployer import Deployer
+from manor.verwalter.render.limits import read_limits
+from manor.verwalter.render.node_report import Reporter
+from manor.verwalter.schedule import Envelope
+from manor.verwalter.scheduler.history import History
+from manor.verwalter.scheduler.metrics import Metrics
+from manor.verwalter.scheduler.rounds import Rounds
+from manor.verwalter.settings import Options, Secrets, UnusableStart, read_secrets, read_settings
+from manor.verwalter.storage import DiskTrouble, Storage
+
+log = logging.getLogger(__name__)
+
+STOP_WITHIN_S: Final = 180.0  # a render in progress is waited for
+CLEAN_UP_EVERY_S: Final = 86_400.0
+COUNT_EVERY_S: Final = 2.0
+METRICS_WITHIN_S: Final = 1.0
+CONNECTIONS_MAX: Final = 200  # of our own requests to other nodes
+TASK_ENDED: Final = 81
+
+
+class TaskEnded(ManorError):
+    """the task `apply` ended: …; this is a bug"""
+
+    exit_status = TASK_ENDED
+
+
+def run(options: Options, secrets: Secrets, warning: str | None) -> int:
+    """The exit status. Raises ManorError."""
+    storage = Storage(options.storage_dir, options.settings.scheduler.max_schedule)
+    try:
+        read_limits(options.config_dir / "sandbox")  # the renderer enforces them; a bad file must be told now
+        storage.prepare()
+        options.log_dir.mkdir(mode=0o755, parents=True, exist_ok=True)
+    except OSError as error:
+        raise UnusableStart(f"{options.log_dir}: {error.strerror}") from error
+    except ManorError as error:
+        raise UnusableStart(str(error).strip()) from error
+    try:
+        asyncio.run(Daemon(options, secrets, storage, warning).run())
+    except BaseExceptionGroup as group:
+        expected = group.subgroup(ManorError)
+        if expected is None:
+            raise
+        raise _first(expected) from None
+    return 0
+
+
+class Daemon:
+    """All parts of one verwalter. What leads tells it, and it tells who decides and who applies."""
+
+    def __init__(self, options: Options, secrets: Secrets, storage: Storage, warning: str | None) -> None:
+        """`warning` is what is insecure here, and stays an error as long as the daemon runs."""
+        self.options, self.storage = options, storage
+        self.errors = Errors()
+        self.errors.set("config", warning, "security")
+        self._secrets = secrets
+
+    # leading.network.Listener
+
+    def adopted(self, envelope: Envelope) -> None:
+        self.deployer.want(envelope)
+        self.delivered.want(envelope)
+
+    def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
+        self.rounds.begin(parents)
+
+    def leadership_ends(self) -> None:
+        self.rounds.end()
+
+    # Life.
+
+    async def run(self) -> None:
+        """Until TERM or INT. Raises UnusableStart, TaskEnded."""
+        loop = asyncio.get_running_loop()
+        stop = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stop.set)
+        connector = aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=self._trust())
+        async with aiohttp.ClientSession(connector=connector, trust_env=False) as session, asyncio.TaskGroup() as tasks:
+            self._make(session)
+            try:
+                await self._listen()
+            except OSError as error:
+                reason = os.strerror(error.errno) if error.errno else str(error)
+                raise UnusableStart(f"cannot listen on {self.options.identity.address}: {reason}") from error
+            # Leaders are heard while the scheduler loads, so the silence before the first election counts from here.
+            polling = self.network.poll_cantal(self.options.cantal_url)
+            running = [tasks.create_task(_endless("cantal", polling))]
+            await self._read_everything()
+            running += [tasks.create_task(_endless(name, work)) for name, work in self._tasks()]
+            loop.add_signal_handler(signal.SIGHUP, lambda: tasks.create_task(self.reload()))
+            service_manager.notify("READY=1")
+            log.info("started id=%s address=%s", self.options.identity.id, self.options.identity.address)
+            await stop.wait()
+            service_manager.notify("STOPPING=1")
+            await self._stop(running)
+
+    def _make(self, session: aiohttp.ClientSession) -> None:
+        """Everything is made, nothing runs yet."""
+        options, settings, errors = self.options, self.options.settings, self.errors
+        identity = options.identity
+        peers = Peers(session, identity, tls=settings.tls.cert is not None)
+        peers.cluster_keys = self._secrets.cluster_keys
+        self.peers = peers
+        self.network = Network(peers, identity.port, self)
+        self.node = Node(
+            identity, settings, self.storage, self.network, random.SystemRandom(), errors, self._secrets.cluster_keys
+        )
+        self.network.node = self.node
+        self.deployer = Deployer(options, self.storage, errors, lambda: self.reporter.woken.set())
+        self.node.errors_counted = lambda: len(errors) + len(self.deployer.failed)
+        history = History(options.storage_dir / "history", settings.history)
+        self.rounds = Rounds(
+            self.node, Metrics(Client(options.cantal_url, timeout=METRICS_WITHIN_S)), history, options.config_dir
+        )
+        self.delivered = Delivered(self.node, self.rounds.reports, peers, self.deployer, options)
+        self.reporter = Reporter(
+            self.node,
+            self.deployer,
+            self.rounds.reports,
+            peers,
+            image_id=self.delivered.receiver.image_id,
+            incoming=self.delivered.receiver.incoming,
+            wake_round=self.rounds.wake,
+        )
+        self.delivered.reporter = self.reporter
+        self.counted = OwnMetrics()
+        self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
+        self.network.on_change.append(self.reporter.woken.set)
+        self.service = self._make_service(session)
+
+    def _make_service(self, session: aiohttp.ClientSession) -> Service:
+        identity, settings, keys = self.options.identity, self.options.settings, self._secrets.cluster_keys
+        service = Service(
+            name="verwalter",
+            version=VERSION,
+            tokens=self._secrets.tokens,
+            verifier=None if keys is None else RequestVerifier(keys.purpose("node-report"), identity.id),
+            allowed_hosts=(identity.name, identity.hostname, *settings.allowed_hosts),
+            audit=self._noticed,
+        )
+        service.doorkeeper.tokens_in_clear = not settings.tls.require or self.options.insecure
+        parts = Parts(
+            node=self.node,
+            rounds=self.rounds,
+            deployer=self.deployer,
+            storage=self.storage,
+            service=service,
+            peers=self.peers,
+            session=session,
+            cantal_url=self.options.cantal_url,
+        )
+        service.add(*routes(parts), *self.delivered.routes(Forwarding(self.node, self.peers)))
+        service.pages(single_page_application(APPLICATION))
+        return service
+
+    def _noticed(self, asked: Asked) -> None:
+        """A request that changed something, or tried to."""
+        path = asked.path.partition("?")[0]
+        if path == "/v1/node_report" and asked.status == 200:
+            return
+        who = asked.identity
+        entry: dict[str, Any] = {
+            "who": None if who is None else who.name,
+            "role": None if who is None else who.role,
+            "from": asked.remote,
+            "method": asked.method,
+            "path": asked.path,
+            "document": self.deployer.logs.audit_document(asked.body),
+            "status": asked.status,
+        }
+        try:
+            self.deployer.logs.audit(entry)
+        except OSError as error:
+            self.errors.set("disk", f"{error.filename}: {error.strerror}", "audit")
+        else:
+            self.errors.set("disk", None, "audit")
+
+    def _trust(self) -> ssl.SSLContext | bool:
+        """For requests to other nodes: they are known by address, so their certificates' names say nothing."""
+        settings = self.options.settings.tls
+        if settings.cert is None:
+            return True
+        context = ssl.create_default_context(cafile=settings.ca)
+        context.check_hostname = False
+        return context
+
+    async def _listen(self) -> None:
+        identity, tls = self.options.identity, self.options.settings.tls
+        context = None
+        if tls.cert is not None:
+            context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+            try:
+                context.load_cert_chain(tls.cert, tls.key)
+            except (ssl.SSLError, OSError) as error:
+                raise UnusableStart(f"{tls.cert}: no usable certificate: {error}") from error
+        self._datagrams = await open_port(self.network, identity.host, identity.port)
+        self._http: list[Running] = [await start(self.service, identity.host, identity.port, tls=context)]
+        if self.options.bind_localhost and identity.host not in ("127.0.0.1", "0.0.0.0", "localhost"):
+            self._http.append(await start(self.service, "127.0.0.1", identity.port))
+
+    def _tasks(self) -> Iterable[tuple[str, Awaitable[None]]]:
+        config_dir = self.options.config_dir
+        yield "timers", self.network.run_timers()
+        yield "rounds", self.rounds.run()
+        yield "metrics", self.rounds.ask_metrics()
+        yield "deployer", self.deployer.run()
+        yield "reporter", self.reporter.run()
+        yield "delivery", self.delivered.run()
+        yield "sharing", self.delivered.share()
+        yield "loop watch", service_manager.LoopWatch().run()
+        yield "runtime", watch(config_dir / "runtime", self._read_runtime)
+        yield "machine", watch(config_dir / "machine", self._read_machine)
+        yield "templates", watch(config_dir / "templates", self._templates_changed)
+        for limits in (config_dir / "sandbox", Path(self.options.settings.lithos.master).parent / "sandboxes"):
+            yield "limits", watch(limits, self._limits_changed)
+        yield "scheduler", watch(config_dir / "scheduler", self.rounds.load)
+        for directory in {self.options.key_file.parent, self.options.tokens_file.parent}:
+            yield "secrets", watch(directory, self._read_secrets)
+        yield "upkeep", self._keep_up()
+
+    async def _keep_up(self) -> None:
+        """Own metrics; and once a day old logs go."""
+        logs, clean_at = self.options.settings.logs, 0.0
+        while True:
+            self.counted.look(self.node, self.errors)
+            if self.network.now() >= clean_at:
+                clean_at = self.network.now() + CLEAN_UP_EVERY_S
+                try:
+                    await asyncio.to_thread(self.deployer.logs.prune, logs.keep, logs.keep_audit)
+                except OSError as error:
+                    log.warning("clean_up.failed reason=%s", error)
+            await asyncio.sleep(COUNT_EVERY_S)
+
+    async def _stop(self, running: Iterable[asyncio.Task[None]]) -> None:
+        for task in running:
+            task.cancel()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STOP_WITHIN_S):
+                await asyncio.gather(*running, return_exceptions=True)
+        self._datagrams.close()
+        for listening in self._http:
+            await listening.close()
+        await self.rounds.close()
+        await self.rounds.metrics.cantal.close()
+        with contextlib.suppress(DiskTrouble):
+            self.node.write_election()
+
+    # What is read, at the start, after changes, and at HUP. What is wrong leaves the old content working.
+
+    async def _read_everything(self) -> None:
+        self.reporter.look_for_lithos()
+        await self._read_runtime()
+        await self._read_machine()
+        await self.rounds.load()
+
+    async def reload(self) -> None:
+        """HUP."""
+        await self._read_secrets()
+        self._check_settings()
+        await self._read_everything()
+        await self._templates_changed()
+        log.info("reloaded")
+
+    async def _read_secrets(self) -> None:
+        """A node never becomes more open while it runs: what was there once must be there, and good."""
+        before = self._secrets
+        try:
+            found = await asyncio.to_thread(read_secrets, self.options)
+            for file, old, new in (
+                (self.options.key_file, before.cluster_keys, found.cluster_keys),
+                (self.options.tokens_file, before.tokens, found.tokens),
+            ):
+                if old is not None and new is None:
+                    raise UnusableStart(f"{file} is gone; what it said stays in force until a restart")
+        except ManorError as error:
+            self.errors.set("tokens", str(error).strip().splitlines()[0])
+            return
+        self.errors.set("tokens", None)
+        self._secrets = found
+        self.node.cluster_keys = self.peers.cluster_keys = found.cluster_keys
+        self.service.tokens = found.tokens
+        if found.cluster_keys is not None:
+            keys = found.cluster_keys.purpose("node-report")
+            if self.service.verifier is None:
+                self.service.verifier = RequestVerifier(keys, self.options.identity.id)
+            else:
+                self.service.verifier.take_keys(keys)  # with the requests that it has seen
+
+    def _check_settings(self) -> None:
+        """Settings are taken over at the next start; a bad file is said now."""
+        try:
+            read_settings(self.options.settings_file, must_exist=self.options.settings_must_exist)
+        except ConfigError as error:
+            self.errors.set("config", str(error).splitlines()[0], "settings")
+        else:
+            self.errors.set("config", None, "settings")
+
+    async def _read_runtime(self) -> None:
+        tree = await asyncio.to_thread(read_tree, self.options.config_dir / "runtime")
+        self.rounds.runtime = tree
+        first = f"{tree.troubles[0].path}: {tree.troubles[0].message}" if tree.troubles else None
+        more = f" (and {len(tree.troubles) - 1} more)" if len(tree.troubles) > 1 else ""
+        self.errors.set("runtime", None if first is None else f"{first}{more}")
+        self.rounds.wake("runtime")
+
+    async def _read_machine(self) -> None:
+        tree = await asyncio.to_thread(read_tree, self.options.config_dir / "machine")
+        facts, problem = self.reporter.machine(tree.values)
+        if tree.troubles:
+            problem = f"{tree.troubles[0].path}: {tree.troubles[0].message}"
+        if problem is None or not self.deployer.machine:  # without its labels a node would lose what runs there
+            self.deployer.machine = facts
+        self.errors.set("config", None if problem is None else f"machine/{problem}", "machine")
+        self.deployer.look_again()
+        self.reporter.woken.set()
+
+    async def _templates_changed(self) -> None:
+        self.deployer.look_again()
+
+    async def _limits_changed(self) -> None:
+        self.deployer.force(self.deployer.failed)  # what was refused may be allowed now
+
+
+async def _endless(name: str, work: Awaitable[None]) -> None:
+    """What must not end; if it does, the daemon ends too."""
+    try:
+        await work
+    except asyncio.CancelledError:
+        raise
+    except Exception as error:
+        log.exception("task.failed task=%s", name)
+        raise TaskEnded(f"the task `{name}` ended: {type(error).__name__}: {error}; this is a bug") from error
+    raise TaskEnded(f"the task `{name}` returned; this is a bug")
+
+
+def _first(group: BaseExceptionGroup[ManorError]) -> ManorError:
+    error: BaseException = group
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    assert isinstance(error, ManorError)
+    return error

@@ -1,0 +1,88 @@
+"""`manor push` to real daemons: sent once, spread from node to node, and fetched later by who was off."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from manor.cli.push import main
+from manor.delivery.manifest import build
+from manor.trust.keys import generate_key
+from tests.verwalter.cluster import Cluster, until, with_sandbox
+
+
+def make_image(root: Path, files: int, text: str = "") -> Path:
+    for number in range(files):
+        path = root / f"d{number % 10}/f{number}"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"{text}{number}" * 50)
+    return root
+
+
+def push(cluster: Cluster, name: str, image: Path, *options: str) -> int:
+    url = f"http://{cluster.address[name]}:{cluster.port}"
+    return main([str(image), "--sandbox", "site", "--url", url, *options])
+
+
+def have(cluster: Cluster, image: str, names: Sequence[str]) -> bool:
+    return all((cluster.directory / name / "images" / image).is_dir() for name in names)
+
+
+@pytest.mark.case("verwalter-59", "verwalter-98", "verwalter-97")
+def test_sent_once_and_spread_and_fetched_by_who_was_off(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "cluster.key").touch(mode=0o600)
+    (tmp_path / "cluster.key").write_text(generate_key() + "\n")
+    names = ("alpha", "beta", "gamma", "delta")
+    cluster = Cluster(tmp_path, names)
+    with_sandbox(cluster)
+    image, release = make_image(tmp_path / "image", 1000), tmp_path / "release.yaml"
+    release.write_text("daemons: {web: {config: /config/web.yaml}}\n")
+    try:
+        cluster.start(*names[:3])
+        leader = cluster.wait_leader()
+        until(lambda: sum(one["report"] is not None for one in cluster.ask(leader, "nodes")[1].values()) == 3)
+        words = ("--name", "app.1", "--role", "site", "--version", "v2", "--metadata", str(release))
+        assert push(cluster, "beta", image, *words) == 0
+        assert have(cluster, "app.1", names[:3])
+        ids = {build(tmp_path / name / "images/app.1")[0].id for name in names[:3]}
+        assert ids == {build(image)[0].id}
+        assert push(cluster, "alpha", image, *words) == 0
+        assert "ready" in capsys.readouterr().out
+        assert push(cluster, "gamma", make_image(tmp_path / "other", 3), "--name", "app.1") == 8
+        for name in names[:3]:
+            assert "image: app.1" in (tmp_path / name / "etc/runtime/site/v2.yaml").read_text()
+        action = {"role": "site", "action": "force_version", "version": "v2"}
+        assert until(lambda: (cluster.ask("beta", "action", action)[1] or {}).get("ok"))
+        cluster.start("delta")
+        until(lambda: have(cluster, "app.1", ["delta"]), "the image to be fetched")
+        until(lambda: (tmp_path / "delta/etc/runtime/site/v2.yaml").exists(), "the release to be fetched")
+        until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["report"], "delta to be known")
+        cluster.kill("delta")
+        for name in names:
+            cluster.states(name, {"delta": "dead"})
+        until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["state"] == "dead")
+        assert push(cluster, "alpha", make_image(tmp_path / "third", 3), "--name", "app.3") == 0
+        assert "delta is off; it fetches what it needs when it is back" in capsys.readouterr().out
+        assert have(cluster, "app.3", names[:3])
+    finally:
+        cluster.close()
+        print(cluster.log("delta")[-2000:] if "delta" in cluster.processes else "")
+
+
+def test_without_a_key_every_node_is_sent_to(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    cluster = Cluster(tmp_path, ("alpha", "beta"))
+    with_sandbox(cluster)
+    try:
+        cluster.start()
+        leader = cluster.wait_leader()
+        until(lambda: all(one["report"] is not None for one in cluster.ask(leader, "nodes")[1].values()))
+        assert push(cluster, leader, make_image(tmp_path / "image", 20), "--name", "app.1") == 0
+        assert have(cluster, "app.1", cluster.names)
+        assert push(cluster, leader, tmp_path / "image", "--name", "app.1", "--nodes", "nobody") == 2
+        assert push(cluster, leader, tmp_path / "nothing", "--name", "app.1") == 2
+        assert main([str(tmp_path / "image"), "--name", "x", "--sandbox", "site", "--url", "http://127.0.0.1:9"]) == 3
+    finally:
+        cluster.close()
+    assert "`nobody` has no sandbox" in capsys.readouterr().err

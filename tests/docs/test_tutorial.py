@@ -1,0 +1,111 @@
+"""The tutorial, typed as it is written, on bare machines; each command must print what the text shows."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import pytest
+
+from manor.config.errors import ManorError
+from manor.demo import load_generator, main
+from manor.demo.cluster import Cluster
+from manor.demo.example_site import EXAMPLE, GuestBook, build_environment, build_package
+from manor.demo.wait import wait_until
+from tests.demo.machines import machines
+
+ROOT = Path(__file__).parents[2]
+UNITS = ("cantal", "lithos", "verwalter")
+BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+COMMAND_TIMEOUT_S = 1200
+
+
+class NotAsWritten(ManorError):
+    """manor status: does not print ['node1 alive'] but: ..."""
+
+
+def shows(text: str, *names: str) -> Callable[[Cluster], bool]:
+    """The site's page there has these words."""
+    return lambda cluster: all(text in load_generator.read_book(cluster.address(name)) for name in names)
+
+
+# What a command does beside what it prints.
+DOES: Mapping[str, Callable[[Cluster], bool]] = {
+    "manor deploy": shows("Guest book", "node1", "node2", "node3"),
+    "manor deploy site": shows("Our visitors", "node1", "node2", "node3"),
+    "manor deploy --rollback site": shows("Guest book", "node1", "node2", "node3"),
+    "manor setup root@10.0.0.4": shows("Guest book", "node4"),
+}
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    build_package()
+    with machines(4, kept=main.KEPT) as cluster:
+        config = cluster.directory / "ssh_config"
+        aliases = [f"Host 10.0.0.{n}\n    HostName {cluster.address(f'node{n}')}\n" for n in range(1, 5)]
+        config.write_text("".join(aliases) + config.read_text())
+        yield cluster
+
+
+def commands(text: str) -> Iterator[tuple[str, list[str]]]:
+    """What is typed, and the lines shown below it."""
+    for block in BLOCK.findall(text):
+        for part in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
+            typed, *shown = part.splitlines()
+            yield typed, shown
+
+
+def is_shown(line: str, said: str) -> bool:
+    """The same words; figures differ from day to day, and `…` stands for anything."""
+    pattern = re.escape(" ".join(line.split())).replace("…", ".*").replace(r"\ ", r"\s+")
+    return re.search(re.sub(r"\d+", r"\\d+", pattern), said) is not None
+
+
+@pytest.mark.system
+@pytest.mark.longest
+@pytest.mark.timeout(2400)
+@pytest.mark.alone("demo")  # whose layers and images it uses
+@pytest.mark.case("manor-01", "manor-08", "manor-14")
+def test_every_command_prints_what_the_text_shows(cluster: Cluster, tmp_path: Path) -> None:
+    GuestBook(cluster, main.PROJECT, print).copy_project()  # with the layers that are kept there
+    (main.PROJECT / "manor.yaml").write_bytes((EXAMPLE / "manor.yaml").read_bytes())
+    (tmp_path / "examples").mkdir()
+    (tmp_path / "examples/django").symlink_to(main.PROJECT)
+    environment = build_environment() | {
+        "HOME": str(tmp_path),
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "MANOR_SSH_COMMAND": " ".join(cluster.ssh),
+    }
+    environment.pop("XDG_CONFIG_HOME", None)
+    place = tmp_path / "place"
+    place.write_text(str(tmp_path))
+
+    def type_in(typed: str, shown: list[str]) -> bool:
+        script = f'{typed}\nstatus=$?; pwd >"$HOME/place"; exit $status'
+        done = subprocess.run(
+            ["bash", "-c", script], cwd=place.read_text().strip(), env=environment, stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT_S,
+        )  # fmt: skip
+        print(f"$ {typed}\n{done.stdout}", flush=True)
+        wanted = 127 if typed == "vagga" else 0  # it was told no command
+        if done.returncode != wanted:
+            raise NotAsWritten(f"{typed}: exit status {done.returncode}: {done.stdout[-3000:]}")
+        if missing := [line for line in shown if not is_shown(line, done.stdout)]:
+            raise NotAsWritten(f"{typed}: does not print {missing} but:\n{done.stdout[-3000:]}")
+        return True
+
+    for typed, shown in commands((ROOT / "docs/tutorial.md").read_text()):
+        if typed == "manor status":  # which changes nothing: what it shows may take a moment to become true
+            wait_until(typed, functools.partial(type_in, typed, shown), within_s=300)
+        else:
+            type_in(typed, shown)
+        if typed in DOES:
+            wait_until(f"what `{typed}` does", functools.partial(DOES[typed], cluster), within_s=300)
+    for name in ("node1", "node2", "node3"):
+        assert cluster.run(name, "systemctl", "is-active", *UNITS).split() == ["active"] * 3

@@ -1,0 +1,99 @@
+"""lithos_clean: what is in use now, was lately, or may be needed, stays."""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.lithos.machine import SLEEPER, Machine
+
+WEB = {"web": {"image": "now", "config": "/config/web.yaml"}}
+
+
+def history(machine: Machine, **images: float) -> Path:
+    """A config log: each image in use since so many days ago."""
+    path = machine.log_dir / "config/shop.log"
+    path.parent.mkdir(exist_ok=True)
+    lines = []
+    for image, days in images.items():
+        since = (datetime.now(UTC) - timedelta(days=days)).strftime("%Y-%m-%dT%H:%M:%SZ")
+        lines.append(f'{since} {{"web":{{"instances":1,"image":"{image}","config":"/c","kind":"Daemon"}}}}\n')
+    path.write_text("".join(lines))
+    return path
+
+
+def quoted(machine: Machine, *names: str) -> str:
+    return "".join(f'"{machine.images / name}"\n' for name in names)
+
+
+@pytest.mark.case("lithos-45")
+def test_images_of_lately_stay_and_without_a_history_all_do(machine: Machine) -> None:
+    for name in ("now", "yesterday", "older"):
+        machine.image(name, {"web": SLEEPER})
+    (machine.images / ".hidden").mkdir()
+    (machine.images / "link").symlink_to("older")
+    machine.processes(WEB)
+    log = history(machine, older=30, yesterday=10, now=1)
+    clean = ("lithos_clean", "-C", machine.config)
+    unused = machine.run(*clean, "--unused", "-D", "2")
+    assert (unused.returncode, unused.stdout) == (0, quoted(machine, "older"))
+    assert machine.run(*clean).stdout == quoted(machine, "now", "older", "yesterday"), (
+        "without -D all of the log counts"
+    )
+    assert machine.run(*clean, "--unused", "-D", "2", "--keep-recent", "1h").stdout == ""
+    assert machine.run(*clean, "--unused", "-D", "2", "--versions-min", "3").stdout == ""
+    deleted = machine.run(*clean, "--delete-unused", "-D", "2", "-v")
+    assert (deleted.returncode, deleted.stdout) == (0, f'deleting "{machine.images / "older"}"\n')
+    assert sorted(os.listdir(machine.images)) == [".hidden", "link", "now", "yesterday"]
+    log.unlink()
+    refused = machine.run(*clean, "--delete-unused", "-D", "2")
+    assert refused.returncode == 1 and "no history tells what is in use" in refused.stderr
+    assert (machine.images / "yesterday").exists()
+
+
+def test_an_image_that_a_link_names_stays_and_a_bad_record_keeps_all(machine: Machine) -> None:
+    for name in ("now", "older"):
+        machine.image(name, {"web": SLEEPER})
+    (machine.images / "current").symlink_to("now")
+    machine.processes({"tidy": {"kind": "Command", "image": "current", "config": "/config/web.yaml"}})
+    history(machine, current=1)
+    clean = ("lithos_clean", "-C", machine.config, "--unused")
+    assert machine.run(*clean).stdout == quoted(machine, "older")
+    (machine.run_dir / "containers").mkdir()
+    (machine.run_dir / "containers/shop+web.0+1.json").write_text("{}")
+    refused = machine.run(*clean)
+    assert (refused.returncode, refused.stdout) == (1, "") and "nobody knows which image it uses" in refused.stderr
+
+
+def test_sandboxes_that_share_images_must_agree(machine: Machine) -> None:
+    for name in ("now", "listed", "other"):
+        machine.image(name, {"web": SLEEPER})
+    used = machine.root / "used"
+    used.write_text("listed\n")
+    machine.sandbox("shop", **{"used-images-list": str(used)})
+    machine.processes(WEB)
+    clean = ("lithos_clean", "-C", machine.config, "--unused")
+    assert machine.run(*clean).stdout == quoted(machine, "other")
+    machine.sandbox("second", **{"auto-clean": False})
+    machine.processes({}, sandbox="second")
+    refused = machine.run(*clean)
+    assert refused.returncode == 1 and "differ in `auto-clean`" in refused.stderr and refused.stdout == ""
+    machine.processes("web: [", sandbox="second")
+    assert machine.run(*clean).returncode == 1
+    machine.sandbox("shop", **{"auto-clean": False})
+    machine.processes({}, sandbox="second")
+    assert machine.run(*clean).stdout == "", "nobody is to clean here"
+
+
+def test_the_image_of_a_container_that_runs_stays(machine: Machine) -> None:
+    machine.image("now", {"web": SLEEPER})
+    machine.image("broken", {"web": "executable: relative"})
+    machine.processes(WEB)
+    machine.start()
+    machine.wait_states(web_0="ready")
+    machine.processes({"web": {**WEB["web"], "image": "broken"}})
+    history(machine, broken=0)
+    assert machine.run("lithos_clean", "-C", machine.config, "--unused").stdout == ""

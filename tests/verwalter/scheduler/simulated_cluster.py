@@ -1,0 +1,70 @@
+"""A policy and a cluster that do not exist, in a few lines: `made_up(ROLES, CLUSTER)`, then let its rounds pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from manor.config.dialect import VERWALTER
+from manor.config.loader import load as load_yaml
+from manor.verwalter.scheduler.engines import Sources, load
+from manor.verwalter.scheduler.simulation import ClusterFile, Play, PlayedRound
+
+CLUSTER = """
+nodes: {n: {count: 3}}
+runtime: {site: {v1: {daemons: {web: {image: site.1, config: /c}}, commands: {migrate: {image: site.1, config: /m}}}}}
+"""
+
+
+def site(count: object, *options: str, update: str = "{}", role: str = "") -> str:
+    """`roles.yaml` with one role `site` and its daemon `web`."""
+    return f"""
+schema: 1
+roles:
+  site:
+    template: site/v1
+    update: {update}
+    {role}
+    daemons:
+      web: {{instances: {count}, {", ".join(['variables: {port: "8080"}', *options])}}}
+    commands: {{migrate: {{}}}}
+"""
+
+
+def made_up(roles: str, cluster: str = CLUSTER, events: str = "") -> Play:
+    text = cluster + (f"events:\n{events}" if events else "")
+    run = load(Sources(directory="v1", files={"roles.yaml": roles.encode()}))
+    return Play(run, load_yaml(text.encode(), "cluster.yaml", ClusterFile, VERWALTER).value)
+
+
+def answer_to(play: Play, **action: Any) -> dict[str, Any]:
+    """Run a round with one action."""
+    play.act(**action)
+    (answer,) = play.round().answers.values()
+    return dict(answer)
+
+
+def role(round: PlayedRound, name: str = "site") -> dict[str, Any]:
+    return dict(round.outcome.data["roles"][name])
+
+
+def counts(round: PlayedRound, name: str = "site") -> dict[str, dict[str, int]]:
+    """Host -> lithos entry -> instances."""
+    return {
+        host: {entry: one["instances"] for entry, one in node["roles"][name]["daemons"].items()}
+        for host, node in round.outcome.data["nodes"].items()
+        if name in node["roles"]
+    }
+
+
+def total(round: PlayedRound, slot: str = "") -> int:
+    return sum(number for host in counts(round).values() for entry, number in host.items() if entry.endswith(slot))
+
+
+def after(play: Play, minutes: float) -> PlayedRound:
+    """The last of all rounds that pass in this time."""
+    return list(play.rounds(minutes))[-1]
+
+
+def changes(rounds: Iterator[PlayedRound]) -> list[str]:
+    return [line for round in rounds for line in round.outcome.changes]

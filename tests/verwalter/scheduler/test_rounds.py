@@ -1,0 +1,94 @@
+"""The leader's rounds, with a scheduler that the test holds in its hands: what happens while one runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from manor.verwalter.election.node import Node
+from manor.verwalter.election.scenario import Event, Scenario
+from manor.verwalter.election.simulation import Machine, World
+from manor.verwalter.schedule import Envelope
+from manor.verwalter.scheduler.engines import Result, Sources
+from manor.verwalter.scheduler.history import History
+from manor.verwalter.scheduler.rounds import Rounds
+from manor.verwalter.settings import History as HistorySettings
+
+
+class Scheduler:
+    """In the place of a `Runner`. Each run gives another schedule, and something may happen meanwhile."""
+
+    loaded, hash, sources = None, "made-up", Sources(directory="made-up", files={})
+
+    def __init__(self, meanwhile: dict[int, Callable[[], None]]) -> None:
+        self.inputs: list[dict[str, Any]] = []
+        self._meanwhile = meanwhile
+
+    async def run(self, document: msgspec.Raw) -> Result:
+        self.inputs.append(msgspec.json.decode(document))
+        self._meanwhile.get(len(self.inputs), lambda: None)()
+        return Result(schedule={"run": len(self.inputs), "facts": []})
+
+    async def run_later(self, _document: msgspec.Raw) -> Result:
+        return Result(schedule={"run": len(self.inputs), "facts": []})
+
+
+def leader(nodes: int = 1) -> Machine:
+    world = World(nodes, 1, Scenario())
+    world.clock.run_until(20)
+    return world.leaders()[0]
+
+
+def rounds_of(node: Node, scheduler: Scheduler, directory: Path) -> Rounds:
+    metrics = type("Metrics", (), {"values": lambda *_: {}, "errors": lambda *_: {}})()
+    rounds = Rounds(node, metrics, History(directory, HistorySettings()), directory)
+    rounds.runner = scheduler  # type: ignore[assignment]
+    return rounds
+
+
+async def run_rounds(rounds: Rounds, scheduler: Scheduler, number: int) -> None:
+    rounds.begin(())
+    running = asyncio.create_task(rounds.run())
+    async with asyncio.timeout(60):
+        while len(scheduler.inputs) < number:
+            rounds.wake("test")
+            await asyncio.sleep(0.01)
+    running.cancel()
+
+
+def test_what_is_restored_while_a_round_runs_is_the_parent_of_the_next(tmp_path: Path) -> None:
+    """It used to be forgotten when that round ended."""
+    node = leader().node
+
+    def first() -> Envelope:
+        return next(one for one in node.transport.shelf if one.data.get("run") == 1)
+
+    def restore() -> None:
+        rounds.restore(first())
+
+    scheduler = Scheduler({2: restore, 3: restore})
+    rounds = rounds_of(node, scheduler, tmp_path)
+    asyncio.run(run_rounds(rounds, scheduler, 5))
+    parents = [[(one["hash"], one.get("restored", False)) for one in run["parent_info"]] for run in scheduler.inputs]
+    assert parents[2] == parents[3] == [(first().hash, True)]
+    assert [restored for _, restored in parents[4]] == [False]
+
+
+def test_a_leader_whose_disk_takes_no_schedule_for_a_minute_makes_room(tmp_path: Path) -> None:
+    """It used to lead on as long as its scheduler worked."""
+    old = leader(nodes=3)
+    clock = old.world.clock
+
+    def wait() -> None:
+        clock.run_until(clock.now + 61)
+
+    old.world._happen(Event(at=clock.now, full={"n1": 3600.0, "n2": 3600.0, "n3": 3600.0}))
+    scheduler = Scheduler({2: wait})
+    asyncio.run(run_rounds(rounds_of(old.node, scheduler, tmp_path), scheduler, 3))
+    assert old.leads
+    clock.run_until(clock.now + 2)
+    assert not old.leads
