@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test simulate lint bench conformance web docs lock
+.PHONY: setup demo deb test test-slow simulate lint bench conformance web docs lock
 setup:
 	@scripts/setup
 
@@ -14,7 +14,10 @@ deb: setup
 	@.venv/bin/python packaging/build_deb.py
 
 test: setup
-	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal $(ARGS)
+	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not slow" $(ARGS)
+
+test-slow: setup
+	.venv/bin/python -m pytest -n 2 --dist worksteal -m slow $(ARGS)
 
 simulate: setup
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)

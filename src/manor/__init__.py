@@ -1,7 +1,57 @@
-"""manor: build, run, measure and schedule services on machines you own.
+"""manor: build, run, monitor and schedule services on machines you own.
 
-Four tools, each useful alone: vagga builds images, lithos keeps containers running, cantal measures, verwalter
-decides what runs where. `docs/internals.md` is the map of the rooms below this one.
+Four tools, each useful alone: vagga builds images, lithos supervises containers, cantal collects metrics, verwalter
+schedules. `docs/internals/architecture.md` describes the packages.
+
+This module installs the import hook that keeps deprecated paths and names working. It runs at every start of vagga,
+so it imports only what the interpreter has loaded already; the alias table is read when a lookup fails.
 """
 
+from __future__ import annotations
+
+import sys
+from _frozen_importlib_external import PathFinder, SourceFileLoader
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
 VERSION = "1.0.0.dev0"
+
+
+class _Loader(SourceFileLoader):
+    """Gives each module a `__getattr__` (PEP 562) that resolves its deprecated names."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        def resolve(name: str) -> object:
+            if name.startswith("_"):
+                raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
+            from manor._deprecation import resolve_name
+
+            return resolve_name(spec.name, name)
+
+        module = type(sys)(spec.name)
+        vars(module)["__getattr__"] = resolve
+        return module
+
+
+class _Finder:
+    """Finds manor's modules as Python does, and falls back to the alias table."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith("manor."):
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        if spec is None or spec.origin is None:  # no origin: a directory in which only __pycache__ is left
+            from manor._deprecation import find_moved_module
+
+            return find_moved_module(name) or spec
+        if type(spec.loader) is SourceFileLoader:
+            spec.loader = _Loader(name, spec.origin)
+        return spec
+
+
+sys.meta_path.insert(0, _Finder)

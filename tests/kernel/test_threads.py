@@ -7,7 +7,7 @@ import sys
 
 PROGRAM = """
 import sys, threading, msgspec
-from manor.kernel.threads import know_structs
+from manor.kernel.threads import preload_msgspec_types
 
 def made(number):
     part = msgspec.defstruct(f"Part{number}", [("x", int, 0), ("y", dict[str, list[int]], {})])
@@ -15,7 +15,7 @@ def made(number):
     return msgspec.defstruct(f"Whole{number}", fields)
 
 kinds = [made(number) for number in range(3000)]
-know_structs()
+preload_msgspec_types()
 sys.setswitchinterval(1e-6)
 
 def decode():

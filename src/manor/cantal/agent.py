@@ -20,7 +20,7 @@ from manor.cantal.addresses import PORT, BadAddress, parse_target
 from manor.cantal.machine_id import parse_machine_id
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.kernel.threads import know_structs, take_short_turns
+from manor.kernel.threads import preload_msgspec_types, take_short_turns
 from manor.trust.keys import CLUSTER_KEY_FILE
 from manor.trust.tokens import TOKENS_FILE
 
@@ -49,7 +49,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s", level=_level(options.log_level)
     )
     logging.getLogger("aiohttp").setLevel(logging.WARNING)
-    know_structs()
+    preload_msgspec_types()
     take_short_turns()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # many small files stay open between ticks

@@ -24,7 +24,7 @@ from manor.cli.project import choose_cluster
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
-from manor.kernel.threads import know_structs
+from manor.kernel.threads import preload_msgspec_types
 
 NODES_AT_ONCE: Final = 16
 LOOK_EVERY_S: Final = 0.5
@@ -81,7 +81,7 @@ def logs(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     try:
         cluster = choose_cluster(options.cluster)
-        know_structs()
+        preload_msgspec_types()
         with contextlib.ExitStack() as way:
             agent = way.enter_context(tunnel(cluster))
 

@@ -26,7 +26,7 @@ from manor.delivery.progress import Display, open_display
 from manor.delivery.push import Options, push, read_release
 from manor.delivery.source import find_source
 from manor.http.client import Client, ClientError, NoConnection, Refused
-from manor.kernel.threads import know_structs
+from manor.kernel.threads import preload_msgspec_types
 from manor.lithos.process_config import read_container
 
 POLL_S: Final = 0.5
@@ -354,7 +354,7 @@ def last_words(agent: Client, name: str, role: Mapping[str, Any], version: str) 
             return []
         return [(node, line) for line in part.lines]
 
-    know_structs()
+    preload_msgspec_types()
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
         found = [one for lines in pool.map(ask, itertools.product(role.get("nodes") or (), entries)) for one in lines]
     found.sort(key=lambda one: one[1].at)

@@ -16,7 +16,7 @@ def take_short_turns() -> None:
     sys.setswitchinterval(SHORT_TURN_S)
 
 
-def know_structs() -> None:
+def preload_msgspec_types() -> None:
     """Let msgspec look at all structs that are defined.
 
     It does so when a type is first decoded. Two threads that begin with the same type at the same moment crash the

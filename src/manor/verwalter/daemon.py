@@ -22,7 +22,7 @@ import msgspec
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.loader import ConfigError
-from manor.kernel.threads import know_structs
+from manor.kernel.threads import preload_msgspec_types
 from manor.trust.keys import CLUSTER_KEY_FILE
 from manor.trust.tokens import TOKENS_FILE
 from manor.verwalter.settings import (
@@ -65,7 +65,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         warning = refuse_insecure(options, secrets)
         from manor.verwalter.service import run  # aiohttp takes its time: not for `--version` or a refusal
 
-        know_structs()
+        preload_msgspec_types()
         return run(options, secrets, warning)
     except ManorError as error:
         for line in str(error).strip().splitlines():

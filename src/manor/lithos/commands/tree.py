@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from manor.kernel.threads import know_structs, take_short_turns
+from manor.kernel.threads import preload_msgspec_types, take_short_turns
 from manor.lithos.commands.options import add_config, add_log_options, guarded, parser
 from manor.lithos.errors import Fatal
 from manor.lithos.master.bootstrap import MULTIPROC_DIR, PROCESS_NAME, block_signals, read_master_config
@@ -37,7 +37,7 @@ def run(options: argparse.Namespace) -> int:
             Life,  # not before: a process that executes itself again needs none of it
         )
 
-        know_structs()
+        preload_msgspec_types()
         take_short_turns()
         life = Life(config, places, log_stderr=options.log_stderr, log_level=options.log_level)
         if not life.live():
