@@ -132,5 +132,8 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "lithos.master.publish:notify": "kernel.sd_notify:notify",
+    "lithos.master.publish:watchdog_interval_s": "kernel.sd_notify:watchdog_interval_s",
+    "lithos.master.publish:NOTIFY_WITHIN_S": "kernel.sd_notify:NOTIFY_WITHIN_S",
     "kernel.threads:know_structs": "preload_msgspec_types",
 }

@@ -33,7 +33,8 @@ def test_every_alias_warns_and_is_not_shadowed():
 def test_an_old_path_warns_at_the_import_and_shares_state_with_the_new_one():
     result = python(
         "-c",
-        "import manor.cluster.wait as old, manor.demo.wait as new; old.x = 7; print(old.wait_until is new.wait_until, new.x)",
+        "import manor.cluster.wait as old, manor.demo.wait as new; old.x = 7; "
+        "print(old.wait_until is new.wait_until, new.x)",
     )
     assert result.stdout == "True 7\n"
     assert "<string>:1: DeprecationWarning: manor.cluster.wait is deprecated; use manor.demo.wait" in result.stderr

@@ -14,11 +14,12 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from manor.config.errors import ManorError
+from manor.ports import CANTAL_PORT
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 ADDRESSES_MAX: Final = 16  # of one member
-PORT: Final = 22_682  # where agents are, if nobody says otherwise
+PORT: Final = CANTAL_PORT  # where agents are, if nobody says otherwise
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 

@@ -30,6 +30,7 @@ from manor.config.errors import ManorError
 from manor.http.api_style import FORGIVING
 from manor.http.service import Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
+from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import TOKENS_FILE, Tokens
@@ -128,7 +129,7 @@ class AgentProcess:
             await self._close()
 
     async def _close(self) -> None:
-        _tell_service_manager("STOPPING=1")
+        notify("STOPPING=1")
         for task in self._tasks:
             task.cancel()
         try:
@@ -171,7 +172,10 @@ class AgentProcess:
         while True:
             tick = self._collector.last_tick
             if tick is not None and tick.number != last:
-                _tell_service_manager("WATCHDOG=1" if last else "READY=1")
+                if not last:
+                    notify("READY=1")
+                elif watchdog_interval_s() is not None:
+                    notify("WATCHDOG=1")
                 last = tick.number
             await asyncio.sleep(WATCH_EVERY_S if last else 0.1)
 
@@ -412,19 +416,6 @@ def _boot_time_s() -> float:
 def _resident_bytes() -> int:
     with open("/proc/self/statm", encoding="ascii") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-def _tell_service_manager(state: str) -> None:
-    """Ready, still alive, stopping. Source: sd_notify(3)."""
-    address = os.environ.get("NOTIFY_SOCKET", "")
-    if not address or (state.startswith("WATCHDOG") and "WATCHDOG_USEC" not in os.environ):
-        return
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
-            sock.connect("\0" + address[1:] if address.startswith("@") else address)
-            sock.send(state.encode())
-    except OSError as error:
-        log.warning("service_manager.unreachable reason=%s", error.strerror)
 
 
 __all__ = ["AgentProcess", "Callable"]

@@ -13,8 +13,9 @@ from urllib.parse import urlencode
 
 from manor.config.errors import ManorError, visible
 from manor.http.client import Client
+from manor.ports import CANTAL_PORT
 
-PORT: Final = 22_682
+PORT: Final = CANTAL_PORT
 DEFAULT_URL: Final = f"http://127.0.0.1:{PORT}"
 DEFAULT_TOKEN_FILE: Final = "~/.config/manor/token"
 FORM: Final = {"Content-Type": "application/x-www-form-urlencoded"}

@@ -23,13 +23,14 @@ from urllib.parse import urlencode
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.ports import CANTAL_PORT
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
 T = TypeVar("T")
 
-DEFAULT_URL: Final = "http://127.0.0.1:22682"
+DEFAULT_URL: Final = f"http://127.0.0.1:{CANTAL_PORT}"
 ANSWER_BYTES_MAX: Final = 256 << 20
 
 Labels: TypeAlias = dict[str, str]

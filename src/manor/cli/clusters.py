@@ -23,12 +23,12 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.files import write_whole
+from manor.ports import CANTAL_PORT as CANTAL_PORT
+from manor.ports import VERWALTER_PORT as VERWALTER_PORT
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.ctl.session import read_token
 
 DEFAULT: Final = "default"
-VERWALTER_PORT: Final = 8379
-CANTAL_PORT: Final = 22682
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
 COMMAND_TIMEOUT_S: Final = 600.0
 LED_AGAIN_WITHIN_S: Final = 60.0

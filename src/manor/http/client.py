@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.ports import VERWALTER_PORT
 
 if TYPE_CHECKING:
     from manor.trust.requests import Signer
@@ -94,7 +95,7 @@ class Client:
     url: str
     token: str | None = None
     signer: Signer | None = None  # asked where there is no token
-    default_port: int = 8379
+    default_port: int = VERWALTER_PORT
     answer_within_s: float = ANSWER_WITHIN_S
     through: str | None = None
     ssh: tuple[str, ...] = ("ssh",)

@@ -23,6 +23,7 @@ from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.loader import ConfigError
 from manor.kernel.threads import preload_msgspec_types
+from manor.ports import CANTAL_PORT
 from manor.trust.keys import CLUSTER_KEY_FILE
 from manor.trust.tokens import TOKENS_FILE
 from manor.verwalter.settings import (
@@ -87,7 +88,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--hostname", metavar="NAME", help="this node's name in the schedule; by default the host name")
     add("--name", metavar="NAME", help="this node's name for people; by default the qualified host name")
     add("--override-machine-id", metavar="HEX32", help="instead of /etc/machine-id")
-    add("--cantal-url", default="http://127.0.0.1:22682", metavar="URL", help="the local cantal")
+    add("--cantal-url", default=f"http://127.0.0.1:{CANTAL_PORT}", metavar="URL", help="the local cantal")
     add("--use-sudo", action="store_true", help="start verwalter-render through sudo")
     add("-n", "--dry-run", action="store_true", help="render without changing this machine")
     add("--allow-minority-cluster", action="store_true", help="count only peers that respond when votes are counted")

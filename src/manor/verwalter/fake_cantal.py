@@ -21,8 +21,9 @@ from manor.http.api_style import FORGIVING
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.service import Running, Service, start
+from manor.ports import CANTAL_PORT
 
-PORT: Final = 22682
+PORT: Final = CANTAL_PORT
 ID_PREFIX: Final = "77985419c732412ea38b94db"
 
 

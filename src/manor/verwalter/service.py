@@ -20,6 +20,7 @@ from manor.cantal.query_client import Client
 from manor.config.errors import ConfigError, ManorError
 from manor.http.service import Asked, Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
+from manor.kernel.sd_notify import notify
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
 from manor.verwalter.api.forwarding import Forwarding
@@ -121,10 +122,10 @@ class Daemon:
             await self._read_everything()
             running += [tasks.create_task(_endless(name, work)) for name, work in self._tasks()]
             loop.add_signal_handler(signal.SIGHUP, lambda: tasks.create_task(self.reload()))
-            service_manager.notify("READY=1")
+            notify("READY=1")
             log.info("started id=%s address=%s", self.options.identity.id, self.options.identity.address)
             await stop.wait()
-            service_manager.notify("STOPPING=1")
+            notify("STOPPING=1")
             await self._stop(running)
 
     def _make(self, session: aiohttp.ClientSession) -> None:

@@ -3,28 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import socket
 import sys
 import threading
 import time
 from typing import Final
 
+from manor.kernel.sd_notify import notify
+
 STUCK_STATUS: Final = 91
 STUCK_AFTER_S: Final = 30.0
 LOOK_EVERY_S: Final = 5.0
-
-
-def notify(message: str) -> None:
-    """Send `READY=1` and the like where a service manager listens."""
-    address = os.environ.get("NOTIFY_SOCKET")
-    if not address:
-        return
-    if address.startswith("@"):
-        address = "\0" + address[1:]
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
-        channel.sendto(message.encode(), address)  # nobody is helped by a daemon that fails because of this
 
 
 class LoopWatch:

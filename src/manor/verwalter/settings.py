@@ -19,10 +19,11 @@ from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import load_file
 from manor.config.units import AbsolutePath, Check, Duration, Length, Pattern, Range, Size
+from manor.ports import VERWALTER_PORT
 from manor.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
 from manor.trust.tokens import TOKENS_FILE, Tokens
 
-PORT: Final = 8379
+PORT: Final = VERWALTER_PORT
 MIB: Final = 1024 * 1024
 MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 

@@ -19,6 +19,7 @@ import pytest
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import ConfigError, load
+from manor.kernel import sd_notify
 from manor.lithos import log as own_log_module
 from manor.lithos import process_config
 from manor.lithos.commands.ps import Paint, size, table, tree_lines, uptime
@@ -237,9 +238,9 @@ def test_nobody_hangs_with_those_whom_he_tells(
             for _ in range(100):
                 opened.callback(os.close, log_rotation.open_log("journal", "shop/web.0", SandboxConfig(), (1, 1)))
         with monkeypatch.context() as patched:
-            patched.setattr(publish, "NOTIFY_WITHIN_S", 0.001)
+            patched.setattr(sd_notify, "NOTIFY_WITHIN_S", 0.001)
             for _ in range(2000):
-                publish.notify("WATCHDOG=1")
+                sd_notify.notify("WATCHDOG=1")
     assert (tmp_path / "master.log").read_text().count("a line") == 2000
 
 

@@ -14,6 +14,7 @@ import msgspec
 from manor.container.launch import parse_pids
 from manor.kernel import cgroups, process
 from manor.kernel.files import UNFINISHED
+from manor.kernel.sd_notify import notify
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
@@ -26,7 +27,7 @@ from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import PROCESS_NAME, read_master_config
 from manor.lithos.master.lock import MasterLock
 from manor.lithos.master.loop import Master, Outcome
-from manor.lithos.master.publish import Metrics, append_config, notify
+from manor.lithos.master.publish import Metrics, append_config
 from manor.lithos.validation.machine_config import Configured, read_configured, wanted
 from manor.lithos.validation.report import find_programs
 from manor.lithos.validation.resolve import has_secrets

@@ -20,6 +20,7 @@ from typing import Any, Final
 from manor.container.launch import LaunchFailed, send_signal
 from manor.kernel import cgroups, pidfds, process
 from manor.kernel.files import remove_tree
+from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.lithos import events as e
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import InstanceName
@@ -35,7 +36,7 @@ from manor.lithos.instance.start import Request, Started, end_all, find_main_pro
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
 from manor.lithos.master.file_watcher import FileKeeper
-from manor.lithos.master.publish import Metrics, StatusPublisher, notify, watchdog_interval_s
+from manor.lithos.master.publish import Metrics, StatusPublisher
 from manor.lithos.master.threads import in_thread
 from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import Instance, Wanted

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -190,28 +188,3 @@ def append_config(path: Path, entries: Mapping[str, ProcessEntry]) -> None:
 
 
 # --- the service manager above us (sd_notify(3)); no container sees its variables -------------------------------------
-
-
-NOTIFY_WITHIN_S: Final = 1.0
-
-
-def notify(*assignments: str) -> None:
-    """Send `READY=1` and the like; without NOTIFY_SOCKET, or when nobody listens, nothing happens."""
-    address = os.environ.get("NOTIFY_SOCKET")
-    if not address:
-        return
-    name = "\0" + address[1:] if address.startswith("@") else address
-    # One that is gone must not stop the supervision.
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-        sender.settimeout(NOTIFY_WITHIN_S)
-        sender.sendto("\n".join(assignments).encode(), name)
-
-
-def watchdog_interval_s() -> float | None:
-    """How often to send WATCHDOG=1: half of what is asked for; None when nobody asks."""
-    microseconds = os.environ.get("WATCHDOG_USEC", "")
-    if not microseconds.isdecimal() or int(microseconds) == 0:
-        return None
-    if os.environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
-        return None
-    return int(microseconds) / 2_000_000

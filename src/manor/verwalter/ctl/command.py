@@ -16,6 +16,7 @@ from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.http.client import Client, NoConnection
+from manor.ports import CANTAL_PORT
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.ctl.session import URL, Session, exit_status, read_token
 
@@ -143,7 +144,7 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
         file={"type": Path, "metavar": "F", "help": "append it there instead of printing it"})  # fmt: skip
     sub("fake-cantal", "offline", "answer as cantal would, for tests",
         peers={"nargs": "+", "default": [], "metavar": "NAME[@IP]"}, count={"type": int, "default": 0, "metavar": "N"},
-        port={"type": int, "default": 22682, "metavar": "N"},
+        port={"type": int, "default": CANTAL_PORT, "metavar": "N"},
         state={"type": Path, "metavar": "FILE", "help": "names to states, queries to answers"})  # fmt: skip
     return parser
 

@@ -11,8 +11,9 @@ from urllib.parse import quote, urlencode
 
 from manor.config.errors import ManorError
 from manor.http.client import Client, NoAnswer, Refused
+from manor.ports import VERWALTER_PORT
 
-URL: Final = "http://127.0.0.1:8379"
+URL: Final = f"http://127.0.0.1:{VERWALTER_PORT}"
 TOKEN_BYTES_MAX: Final = 256
 
 

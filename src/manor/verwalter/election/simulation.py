@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.ports import VERWALTER_PORT
 from manor.simulation.network import Clock, Network, Weather
 from manor.verwalter.election.invariants import Problem, Watch
 from manor.verwalter.election.leader_election import Leader
@@ -38,7 +39,7 @@ ROUND_EVERY_S: Final = 5.0
 NEW_FACT_SHARE: Final = 0.2  # of rounds
 DOWNLOAD_S: Final = 0.05
 DOWNLOAD_TIMEOUT_S: Final = 3.0
-PORT: Final = 8379
+PORT: Final = VERWALTER_PORT
 
 
 class NoSuchNode(ManorError):

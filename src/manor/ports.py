@@ -1,0 +1,6 @@
+"""The agents' default ports. Each number is used for TCP (HTTP) and for UDP (gossip, leader election)."""
+
+from typing import Final
+
+CANTAL_PORT: Final = 22682
+VERWALTER_PORT: Final = 8379
