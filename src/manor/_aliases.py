@@ -26,6 +26,7 @@ MODULES: Final[dict[str, str]] = {
     "cantal.sources.program_files": "cantal.sources.multiprocess_files",
     "cantal.sources.programs": "cantal.sources.app_metrics",
     "cantal.sources.reading": "cantal.sources.readers",
+    "cli.daily": "cli.logs",
     "cluster": "demo",
     "cluster.base": "demo.base_image",
     "cluster.demo": "demo.main",
@@ -132,6 +133,11 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "cli.logs:PAGES_PORT": "cli.tunnel:PAGES_PORT",
+    "cli.logs:TRY_EVERY_S": "cli.tunnel:TRY_EVERY_S",
+    "cli.logs:TUNNEL_WITHIN_S": "cli.tunnel:TUNNEL_WITHIN_S",
+    "cli.logs:pages": "cli.pages:pages",
+    "cli.logs:run": "cli.run:run",
     "lithos.master.publish:notify": "kernel.sd_notify:notify",
     "lithos.master.publish:watchdog_interval_s": "kernel.sd_notify:watchdog_interval_s",
     "lithos.master.publish:NOTIFY_WITHIN_S": "kernel.sd_notify:NOTIFY_WITHIN_S",

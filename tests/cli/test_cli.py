@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.cli import clusters, daily, deploy, doctor, on_node, project, setup, status
+from manor.cli import clusters, deploy, doctor, logs, on_node, project, setup, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.cli.packages import Package
 from manor.config.errors import ManorError
@@ -492,7 +492,7 @@ def test_a_failed_release_is_told_with_the_last_words_of_what_failed(monkeypatch
     assert deploy.progress(role, "v2").failure == "v2 was turned back: migrate failed: exit status 1"
     said = {"a": [(2, "Traceback"), (2, "RuntimeError: \x1b[2Jno such table")], "b": [(1, "older")]}
 
-    def get(_agent: Client, path: str, into: type[daily.Part]) -> daily.Part:
+    def get(_agent: Client, path: str, into: type[logs.Part]) -> logs.Part:
         question = dict(parse_qsl(urlsplit(path).query))
         assert (urlsplit(path).path, question["process"]) == ("/v1/logs/output/site", "migrate")
         lines = [{"at": at, "instance": "site/cmd.migrate", "text": text} for at, text in said[question["node"]]]
@@ -534,7 +534,7 @@ def test_status_says_first_what_is_wrong() -> None:
 
 
 def test_a_line_of_output_cannot_write_to_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    daily._print_line("a", daily.Line(0, "site/web.0", "red \x1b[31m\x07 end"), as_json=False)
+    logs._print_line("a", logs.Line(0, "site/web.0", "red \x1b[31m\x07 end"), as_json=False)
     assert capsys.readouterr().out == "a site/web.0 | red �[31m� end\n"
 
 
@@ -544,7 +544,7 @@ def test_whoever_watches_or_follows_goes_on_with_another_node(
     """Just when one goes down somebody looks."""
     agents = [Client("a"), Client("b"), Client("b")]
     monkeypatch.setattr(Cluster, "any_agent", lambda _: agents.pop(0))
-    for command in (status, daily):
+    for command in (status, logs):
         monkeypatch.setattr(command, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
     monkeypatch.setattr(status, "REFRESH_S", 0.0)
     asked: list[str] = []
@@ -565,7 +565,7 @@ def test_whoever_watches_or_follows_goes_on_with_another_node(
     assert "NODE" in capsys.readouterr().out
     agents[:] = [Client("a"), Client("b"), Client("b")]
     asked.clear()
-    assert daily.logs(["site", "--follow"]) == 130
+    assert logs.logs(["site", "--follow"]) == 130
     assert "c site/web.0 | hello" in capsys.readouterr().out
 
 
@@ -574,7 +574,7 @@ def test_an_error_behind_a_tunnel_is_told_as_it_is(monkeypatch: pytest.MonkeyPat
     here = Cluster("here", Path("/nowhere"), ClusterFile(ssh="sh -c 'exec sleep 60'"))
     monkeypatch.setattr(Cluster, "any_agent", lambda self: Client("a", through="root@a"))
     monkeypatch.setattr(Client, "ask", lambda *asked: None)
-    with pytest.raises(NoConnection, match="no node answers"), daily.tunnel(here):
+    with pytest.raises(NoConnection, match="no node answers"), tunnel.tunnel(here):
         raise NoConnection("no node answers")
 
 

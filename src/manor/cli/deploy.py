@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.clusters import Cluster, act
-from manor.cli.daily import NODES_AT_ONCE, Line, read_output
+from manor.cli.logs import NODES_AT_ONCE, Line, read_output
 from manor.cli.project import FILE, NoProject, ProjectRole, choose_cluster, find_project, wanted_roles
 from manor.cli.push import way_into
 from manor.config.errors import ManorError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -67,3 +68,10 @@ def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole
     if unknown := [name for name in names if name not in project.roles]:
         raise ManorError(f"{FILE} has no role `{unknown[0]}`; it has {', '.join(project.roles)}")
     return {name: role for name, role in project.roles.items() if not names or name in names}
+
+
+def add_cluster_option(parser: argparse.ArgumentParser) -> None:
+    """Add `--cluster`, whose value `choose_cluster` takes."""
+    parser.add_argument(
+        "--cluster", metavar="NAME", help="cluster to use (default: the one in manor.yaml, else `default`)"
+    )

@@ -1,4 +1,4 @@
-"""Daily work with a cluster: `manor logs`, `run`, `pages`."""
+"""`manor logs`: show the output of a role's instances from all nodes."""
 
 from __future__ import annotations
 
@@ -6,10 +6,6 @@ import argparse
 import contextlib
 import os
 import re
-import shlex
-import signal
-import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,8 +15,8 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from manor.cli.clusters import VERWALTER_PORT, Cluster, Host
-from manor.cli.project import choose_cluster
+from manor.cli.project import add_cluster_option, choose_cluster
+from manor.cli.tunnel import tunnel
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
@@ -28,10 +24,7 @@ from manor.kernel.threads import preload_msgspec_types
 
 NODES_AT_ONCE: Final = 16
 LOOK_EVERY_S: Final = 0.5
-TUNNEL_WITHIN_S: Final = 15.0
-TRY_EVERY_S: Final = 0.05
 COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
-PAGES_PORT: Final = 8380
 ESCAPES: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -62,10 +55,6 @@ def read_output(agent: Client, role: str, node: str, **question: object) -> Part
     return part
 
 
-def _cluster_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--cluster", metavar="NAME", help="(default: that of manor.yaml, else `default`)")
-
-
 def logs(argv: Sequence[str] | None = None) -> int:
     """What the processes of a role wrote, from all nodes, by time."""
     parser = argparse.ArgumentParser(prog="manor logs", description=logs.__doc__)
@@ -77,7 +66,7 @@ def logs(argv: Sequence[str] | None = None) -> int:
     add("--node", metavar="NAME", help="of this node only")
     add("--grep", metavar="TEXT", help="only lines with this text")
     add("--json", action="store_true", help="one JSON object a line")
-    _cluster_option(parser)
+    add_cluster_option(parser)
     options = parser.parse_args(argv)
     try:
         cluster = choose_cluster(options.cluster)
@@ -161,104 +150,3 @@ def _print_line(node: str, line: Line, *, as_json: bool) -> None:
     if sys.stdout.isatty():
         prefix = f"\x1b[{COLOURS[sum(prefix.encode()) % len(COLOURS)]}m{prefix}\x1b[0m"
     print(f"{prefix} | {line.shown}", flush=True)
-
-
-def run(argv: Sequence[str] | None = None) -> int:
-    """Run a command of a role's image on a node that has it."""
-    parser = argparse.ArgumentParser(prog="manor run", description=run.__doc__)
-    parser.add_argument("role", metavar="ROLE")
-    parser.add_argument("command", metavar="COMMAND", help="one that the image declares with `kind: Command`")
-    parser.add_argument("arguments", metavar="ARG", nargs=argparse.REMAINDER)
-    _cluster_option(parser)
-    options = parser.parse_args(argv)
-    try:
-        cluster = choose_cluster(options.cluster)
-        host, sandbox = _host_with(cluster, options.role, options.command)
-    except ManorError as error:
-        print(f"manor run: {error}", file=sys.stderr)
-        return error.exit_status
-    words = shlex.join(["lithos_cmd", sandbox, options.command, *options.arguments])
-    terminal = "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
-    return subprocess.run(cluster.remote(host).command(words, terminal)).returncode
-
-
-def _host_with(cluster: Cluster, role: str, command: str) -> tuple[Host, str]:
-    """A node whose part of the schedule has the command, and the role's sandbox."""
-    agent = cluster.any_agent()
-    envelope = agent.get("/v1/schedule")
-    schedule = envelope.get("schedule") or envelope.get("data") or {}
-    known: set[str] = set()
-    for host in cluster.file.hosts:
-        name = host.name if host.address else agent.get("/v1/status")["hostname"]  # of a cluster that is not kept here
-        part = ((schedule.get("nodes") or {}).get(name) or {}).get("roles", {}).get(role) or {}
-        commands = part.get("commands") or {}
-        known |= commands.keys()
-        if command in commands:
-            return host, (schedule.get("roles") or {}).get(role, {}).get("sandbox") or role
-    if role not in (schedule.get("roles") or {}):
-        raise ManorError(f"there is no role `{role}`; there are {', '.join(schedule.get('roles') or {}) or 'none'}")
-    raise ManorError(f"`{role}` has no command `{command}`; it has {', '.join(sorted(known)) or 'none'}")
-
-
-def pages(argv: Sequence[str] | None = None) -> int:
-    """A link to the cluster's pages that signs in, until Ctrl-C."""
-    parser = argparse.ArgumentParser(prog="manor pages", description=pages.__doc__)
-    parser.add_argument("--port", type=int, default=0, help="on this computer (default: a free one)")
-    _cluster_option(parser)
-    options = parser.parse_args(argv)
-    try:
-        cluster = choose_cluster(options.cluster)
-    except ManorError as error:
-        print(f"manor pages: {error}", file=sys.stderr)
-        return error.exit_status
-    try:
-        with tunnel(cluster, options.port) as agent:
-            print(f"{agent.url}/#token={cluster.token or ''}", flush=True)
-            signal.pause()
-    except ManorError as error:
-        print(f"manor pages: {error}", file=sys.stderr)
-        return error.exit_status
-    except KeyboardInterrupt:
-        pass
-    return 0
-
-
-@contextlib.contextmanager
-def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
-    """One connection to a node that answers, for many questions. port: on this computer; 0: a free one."""
-    agent = cluster.any_agent()
-    login = agent.through
-    if login is None:
-        yield agent
-        return
-    port = port or _free_port()
-    target = f"127.0.0.1:{port}:127.0.0.1:{VERWALTER_PORT}"
-    words = [*shlex.split(cluster.file.ssh), "-N", "-o", "ExitOnForwardFailure=yes", "-L", target, "--", str(login)]
-    with subprocess.Popen(words, stdin=subprocess.DEVNULL) as ssh:
-        try:
-            agent = Client(f"http://127.0.0.1:{port}", token=cluster.token)
-            deadline = time.monotonic() + TUNNEL_WITHIN_S
-            while not _answers(agent):
-                if ssh.poll() is not None or time.monotonic() > deadline:
-                    raise NoConnection(f"{login}: ssh forwards no port")
-                time.sleep(TRY_EVERY_S)
-            yield agent
-        finally:
-            ssh.terminate()
-
-
-def _answers(agent: Client) -> bool:
-    try:
-        agent.ask("GET", "/v1/health")
-    except NoConnection:
-        return False
-    return True
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", PAGES_PORT))
-        except OSError:
-            probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])

@@ -1,0 +1,35 @@
+"""`manor pages`: open the web UI through an SSH tunnel."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from collections.abc import Sequence
+
+from manor.cli.project import add_cluster_option, choose_cluster
+from manor.cli.tunnel import tunnel
+from manor.config.errors import ManorError
+
+
+def pages(argv: Sequence[str] | None = None) -> int:
+    """A link to the cluster's pages that signs in, until Ctrl-C."""
+    parser = argparse.ArgumentParser(prog="manor pages", description=pages.__doc__)
+    parser.add_argument("--port", type=int, default=0, help="on this computer (default: a free one)")
+    add_cluster_option(parser)
+    options = parser.parse_args(argv)
+    try:
+        cluster = choose_cluster(options.cluster)
+    except ManorError as error:
+        print(f"manor pages: {error}", file=sys.stderr)
+        return error.exit_status
+    try:
+        with tunnel(cluster, options.port) as agent:
+            print(f"{agent.url}/#token={cluster.token or ''}", flush=True)
+            signal.pause()
+    except ManorError as error:
+        print(f"manor pages: {error}", file=sys.stderr)
+        return error.exit_status
+    except KeyboardInterrupt:
+        pass
+    return 0

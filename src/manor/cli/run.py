@@ -1,0 +1,50 @@
+"""`manor run`: run a one-off command of a role's image on a node, over SSH."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from manor.cli.clusters import Cluster, Host
+from manor.cli.project import add_cluster_option, choose_cluster
+from manor.config.errors import ManorError
+
+
+def run(argv: Sequence[str] | None = None) -> int:
+    """Run a command of a role's image on a node that has it."""
+    parser = argparse.ArgumentParser(prog="manor run", description=run.__doc__)
+    parser.add_argument("role", metavar="ROLE")
+    parser.add_argument("command", metavar="COMMAND", help="one that the image declares with `kind: Command`")
+    parser.add_argument("arguments", metavar="ARG", nargs=argparse.REMAINDER)
+    add_cluster_option(parser)
+    options = parser.parse_args(argv)
+    try:
+        cluster = choose_cluster(options.cluster)
+        host, sandbox = _host_with(cluster, options.role, options.command)
+    except ManorError as error:
+        print(f"manor run: {error}", file=sys.stderr)
+        return error.exit_status
+    words = shlex.join(["lithos_cmd", sandbox, options.command, *options.arguments])
+    terminal = "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
+    return subprocess.run(cluster.remote(host).command(words, terminal)).returncode
+
+
+def _host_with(cluster: Cluster, role: str, command: str) -> tuple[Host, str]:
+    """A node whose part of the schedule has the command, and the role's sandbox."""
+    agent = cluster.any_agent()
+    envelope = agent.get("/v1/schedule")
+    schedule = envelope.get("schedule") or envelope.get("data") or {}
+    known: set[str] = set()
+    for host in cluster.file.hosts:
+        name = host.name if host.address else agent.get("/v1/status")["hostname"]  # of a cluster that is not kept here
+        part = ((schedule.get("nodes") or {}).get(name) or {}).get("roles", {}).get(role) or {}
+        commands = part.get("commands") or {}
+        known |= commands.keys()
+        if command in commands:
+            return host, (schedule.get("roles") or {}).get(role, {}).get("sandbox") or role
+    if role not in (schedule.get("roles") or {}):
+        raise ManorError(f"there is no role `{role}`; there are {', '.join(schedule.get('roles') or {}) or 'none'}")
+    raise ManorError(f"`{role}` has no command `{command}`; it has {', '.join(sorted(known)) or 'none'}")

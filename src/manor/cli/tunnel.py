@@ -1,0 +1,59 @@
+"""An SSH port forward to the verwalter API of one node."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import socket
+import subprocess
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from manor.cli.clusters import VERWALTER_PORT, Cluster
+from manor.http.client import Client, NoConnection
+
+TUNNEL_WITHIN_S: Final = 15.0
+TRY_EVERY_S: Final = 0.05
+PAGES_PORT: Final = 8380
+
+
+@contextlib.contextmanager
+def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
+    """One connection to a node that answers, for many questions. port: on this computer; 0: a free one."""
+    agent = cluster.any_agent()
+    login = agent.through
+    if login is None:
+        yield agent
+        return
+    port = port or _free_port()
+    target = f"127.0.0.1:{port}:127.0.0.1:{VERWALTER_PORT}"
+    words = [*shlex.split(cluster.file.ssh), "-N", "-o", "ExitOnForwardFailure=yes", "-L", target, "--", str(login)]
+    with subprocess.Popen(words, stdin=subprocess.DEVNULL) as ssh:
+        try:
+            agent = Client(f"http://127.0.0.1:{port}", token=cluster.token)
+            deadline = time.monotonic() + TUNNEL_WITHIN_S
+            while not _answers(agent):
+                if ssh.poll() is not None or time.monotonic() > deadline:
+                    raise NoConnection(f"{login}: ssh forwards no port")
+                time.sleep(TRY_EVERY_S)
+            yield agent
+        finally:
+            ssh.terminate()
+
+
+def _answers(agent: Client) -> bool:
+    try:
+        agent.ask("GET", "/v1/health")
+    except NoConnection:
+        return False
+    return True
+
+
+def _free_port() -> int:
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", PAGES_PORT))
+        except OSError:
+            probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
