@@ -75,16 +75,23 @@ def token_of(headers: Mapping[str, str]) -> tuple[str | None, bool]:
     if scheme.lower() == "bearer":
         return token.strip(), False
     try:
-        cookie = SimpleCookie(headers.get("Cookie", "")).get(COOKIE)
+        cookies = SimpleCookie(headers.get("Cookie", ""))
     except CookieError:
         return None, False
+    cookie = cookies.get(port_cookie_name(headers), cookies.get(COOKIE))
     return (cookie.value, True) if cookie is not None and cookie.value else (None, False)
 
 
-def login_cookie(token: str, *, secure: bool) -> str:
+def port_cookie_name(headers: Mapping[str, str]) -> str:
+    """Name a cookie after the port in `Host`: browsers share cookies between ports, such as two SSH tunnels."""
+    port = headers.get("Host", "").rpartition(":")[2]
+    return f"{COOKIE}-{port}" if port.isascii() and port.isdecimal() else COOKIE
+
+
+def login_cookie(token: str, *, secure: bool, name: str = COOKIE) -> str:
     """The value of `Set-Cookie` that makes the web pages ask with this token; an empty token logs out."""
     ending = "" if token else "; Max-Age=0"
-    return f"{COOKIE}={token}; Path=/; HttpOnly; SameSite=Strict{'; Secure' if secure else ''}{ending}"
+    return f"{name}={token}; Path=/; HttpOnly; SameSite=Strict{'; Secure' if secure else ''}{ending}"
 
 
 def check_permission(identity: Identity | None, access: str) -> None:
