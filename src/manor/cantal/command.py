@@ -15,15 +15,29 @@ from manor.cantal.cli_client import DEFAULT_TOKEN_FILE, DEFAULT_URL, Agent, name
 from manor.config.errors import ManorError
 from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection
+from manor.ports import CANTAL_PORT
 
 POINTS: Final = 60  # of a sparkline
 
 
-def main(argv: Sequence[str] | None = None, reach: Callable[[str], Client] | None = None) -> int:
-    """`reach` finds a node of a cluster by the cluster's name; the tool itself knows no names."""
+def main(
+    argv: Sequence[str] | None = None,
+    reach: Callable[[str], Client] | None = None,
+    default_cluster: Callable[[int], str | None] | None = None,
+) -> int:
+    """Run one subcommand and return the exit status.
+
+    Args:
+        reach: connects to a node of the named cluster.
+        default_cluster: given the local daemon's port, names the cluster to use instead of that daemon, if any.
+    """
     options = _parser(names=reach is not None).parse_args(argv)
     try:
         run: Callable[[argparse.Namespace, Agent], int] = options.run
+        changes_this_node = run is join or getattr(options, "leave", False)  # never on an arbitrary node
+        if default_cluster is not None and not (options.url or options.cluster or changes_this_node):
+            options.cluster = default_cluster(CANTAL_PORT)
+        options.url = options.url or DEFAULT_URL
         return run(options, Agent(options, reach))
     except ManorError as error:
         advice = "; is `cantal-agent` running there?" if isinstance(error, NoConnection) else ""
@@ -38,7 +52,7 @@ def main(argv: Sequence[str] | None = None, reach: Callable[[str], Client] | Non
 def _parser(*, names: bool) -> argparse.ArgumentParser:
     common = argparse.ArgumentParser(add_help=False)
     whom = common.add_mutually_exclusive_group()
-    whom.add_argument("--url", default=os.environ.get("CANTAL_URL", DEFAULT_URL), help=f"of the agent ({DEFAULT_URL})")
+    whom.add_argument("--url", default=os.environ.get("CANTAL_URL"), help=f"of the agent ({DEFAULT_URL})")
     if names:
         text = "a cluster that `manor setup` keeps, or USER@HOST of a node, by `ssh`"
         whom.add_argument("--cluster", metavar="NAME", help=text)

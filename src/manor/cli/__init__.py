@@ -46,10 +46,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def verwalter_ctl() -> int:
     """`verwalter-ctl`, with the clusters that are kept here: a tool does not know of them."""
+    from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
     from manor.verwalter.ctl import main
 
-    return main(reach=lambda name: choose_cluster(name).any_agent())
+    return main(reach=lambda name: choose_cluster(name).any_agent(), default_cluster=default_cluster)
 
 
 def _help() -> str:
@@ -61,6 +62,7 @@ def cantal() -> int:
     """`cantal`, with the clusters that are kept here: a tool does not know of them."""
     from manor.cantal.command import main
     from manor.cli.clusters import CANTAL_PORT
+    from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
 
-    return main(reach=lambda name: choose_cluster(name).any_agent(CANTAL_PORT))
+    return main(reach=lambda name: choose_cluster(name).any_agent(CANTAL_PORT), default_cluster=default_cluster)

@@ -58,9 +58,21 @@ def choose_cluster(name: str | None) -> Cluster:
         name = found[1].cluster if found is not None else DEFAULT
         if name == DEFAULT and name not in kept() and OF_A_NODE.is_dir():
             name = THIS_MACHINE
+    elif name not in kept() and "@" not in name and "." not in name and (named := _default_if_named(name)):
+        return named
     if name not in kept() and (name == THIS_MACHINE or "@" in name or "." in name):
         return Cluster.of_host(name)
     return Cluster.open(name)
+
+
+def _default_if_named(name: str) -> Cluster | None:
+    """Return the default cluster if it calls itself `name`, so that `--cluster NAME` works without `manor setup`."""
+    try:
+        cluster = choose_cluster(None)
+        is_named = cluster.name not in kept() and cluster.any_agent().get("/v1/status")["cluster"] == name
+    except ManorError:  # the caller reports the unknown name
+        return None
+    return cluster if is_named else None
 
 
 def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole]:

@@ -16,19 +16,34 @@ from manor import VERSION
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.http.client import Client, NoConnection
-from manor.ports import CANTAL_PORT
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.ctl.session import URL, Session, exit_status, read_token
 
 WATCH_EVERY_S: Final = 2.0
 CLEAR: Final = "\x1b[H\x1b[2J"
 INTERRUPTED: Final = 130
+OFFLINE_MODULES: Final = ("offline", "credentials")
 
 
-def main(argv: Sequence[str] | None = None, reach: Callable[[str], Client] | None = None) -> int:
-    """`reach` finds a node of a cluster by the cluster's name; the tool itself knows no names."""
+def main(
+    argv: Sequence[str] | None = None,
+    reach: Callable[[str], Client] | None = None,
+    default_cluster: Callable[[int], str | None] | None = None,
+) -> int:
+    """Run one subcommand and return the exit status.
+
+    Args:
+        reach: connects to a node of the named cluster.
+        default_cluster: given the local daemon's port, names the cluster to use instead of that daemon, if any.
+    """
     options = _parser(names=reach is not None).parse_args(_with_seconds(list(sys.argv[1:] if argv is None else argv)))
     try:
+        if options.module in OFFLINE_MODULES:
+            options.cluster_name = None
+        elif default_cluster is not None and not (options.url or options.cluster_name):
+            options.cluster_name = default_cluster(VERWALTER_PORT)
+        options.url = options.url or URL
         session = Session(_client(options, reach), options.json)
         function = getattr(import_module(f"manor.verwalter.ctl.{options.module}"), options.function)
         while True:
@@ -71,7 +86,7 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     whom = parser.add_mutually_exclusive_group()
-    whom.add_argument("--url", default=URL, help="any node of the cluster; %(default)s")
+    whom.add_argument("--url", help=f"address of any node (default: the cluster of manor.yaml, else {URL})")
     if names:
         text = "a cluster that `manor setup` keeps, or USER@HOST of a node, by `ssh`"
         whom.add_argument("--cluster", dest="cluster_name", metavar="NAME", help=text)

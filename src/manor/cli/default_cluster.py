@@ -1,0 +1,27 @@
+"""Choose the cluster that `verwalter-ctl` and `cantal` talk to when given neither `--url` nor `--cluster`."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+from manor.cli import project
+from manor.cli.clusters import DEFAULT, kept
+
+
+def default_cluster(port: int) -> str | None:
+    """Return the cluster that `manor` would use in this directory, or None for the local daemon on `port`."""
+    found = project.find_project(Path.cwd())
+    name = DEFAULT if found is None else found[1].cluster
+    is_reachable = name in kept() or "@" in name or "." in name
+    if found is not None and is_reachable:
+        return name
+    if (found is None and not is_reachable) or project.OF_A_NODE.is_dir() or _is_listening(port):
+        return None
+    return name
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1.0)
+        return probe.connect_ex(("127.0.0.1", port)) == 0
