@@ -48,35 +48,93 @@ def test_a_key_given_twice_is_an_error_but_for_vagga_where_the_first_holds() -> 
     assert said(text, CANTAL) == said(text, VERWALTER) == expected.format("") + "keep one of them"
     value, warnings = warned(text, VAGGA)
     assert value.work_dir == "a"
-    assert warnings == [expected.format("") + "the first one holds"]
+    assert warnings == [expected.format("") + "the first one is used"]
 
 
-def test_names_with_an_underscore_are_for_anchors_in_lithos_and_vagga_only() -> None:
-    text = "_note: {anything: [goes, !here x]}\nwork-dir: a\n"
-    assert read(text, LITHOS).work_dir == read(text, VAGGA).work_dir == "a"
-    assert "unknown option `_note`" in said(text, CANTAL)
-    assert "unknown option `_note`" in said(text, VERWALTER)
-    assert read("free: {_x: y, a-b: 1, a_b: 2}", LITHOS).free == {"_x": "y", "a-b": "1", "a_b": "2"}
+@pytest.mark.parametrize("dialect", ALL)
+def test_options_with_an_underscore_are_ignored(dialect):
+    assert read("_note: {anything: [goes, !here x]}\nwork-dir: a\n", dialect).work_dir == "a"
+    assert read("free: {_x: y, a-b: 1, a_b: 2}", dialect).free == {"_x": "y", "a-b": "1", "a_b": "2"}
 
 
-def test_a_mode_with_a_leading_zero() -> None:
-    value, warnings = warned("mode: 0755", LITHOS)
-    assert value.mode == 755
-    assert warnings == [
-        'f.yaml:1:7: Validation Error: mode "0755" is decimal; write `0o755` if octal is meant (in `mode`)'
-    ]
-    assert said("mode: 0755", VAGGA) == 'f.yaml:1:7: "0755" would be read as decimal; write `0o755` (in `mode`)'
-    assert read("mode: 0755", VERWALTER).mode == read("mode: 755", VERWALTER).mode == 0o755
-    for dialect in ALL:
-        assert warned("mode: 0o755", dialect) == (Box(mode=0o755), [])
+@pytest.mark.parametrize("dialect", ALL)
+def test_a_file_mode_means_the_same_in_every_spelling_and_tool(dialect):
+    files = (0o400, 0o440, 0o444, 0o600, 0o640, 0o644, 0o660, 0o664, 0o666)
+    programs = (0o500, 0o550, 0o555, 0o700, 0o711, 0o750, 0o755, 0o775, 0o1777, 0o2775)
+    for mode in files + programs:
+        for spelling in (f"0o{mode:o}", f"0{mode:o}", f"{mode:o}", f"'{mode:o}'", str(mode)):
+            assert warned(f"mode: {spelling}", dialect)[0].mode == mode, spelling
 
 
-def test_a_length_of_time_without_unit() -> None:
-    for dialect in (LITHOS, CANTAL, VAGGA):
-        assert read("wait: 10", dialect).wait == 10
-    assert said("wait: 10", VERWALTER) == 'f.yaml:1:7: "10" lacks a unit; write `10s` for seconds (in `wait`)'
-    for dialect in (VAGGA, VERWALTER):
-        assert read("wait: 1min 30s", dialect).wait == 90
+@pytest.mark.parametrize("dialect", ALL)
+def test_only_an_ambiguous_mode_gets_a_warning(dialect):
+    for clear in ("0o755", "0755", "493"):
+        assert warned(f"mode: {clear}", dialect)[1] == []
+    [warning] = warned("\nmode: 755", dialect)[1]
+    assert warning.startswith("f.yaml:2:7: ")
+    assert "was read as rwxr-xr-x; write `0o755`" in warning
+    assert "not a mode" in said("mode: 0648", dialect)
+
+
+@pytest.mark.parametrize(("dialect", "mode"), [(VAGGA, 0o777), (LITHOS, 0o777), (VERWALTER, 0o511)])
+def test_a_mode_that_makes_sense_in_both_bases_keeps_its_released_meaning(dialect, mode):
+    value, [warning] = warned("mode: 511", dialect)
+    assert value.mode == mode
+    assert f"write `0o{mode:o}`" in warning
+
+
+@pytest.mark.parametrize("dialect", ALL)
+def test_booleans_nulls_and_durations(dialect):
+    def value(text, kind):
+        return load(text, "f.yaml", list[kind], dialect).value
+
+    assert value(b"[true, True, TRUE, false, False, FALSE]", bool) == [True] * 3 + [False] * 3
+    assert value(b"[null, Null, NULL, 1]", int | None) == [None, None, None, 1]
+    assert value(b"[NULL, TRUE, 3.10]", str | None) == ["NULL", "TRUE", "3.10"]
+    assert value(b"[10, 1min 30s]", Duration) == [10, 90]
+
+
+@pytest.mark.parametrize(("text", "meaning"), [("3.10", 3.1), ("01234", 1234), ("123e4", 123e4), ("FALSE", "FALSE")])
+def test_an_ambiguous_untyped_value_keeps_its_meaning_and_gets_a_warning(text, meaning):
+    value, [warning] = warned(f"anything:\n  a: [{text}, '{text}', 1.0, 0, 100, 0.5]", VERWALTER)
+    assert value.anything["a"][:2] == [meaning, text]
+    assert warning.startswith(f"f.yaml:2:7: `{text}` is read as ")
+
+
+def test_warnings_without_a_handler_are_logged_once(caplog):
+    for _ in range(2):
+        read("anything: 7.20", VERWALTER)
+    [message] = caplog.messages
+    assert message.startswith("f.yaml:1:11: warning: `7.20` is read as the number 7.2")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "wait: 1s\nwork-dir:_a\nmode: 0\n",
+        "inner:\n__wait: 1s\n",
+        "items:\n  -_a\n",
+        "mode: 0\nwait: 1_s\n",
+        "mode: 0\nanything: !Sh_echo\n",
+        "mode: 0\n_\nwait: 1s\n",
+    ],
+)
+@pytest.mark.parametrize(("character", "name"), [("\xa0", "no-break space (U+00A0)"), ("\u2003", "em space (U+2003)")])
+def test_an_invisible_character_is_named_as_the_cause(text, character, name):
+    message = said(text.replace("_", character), VAGGA)
+    assert message.startswith("f.yaml:2:")
+    assert name in message
+
+
+def test_invisible_characters_in_text_stay_and_are_not_blamed_for_other_errors():
+    assert warned("work-dir: 10\xa0km # a\xa0b", VAGGA) == (Box(work_dir="10\xa0km"), [])
+    assert "U+00A0" not in said("work-dir: 10\xa0km\na: b: c", VAGGA)
+    assert "zero width space (U+200B)" in warned("free:\n  \u200bA: b", VAGGA)[1][0]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_saved_on_windows(encoding):
+    assert load("work-dir: é\r\n".encode(encoding), "f.yaml", Box, LITHOS).value.work_dir == "é"
 
 
 def test_the_kind_is_shown_by_lithos_alone() -> None:
@@ -102,7 +160,7 @@ def test_free_values_have_types_in_verwalter_and_are_text_elsewhere() -> None:
     assert "plain data; leave it out (in `anything`)" in said("anything: [!Custom x]", VERWALTER)
 
 
-@pytest.mark.parametrize("dialect", [LITHOS, VAGGA, VERWALTER])
+@pytest.mark.parametrize("dialect", ALL)
 def test_merging_the_first_writer_wins(dialect: Dialect) -> None:
     text = """
 free: &base {a: base, b: base}
@@ -137,12 +195,6 @@ def test_merging_is_not_recursive_and_takes_mappings_only() -> None:
         )
 
 
-def test_cantal_has_no_merging() -> None:
-    assert said("free: {<<: {a: b}}", CANTAL) == (
-        "f.yaml:1:8: merge keys (`<<`) are not allowed in cantal's files; write the options out"
-    )
-
-
 def test_anchors_work_everywhere() -> None:
     for dialect in ALL:
         value = read("work-dir: &x /y\nitems: &list [*x, b]\ninner: {items: *list, work-dir: *x}\n", dialect)
@@ -151,10 +203,8 @@ def test_anchors_work_everywhere() -> None:
 
 def test_unpacking_splices_lists() -> None:
     text = "anything: &a [x, y]\nitems: [1, !*Unpack [*a, [z], []], 2]\n"
-    for dialect in (LITHOS, VAGGA):
+    for dialect in ALL:
         assert read(text, dialect).items == ("1", "x", "y", "z", "2")
-    for dialect in (CANTAL, VERWALTER):
-        assert f"`!*Unpack` is not supported in {dialect.tool} files; write the items out" in said(text, dialect)
 
 
 @pytest.mark.parametrize("wrong", ["[!*Unpack x]", "[!*Unpack [x]]", "[!*Unpack {a: [b]}]"])
@@ -181,4 +231,4 @@ def test_an_unknown_directive_names_the_known_ones() -> None:
     ):
         load(b"items: !*Incl x", "f.yaml", Box, VAGGA, root=Path("/nowhere"))
     assert "unknown tag `!*Incl`; of this kind are known: `!*Unpack`" in said("items: !*Incl x", LITHOS)
-    assert "there are none in these files" in said("items: !*Incl x", CANTAL)
+    assert "there are none in these files" in said("items: !*Incl x", Dialect(tool="bare"))

@@ -103,7 +103,7 @@ def test_a_glob_without_files_is_empty(tmp_path: Path) -> None:
         ("!*Include none.yaml", "cannot include `none.yaml`: No such file or directory; check the path"),
         ("!*Include vagga.yaml", "`vagga.yaml` is being included already; files cannot include each other"),
         ("!*IncludeSeq (*).yaml", "take the parentheses out"),
-        ("!*IncludeMap '*.yaml'", "takes its keys from parentheses; write such as `dir/(*).yaml`"),
+        ("!*IncludeMap '*.yaml'", "takes its keys from parentheses; write for example `dir/(*).yaml`"),
         ("!*IncludeMap (*)/(*).yaml", "needs exactly one pair of parentheses"),
         ("!*IncludeMap parts/(?)*.yaml", "both give the key `a`; rename one of them"),
     ],

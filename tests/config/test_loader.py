@@ -231,10 +231,10 @@ work-dir: /y
         ("{executable: x, work-dir: a, workdir: b}", "1:30: `workdir` and `work-dir` are the same option; keep one"),
         ("{executable: x, seccomp_profile: a}", "1:17: `seccomp_profile` is not supported yet; leave it out"),
         # scalars
-        ("{executable: [x]}", "1:14: found a list; write a text (in `executable`)"),
-        ("{executable: }", '1:14: the value is missing; write a text, `""` for the empty one (in `executable`)'),
-        ("{executable: !!str x}", "1:14: the tag `!!str` is not allowed here; write a text (in `executable`)"),
-        ("{executable: !Foo x}", "1:14: the tag `!Foo` is not allowed here; write a text (in `executable`)"),
+        ("{executable: [x]}", "1:14: found a list; write a string (in `executable`)"),
+        ("{executable: }", '1:14: the value is missing; write a string, or `""` for an empty one (in `executable`)'),
+        ("{executable: !!str x}", "1:14: the tag `!!str` is not allowed here; write a string (in `executable`)"),
+        ("{executable: !Foo x}", "1:14: the tag `!Foo` is not allowed here; write a string (in `executable`)"),
         (
             "{executable: x, interactive: yes}",
             '1:30: "yes" is neither true nor false; write `true` or `false` (in `interactive`)',
@@ -251,11 +251,11 @@ work-dir: /y
         # collections
         ("{executable: x, names: a}", '1:24: found the text "a"; write a list such as `[a]` (in `names`)'),
         ("{executable: x, environ: [a]}", "1:26: found a list; write a mapping `name: value` (in `environ`)"),
-        ("{executable: x, environ: {a: {}}}", "1:30: found a mapping; write a text (in `environ.a`)"),
+        ("{executable: x, environ: {a: {}}}", "1:30: found a mapping; write a string (in `environ.a`)"),
         ("{executable: x, environ: {[a]: b}}", "1:27: a key must be plain text; write `name: value`"),
         ("{executable: x, pair: [1]}", "1:23: found a list; write a list of 2 items (in `pair`)"),
         ("{executable: x, few: [a, b, c]}", "1:22: has 3 entries, too many; give at most 2 (in `few`)"),
-        ("{executable: x, run: {}}", "1:22: found a mapping; write a list or a text or number (in `run`)"),
+        ("{executable: x, run: {}}", "1:22: found a mapping; write a list or a string or number (in `run`)"),
         # variants
         (
             "{executable: x, volumes: {/a: !Tmpf }}",
@@ -276,7 +276,7 @@ work-dir: /y
         ),
         ("{executable: x, volumes: {/a: !Tmpfs {size: 1GB}}}", '1:45: not a number: "1GB"; write `1G`'),
         ("{executable: x, setup: [!NpmInstall [a]]}", "1:25: `!NpmInstall` is not supported yet; leave it out"),
-        ("{executable: x, setup: [!Sh ]}", '1:25: the value is missing; write a text, `""` for the empty one'),
+        ("{executable: x, setup: [!Sh ]}", '1:25: the value is missing; write a string, or `""` for an empty one'),
         # structs with rules of their own
         (
             "{executable: x, uid-map: [{inside: 13, outside: 1, count: 1}]}",
@@ -288,13 +288,13 @@ work-dir: /y
         ),
         # YAML itself
         ("executable: x\nexecutable: y", "2:1: the key `executable` is given twice, first in line 1; keep one of them"),
-        ("environ:\n\ta: b", "2:1: a tab stands where only blanks may; indent with blanks"),
+        ("environ:\n\ta: b", "2:1: tabs are not allowed here; indent with spaces"),
         ("a: b: c", "1:5: a `:` is not allowed here; check the indentation, or put the text in quotes"),
-        ("a: 'b\n", "2:1: the file ends inside a quoted text; close the quotation mark"),
-        ("a: @b", "1:4: a text may not begin with `@`; put it in quotes"),
+        ("a: 'b\n", "2:1: the file ends inside a quoted string; close the quotation mark"),
+        ("a: @b", "1:4: an unquoted string may not begin with `@`; put it in quotes"),
         ("a: [b, c\nd: e", "2:2: a list in brackets is not closed; put `,` between the items and `]` at the end"),
         ("a: *b", "1:4: no anchor `&b` before this alias; check its name"),
-        ("a: &b [*b]", "1:8: the alias `*b` stands inside its own anchor; a value cannot hold itself"),
+        ("a: &b [*b]", "1:8: the alias `*b` is inside its own anchor; a value cannot hold itself"),
         ("{}\n---\n{}", "2:1: a second document begins here; one file holds one document"),
         ("a: \x01", "1:4: the character U+0001 is not allowed in YAML; write it as an escape in double quotes"),
     ],
@@ -305,7 +305,7 @@ def test_the_words_of_a_mistake(text: str, line: str) -> None:
 
 
 def test_all_mistakes_of_a_file_are_told_at_once_what_is_absent_last() -> None:
-    told = errors("kill-timeout: 5\nenviron: {A: }\nvolumes: {/x: !Tmpf , /y: !Tmpfs {mode: 8x}}\n", VERWALTER)
+    told = errors("kill-timeout: x\nenviron: {A: }\nvolumes: {/x: !Tmpf , /y: !Tmpfs {mode: 8x}}\n", VERWALTER)
     assert [line.split(": ")[0] for line in told] == [
         "web.yaml:1:15",
         "web.yaml:2:14",
@@ -330,7 +330,7 @@ def test_bytes_that_are_not_utf_8_are_placed_and_a_byte_order_mark_is_not_counte
         load("é: 1\né:".encode() + b"\xff", "web.yaml", Container, CANTAL)
     assert load(b"\xef\xbb\xbfexecutable: x", "web.yaml", Container, CANTAL).at("executable").column == 13
     with pytest.raises(ConfigError, match="not UTF-8"):
-        load("executable: x".encode("utf-16"), "web.yaml", Container, CANTAL)
+        load("executable: é".encode("latin-1"), "web.yaml", Container, CANTAL)
 
 
 def test_lines_are_counted_as_editors_do() -> None:

@@ -142,16 +142,16 @@ def test_a_duration(text: str, seconds: float) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("", "not a length of time"),
+        ("", "not a duration"),
         ("10", "lacks a unit; write `10s`"),
         ("1h 30", "lacks a unit; write `30s`"),
-        ("-1s", "not a length of time"),
-        ("s", "not a length of time"),
+        ("-1s", "not a duration"),
+        ("s", "not a duration"),
         ("1S", 'unknown unit of time "S"; known are ms, s, min'),
         ("1 fortnight", "unknown unit of time"),
-        ("1s,2s", "not a length of time"),
+        ("1s,2s", "not a duration"),
         ("1e3s", "unknown unit of time"),
-        ("1s" * 100, "not a length of time"),
+        ("1s" * 100, "not a duration"),
     ],
 )
 def test_no_duration(text: str, said: str) -> None:
@@ -164,7 +164,7 @@ def test_a_bare_number_is_seconds_where_the_tool_says_so() -> None:
     assert parse_duration("0.5", bare_seconds=True) == 0.5
     assert parse_duration("1min", bare_seconds=True) == 60
     for refused in ("-1", "1e999", "nan"):
-        with pytest.raises(ValueError, match=r"not a length of time|unknown unit|lacks a unit"):
+        with pytest.raises(ValueError, match=r"not a duration|unknown unit|lacks a unit"):
             parse_duration(refused, bare_seconds=True)
 
 
@@ -186,7 +186,7 @@ def test_a_duration_is_written_short() -> None:
 @pytest.mark.parametrize(
     ("text", "decimal", "octal"), [("0755", 755, 0o755), ("755", 755, 0o755), ("0o755", 0o755, 0o755), ("0", 0, 0)]
 )
-def test_a_mode_in_plain_digits_means_what_the_tool_says(text: str, decimal: int, octal: int) -> None:
+def test_a_mode_in_plain_digits_is_read_in_the_requested_base(text: str, decimal: int, octal: int) -> None:
     assert parse_mode(text, BareMode.DECIMAL) == decimal
     assert parse_mode(text, BareMode.OCTAL) == octal
 

@@ -1,10 +1,9 @@
-"""YAML with source positions -> msgspec structs, units, and the one way to word an error.
+"""Load YAML config files into msgspec structs, with file:line:column in every error.
 
-This room never knows what an option means: a tool's struct says the type, a `Dialect` says the tool's switches.
-Read `loader.py` first. The way of a file:
+The package does not know what an option means: a tool's struct gives the types. Start with `loader.py`.
 
-    files, syntax, compose, includes, globs   bytes -> nodes (`nodes`), bounded; libyaml's complaints in our words
-    readers, and the *_reader(s) it is made of   nodes -> values, by the type hints of structs; `units` for numbers
-    reading, report, errors                   where a walk stands, what it found wrong, how that is told
-    plain_data                                nodes -> plain values where no struct says the type
+    yaml_tree, nodes, includes, globs     parse bytes into a size-limited tree of nodes
+    readers, *_reader(s)                  convert nodes to values by type hint
+    units, file_modes, plain_data         sizes, durations, file modes, untyped values
+    errors, problem_log, syntax_errors    error types, collection and wording
 """

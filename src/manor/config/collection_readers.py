@@ -1,4 +1,4 @@
-"""Readers of lists and of mappings with free names; each is made of the readers of what is inside."""
+"""Readers for lists, tuples and mappings with arbitrary keys."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 
 from manor.config.errors import shortened
 from manor.config.nodes import Mapping, Node, Scalar, Sequence
-from manor.config.read_context import BAD, Reader, Reading, wrong
+from manor.config.read_context import BAD, ReadContext, Reader, wrong
 
 
 def list_reader(item: Reader, build: Callable[[list[Any]], Any]) -> Reader:
-    def read(node: Node, reading: Reading) -> Any:
+    def read(node: Node, reading: ReadContext) -> Any:
         if type(node) is not Sequence or node.tag is not None:
             if type(node) is Scalar and node.tag is None and node.null:
                 return build([])
@@ -34,7 +34,7 @@ def list_reader(item: Reader, build: Callable[[list[Any]], Any]) -> Reader:
 def fixed_tuple_reader(items: tuple[Reader, ...]) -> Reader:
     wanted = f"a list of {len(items)} items"
 
-    def read(node: Node, reading: Reading) -> Any:
+    def read(node: Node, reading: ReadContext) -> Any:
         if type(node) is not Sequence or node.tag is not None or len(node.items) != len(items):
             return wrong(node, reading, wanted)
         values = []
@@ -50,7 +50,7 @@ def fixed_tuple_reader(items: tuple[Reader, ...]) -> Reader:
 def dict_reader(key_reader: Reader | None, value_reader: Reader) -> Reader:
     """Free names, taken literally. A None key reader is the common case: any text."""
 
-    def read(node: Node, reading: Reading) -> Any:
+    def read(node: Node, reading: ReadContext) -> Any:
         if type(node) is not Mapping or node.tag is not None:
             if type(node) is Scalar and node.tag is None and node.null:
                 return {}

@@ -1,4 +1,4 @@
-"""Reading a file that may be anything: bounded, and never waiting for somebody to write into a FIFO."""
+"""Read a file up to a size limit, without blocking if it is a FIFO."""
 
 from __future__ import annotations
 

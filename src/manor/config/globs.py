@@ -1,4 +1,4 @@
-"""Relative patterns over files: `*`, `?`, `[…]` within a name, `**` for any depth, one pair of parentheses captures.
+"""Glob patterns: `*`, `?`, `[…]` within a name, `**` for any depth, and one capturing pair of parentheses.
 
 `services/(*).yaml` finds `services/web.yaml` and captures `web`. A leading dot must be written.
 """
@@ -63,7 +63,7 @@ def name_expression(pattern: str) -> str:
                 re.compile(one)
             except re.error:
                 raise ValueError(
-                    f"`{found[0]}` in `{pattern}` is no choice of characters; write such as `[a-z]`"
+                    f"`{found[0]}` in `{pattern}` is not a valid character class; write for example `[a-z]`"
                 ) from None
             pieces[-1] += one
             at = found.end()
@@ -85,7 +85,7 @@ def _compiled(pattern: str) -> tuple[str, str]:
     """The pattern without parentheses, and the regular expression of the whole with a group for them."""
     opening, closing = pattern.count("("), pattern.count(")")
     if (opening, closing) not in ((0, 0), (1, 1)) or pattern.find("(") > pattern.find(")"):
-        raise ValueError(f'"{pattern}" needs exactly one pair of parentheses; write such as `dir/(*).yaml`')
+        raise ValueError(f'"{pattern}" needs exactly one pair of parentheses; write for example `dir/(*).yaml`')
     expression = ""
     for word in re.split(r"(\*\*/|\*\*|[()])", pattern):
         expression += {"**/": "(?:[^/]+/)*", "**": ".*", "(": "(", ")": ")"}.get(word) or name_expression(word)

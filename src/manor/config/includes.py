@@ -1,4 +1,4 @@
-"""`!*Include`, `!*IncludeSeq`, `!*IncludeMap`: other files' content in the place of a tag.
+"""Resolve the `!*Include`, `!*IncludeSeq` and `!*IncludeMap` tags.
 
 Each file is read and composed once per document; a second mention is the same node again. Nesting, the bytes of all
 files together and the nodes of all of them together are bounded.
@@ -14,7 +14,7 @@ from manor.config.dialect import INCLUDE_DEPTH_MAX, Dialect
 from manor.config.errors import shortened
 from manor.config.files import read_at_most
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence
-from manor.config.problem_log import Budget, Report, Stop
+from manor.config.problem_log import NodeBudget, ParseAborted, Report
 from manor.config.yaml_tree import compose
 
 
@@ -33,7 +33,7 @@ class IncludedFiles:
         self._inside: list[tuple[str, Path]] = [(file, root)]  # as shown, and the directory it stands in
         self._being_read: list[Path] = [root / os.path.basename(file) if main is None else main]
 
-    def include(self, at: Scalar, budget: Budget) -> Node:
+    def include(self, at: Scalar, budget: NodeBudget) -> Node:
         wrong = globs.check_relative(at.text)
         if wrong is not None:
             return self._broken(at, f"`{at.tag}`: {shortened(wrong, 200)}")
@@ -48,16 +48,16 @@ class IncludedFiles:
         self.directories += listed
         return self._sequence(at, found, budget) if at.tag == "!*IncludeSeq" else self._mapping(at, found, budget)
 
-    def _sequence(self, at: Scalar, found: list[tuple[str, str | None]], budget: Budget) -> Node:
+    def _sequence(self, at: Scalar, found: list[tuple[str, str | None]], budget: NodeBudget) -> Node:
         if "(" in at.text:
             return self._broken(at, "`!*IncludeSeq` makes a list without names; take the parentheses out")
         items = [self._file(at, name, budget) for name, _ in found]
         sequence = Sequence(at.file, at.line, at.column, None, items)
         return self._measured(sequence, items, len(items), budget)
 
-    def _mapping(self, at: Scalar, found: list[tuple[str, str | None]], budget: Budget) -> Node:
+    def _mapping(self, at: Scalar, found: list[tuple[str, str | None]], budget: NodeBudget) -> Node:
         if "(" not in at.text:
-            return self._broken(at, "`!*IncludeMap` takes its keys from parentheses; write such as `dir/(*).yaml`")
+            return self._broken(at, "`!*IncludeMap` takes its keys from parentheses; write for example `dir/(*).yaml`")
         mapping = Mapping(at.file, at.line, at.column, None, [])
         names: dict[str, str] = {}
         for name, captured in found:
@@ -72,13 +72,13 @@ class IncludedFiles:
         mapping.own = len(mapping.entries)
         return self._measured(mapping, [value for _, value in mapping.entries], 2 * mapping.own, budget)
 
-    def _measured(self, node: Sequence | Mapping, children: list[Node], own: int, budget: Budget) -> Node:
+    def _measured(self, node: Sequence | Mapping, children: list[Node], own: int, budget: NodeBudget) -> Node:
         node.size = 1 + own + sum(child.size for child in children)
         node.height = 1 + max((child.height for child in children), default=0)
         budget.spend(own, node.at, self._report)
         return node
 
-    def _file(self, at: Scalar, name: str, budget: Budget) -> Node:
+    def _file(self, at: Scalar, name: str, budget: NodeBudget) -> Node:
         shown, directory = self._inside[-1]
         path = Path(os.path.normpath(directory / name))
         known = self._known.get(path)
@@ -121,11 +121,11 @@ class IncludedFiles:
             )
         return text
 
-    def _composed(self, text: bytes, file: str, at: Scalar, budget: Budget) -> Node:
+    def _composed(self, text: bytes, file: str, at: Scalar, budget: NodeBudget) -> Node:
         """A file that is no YAML is one problem, with its own position; a bound that is crossed ends everything."""
         try:
             return compose(text, file, self._dialect, self._report, budget, self)
-        except Stop as stop:
+        except ParseAborted as stop:
             if stop.problem.code == "TooLarge":
                 raise
             self._report.add(stop.problem)

@@ -1,4 +1,4 @@
-"""YAML -> a struct of the caller's, with the place of everything kept. Start reading here.
+"""Load YAML into a struct and keep the source position of every value. Start reading here.
 
     bytes --compose--> nodes --readers, along the fields of the struct--> value
           events, bounds,     units, tags, `-` = `_`,
@@ -20,9 +20,9 @@ from manor.config.dialect import TREE, Dialect
 from manor.config.errors import ConfigError, Position, Problem
 from manor.config.files import read_at_most
 from manor.config.nodes import Mapping, Node, Scalar, option_name
-from manor.config.plain_data import Trouble, core_value
-from manor.config.problem_log import Budget, Report, Stop
-from manor.config.read_context import BAD, Reading
+from manor.config.plain_data import ValueErrors, ambiguous_scalars, core_value
+from manor.config.problem_log import NodeBudget, ParseAborted, Report, log_warning
+from manor.config.read_context import BAD, ReadContext
 from manor.config.readers import reader_for
 from manor.config.struct_reader import locate
 from manor.config.yaml_tree import compose
@@ -94,7 +94,7 @@ class Parsed:
         Raises:
             ConfigError: with all problems, those of the YAML included.
         """
-        reading = Reading(self._dialect, self._report)
+        reading = ReadContext(self._dialect, self._report)
         value: Any = reader_for(into)(self.root, reading)
         if self._report.problems:
             raise ConfigError(self._report.problems, files=self.files, directories=self.directories)
@@ -115,12 +115,13 @@ def parse(
 
     Args:
         file: as the reader of an error knows it.
+        warn: receives warnings; by default they are logged.
         root: the directory that includes are relative to; without it there are none.
         path: the file itself, if it is one.
     Raises:
         ConfigError: no YAML, or a bound crossed. Lesser problems wait for `Parsed.load`.
     """
-    report = Report(dialect, warn)
+    report = Report(dialect, warn or log_warning)
     includes: IncludedFiles | None = None
     if root is not None and dialect.includes:
         from manor.config import includes as included  # most files of most tools have none
@@ -135,8 +136,8 @@ def parse(
     try:
         if len(text) > dialect.bytes_max:
             raise report.stop(Position(file, 1, 1), _too_large(dialect), kind="Decode Error", code="TooLarge")
-        node = compose(text, file, dialect, report, Budget(), includes)
-    except Stop as stop:
+        node = compose(text, file, dialect, report, NodeBudget(), includes)
+    except ParseAborted as stop:
         files, directories = looked_for()
         raise ConfigError([stop.problem], files=files, directories=directories) from None
     return Parsed(node, report, dialect, *looked_for())
@@ -169,7 +170,7 @@ def load_file(
     return parse(text, file, dialect, warn=warn, root=path.parent, path=path).load(into)
 
 
-def load_data(text: bytes, file: str, *, yaml_12: bool = True) -> Any:
+def load_data(text: bytes, file: str, *, yaml_12: bool = True, warn: Warn | None = None) -> Any:
     """Plain data of the first document of a file: no struct says the types, so YAML 1.2's core schema does.
 
     Args:
@@ -177,19 +178,21 @@ def load_data(text: bytes, file: str, *, yaml_12: bool = True) -> Any:
     Raises:
         ConfigError: each problem has a `code`: YamlParse, Float, NanOrInfinity, BadYamlKey, BadYamlValue, TooLarge.
     """
-    report = Report(TREE, None)
+    report = Report(TREE, warn or log_warning)
     try:
         if len(text) > TREE.bytes_max:
             raise report.stop(Position(file, 1, 1), _too_large(TREE), code="TooLarge")
-        node = compose(text, file, TREE, report, Budget(), first_document_only=True)
-    except Stop as stop:
+        node = compose(text, file, TREE, report, NodeBudget(), first_document_only=True)
+    except ParseAborted as stop:
         raise ConfigError([stop.problem]) from None
-    trouble: Trouble = []
+    trouble: ValueErrors = []
     value = core_value(node, trouble, typed=yaml_12)
     for at, what, code in trouble:
         report.error(at.at, what, code=code)
     if report.problems:
         raise ConfigError(report.problems)
+    for scalar, warning in ambiguous_scalars(node) if yaml_12 and not file.endswith(".json") else ():
+        report.warning(scalar.at, warning)
     return value
 
 

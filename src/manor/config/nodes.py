@@ -1,4 +1,4 @@
-"""What a YAML file says, before any option has given it a type: three kinds of node that know their place.
+"""YAML nodes (scalar, sequence, mapping) with their source positions.
 
 Nodes are shared: an alias is the same object again, a merged mapping holds the entries of its source. Nobody changes
 a node once it is composed.

@@ -1,15 +1,24 @@
-"""What a document was found guilty of so far, and how much of the machine it may still use."""
+"""Collect a document's errors and warnings, and enforce its limit on the number of nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 
 from manor.config.dialect import NODES_MAX, Dialect
 from manor.config.errors import Position, Problem
 
 
-class Stop(Exception):
-    """Reading this file makes no sense beyond this problem."""
+@lru_cache(maxsize=4096)  # daemons read their files again and again; each warning is logged once
+def log_warning(problem: Problem) -> None:
+    """The default warning handler. In a command that has not configured logging, this prints to stderr."""
+    import logging
+
+    logging.getLogger("manor.config").warning("%s", problem._replace(kind="warning"))
+
+
+class ParseAborted(Exception):
+    """A problem after which the file cannot be parsed any further."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(str(problem))
@@ -21,6 +30,7 @@ class Report:
 
     def __init__(self, dialect: Dialect, warn: Callable[[Problem], None] | None) -> None:
         self.problems: list[Problem] = []
+        self.causes: dict[tuple[str, int], str] = {}  # (file, line) -> the likely cause of any error on that line
         self._dialect = dialect
         self._warn = warn
 
@@ -44,17 +54,21 @@ class Report:
             self.problems.append(problem)
 
     def error(self, at: Position, text: str, *, path: tuple[str | int, ...] = (), code: str | None = None) -> None:
+        if cause := self.causes.get((at.file, at.line)):
+            text = f"{text.partition('; ')[0]}: {cause}"
         self.add(self.made(at, text, path=path, code=code))
 
-    def stop(self, at: Position, text: str, *, kind: str = "Parse Error", code: str | None = "YamlParse") -> Stop:
-        return Stop(self.made(at, text, kind=kind, code=code))
+    def stop(
+        self, at: Position, text: str, *, kind: str = "Parse Error", code: str | None = "YamlParse"
+    ) -> ParseAborted:
+        return ParseAborted(self.made(at, text, kind=kind, code=code))
 
     def warning(self, at: Position, text: str, *, path: tuple[str | int, ...] = ()) -> None:
         if self._warn is not None:
             self._warn(self.made(at, text, path=path))
 
 
-class Budget:
+class NodeBudget:
     """The nodes a document may still have, aliases and includes expanded."""
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
-"""One walk over a document, and the words for what it finds in the place of something else.
+"""State and error messages shared by the readers.
 
-A reader of a node reports what is wrong and returns `BAD`; whoever called it goes on with the node's siblings.
+A reader reports an invalid node and returns `BAD`; its caller continues with the siblings.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _Bad(enum.Enum):
 BAD: Final = _Bad.BAD
 
 
-class Reading:
+class ReadContext:
     """One walk over one document: the dialect, the report, and where in the document the walk stands."""
 
     def __init__(self, dialect: Dialect, report: Report) -> None:
@@ -56,7 +56,7 @@ class Reading:
         return f"known: {', '.join(f'`{mark}{w}`' for w in words)}"
 
 
-Reader: TypeAlias = Callable[[Node, Reading], Any]
+Reader: TypeAlias = Callable[[Node, ReadContext], Any]
 
 
 def found(node: Node) -> str:
@@ -78,7 +78,7 @@ def shown_tag(tag: str) -> str:
     return shortened(tag) if tag.startswith("!") else f"!<{shortened(tag)}>"
 
 
-def wrong(node: Node, reading: Reading, wanted: str) -> _Bad:
+def wrong(node: Node, reading: ReadContext, wanted: str) -> _Bad:
     """Not what the option takes: say what was found and what is right."""
     if type(node) is Broken:
         return BAD
@@ -89,7 +89,7 @@ def wrong(node: Node, reading: Reading, wanted: str) -> _Bad:
     return reading.bad(node, f"found {found(node)}; write {wanted}")
 
 
-def unknown_tag(node: Node, reading: Reading, known: Iterable[str], unsupported: Iterable[str] = ()) -> _Bad:
+def unknown_tag(node: Node, reading: ReadContext, known: Iterable[str], unsupported: Iterable[str] = ()) -> _Bad:
     assert node.tag is not None
     shown = shown_tag(node.tag)
     if node.tag[1:] in unsupported:
@@ -106,7 +106,7 @@ def unknown_tag(node: Node, reading: Reading, known: Iterable[str], unsupported:
     return reading.bad(node, f"unknown tag `{shown}`; {advice}")
 
 
-def missing_tag(node: Node, reading: Reading, known: Iterable[str]) -> _Bad:
+def missing_tag(node: Node, reading: ReadContext, known: Iterable[str]) -> _Bad:
     if type(node) is Broken:
         return BAD
     present = "the value is missing" if isinstance(node, Scalar) and node.null else f"found {found(node)} without a tag"

@@ -1,4 +1,4 @@
-"""Types -> readers of nodes: how the value of every kind of field is made, and what is said when it cannot be.
+"""Build the reader for a type hint.
 
 Theory of operation. For each type hint a reader is made once and kept: a function `(node, reading) -> value`. A reader
 that meets something wrong reports it and returns `BAD`; its parent goes on with the other children, so that one run
@@ -18,7 +18,7 @@ import msgspec
 
 from manor.config.collection_readers import dict_reader, fixed_tuple_reader, list_reader
 from manor.config.nodes import Node
-from manor.config.read_context import BAD, Reader, Reading
+from manor.config.read_context import BAD, ReadContext, Reader
 from manor.config.scalar_readers import (
     choice_reader,
     parse_in_reader,
@@ -100,7 +100,7 @@ def _annotated(inner: Any, rules: tuple[Any, ...]) -> Reader:
     if not checks:
         return reader
 
-    def read(node: Node, reading: Reading) -> Any:
+    def read(node: Node, reading: ReadContext) -> Any:
         value = reader(node, reading)
         if value is not BAD:
             for check in checks:

@@ -1,4 +1,4 @@
-"""The reader of a struct: options by name, the tag's content, required options, the struct's own rules.
+"""The reader for structs: options by name, tags, required options and cross-field validation.
 
 A class tells about itself, by ClassVars:
 
@@ -21,7 +21,7 @@ import msgspec.structs
 
 from manor.config.errors import shortened
 from manor.config.nodes import Mapping, Node, Scalar, Sequence, option_name, untagged
-from manor.config.read_context import BAD, Reader, Reading, missing_tag, unknown_tag, wrong
+from manor.config.read_context import BAD, ReadContext, Reader, missing_tag, unknown_tag, wrong
 from manor.config.scalar_readers import one_line
 
 
@@ -78,7 +78,7 @@ class StructReader:
         known = self.options.keys() | self._aliases.keys() | self._unsupported
         return sum(option_name(key.text) in known for key, _ in mapping.entries)
 
-    def __call__(self, node: Node, reading: Reading) -> Any:
+    def __call__(self, node: Node, reading: ReadContext) -> Any:
         if node.tag is not None:
             if self.tag is None or node.tag != "!" + self.tag:
                 return unknown_tag(node, reading, (self.tag,) if self.tag else ())
@@ -87,7 +87,7 @@ class StructReader:
             return missing_tag(node, reading, (self.tag,))
         return self.read_untagged(node, reading)
 
-    def read_untagged(self, node: Node, reading: Reading) -> Any:
+    def read_untagged(self, node: Node, reading: ReadContext) -> Any:
         options = self.options
         missing = type(node) is Scalar and node.null
         if self._content is not None and not (type(node) is Mapping and self._takes_mapping):
@@ -110,7 +110,7 @@ class StructReader:
             return BAD
         return self._made(node, values, reading)
 
-    def _read_mapping(self, node: Mapping, reading: Reading) -> dict[str, Any]:
+    def _read_mapping(self, node: Mapping, reading: ReadContext) -> dict[str, Any]:
         """Field -> value or BAD; `values[""]` is BAD when a key was wrong."""
         options, path = self.options, reading.path
         values: dict[str, Any] = {}
@@ -143,7 +143,7 @@ class StructReader:
             values[""] = BAD
         return values
 
-    def _unknown(self, keys: list[Scalar], reading: Reading) -> None:
+    def _unknown(self, keys: list[Scalar], reading: ReadContext) -> None:
         if reading.dialect.unknown_together:
             names = ", ".join(shortened(key.text) for key in keys[:100])
             advice = reading.advice(option_name(keys[0].text), self.options)
@@ -153,7 +153,7 @@ class StructReader:
             advice = reading.advice(option_name(key.text), self.options)
             reading.bad(key, f"unknown option `{shortened(key.text)}`; {advice}")
 
-    def _made(self, node: Node, values: dict[str, Any], reading: Reading) -> Any:
+    def _made(self, node: Node, values: dict[str, Any], reading: ReadContext) -> Any:
         try:
             made = self.cls(**values)
         except ValueError as error:

@@ -1,4 +1,4 @@
-"""What libyaml says about bytes that are no YAML, in words that tell what to do."""
+"""Decode a file, and turn libyaml's syntax errors into messages with a position and a remedy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")  # end a line for YAM
 _ADVICE: Final = (
     ("mapping values are not allowed", "a `:` is not allowed here; check the indentation, or put the text in quotes"),
     ("expected alphabetic or numeric character", "`*` and `&` begin an alias or an anchor; put other text in quotes"),
-    ("found unexpected ':'", "a `:` needs a blank behind it; or put the text in quotes"),
+    ("found unexpected ':'", "a `:` needs a space after it; or put the text in quotes"),
     ("could not find expected ':'", "a key without its `:`; write `name: value`"),
     (
         "did not find expected ',' or ']'",
@@ -26,14 +26,20 @@ _ADVICE: Final = (
         "did not find expected ',' or '}'",
         "a mapping in braces is not closed; put `,` between the pairs and `}` at the end",
     ),
-    ("did not find expected '-' indicator", "this does not go on with the list before it; check the indentation"),
-    ("did not find expected key", "this does not go on with the mapping before it; check the indentation"),
+    ("did not find expected '-' indicator", "this does not continue the list before it; check the indentation"),
+    ("did not find expected key", "this does not continue the mapping before it; check the indentation"),
     ("block sequence entries are not allowed", "a list may not begin here; put `-` on a line of its own"),
-    ("unexpected end of stream", "the file ends inside a quoted text; close the quotation mark"),
-    ("unexpected document indicator", "a document ends inside a quoted text; close the quotation mark"),
+    ("unexpected end of stream", "the file ends inside a quoted string; close the quotation mark"),
+    ("unexpected document indicator", "a document ends inside a quoted string; close the quotation mark"),
     ("unknown escape character", "no such escape in double quotes; write `\\\\` for a backslash, or use single quotes"),
-    ("invalid Unicode character escape", "this escape is no character; write `\\u` and four hexadecimal digits"),
-    ("did not find expected hexdecimal", "this escape is no character; write `\\u` and four hexadecimal digits"),
+    (
+        "invalid Unicode character escape",
+        "this escape is not a valid character; write `\\u` and four hexadecimal digits",
+    ),
+    (
+        "did not find expected hexdecimal",
+        "this escape is not a valid character; write `\\u` and four hexadecimal digits",
+    ),
     ("undefined tag handle", "this tag uses an undeclared prefix; write `!Name`"),
     ("did not find expected <document start>", "nothing may follow here; one file holds one document"),
 )
@@ -81,7 +87,12 @@ class Lines:
 
 
 def decoded(text: bytes, file: str) -> tuple[str, tuple[Position, str] | None]:
-    """UTF-8 to text without its byte order mark; or where it is not UTF-8, or not text, and what to say."""
+    """Decode UTF-8, or UTF-16 with a byte order mark. Return the text, or the position and message of the error."""
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # what PowerShell's `>` writes
+        try:
+            return text.decode("utf-16"), None
+        except UnicodeDecodeError:
+            return "", (Position(file, 1, 1), "the file is not valid UTF-16; save it in UTF-8")
     body = text.removeprefix(codecs.BOM_UTF8)
     try:
         return body.decode("utf-8"), None
@@ -103,9 +114,9 @@ def syntax_problem(error: YAMLError, lines: Lines) -> tuple[Position, str]:
     at = lines.position(mark)
     character = lines.character(mark)
     if character == "\t":
-        return at, "a tab stands where only blanks may; indent with blanks"
+        return at, "tabs are not allowed here; indent with spaces"
     if "cannot start any token" in said:
-        return at, f"a text may not begin with `{shortened(character)}`; put it in quotes"
+        return at, f"an unquoted string may not begin with `{shortened(character)}`; put it in quotes"
     for piece, text in _ADVICE:
         if piece in said:
             return at, text

@@ -1,4 +1,4 @@
-"""The reader of a field that takes one type of several, told apart by the look of the node: its tag, kind and keys."""
+"""The reader for union types: it picks a member by the node's tag, kind and keys."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Annotated, Any, Union, get_args, get_origin
 import msgspec
 
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence, untagged
+from manor.config.plain_data import CAPITALIZED_NULLS
 from manor.config.problem_log import Report
-from manor.config.read_context import BAD, Reader, Reading, missing_tag, unknown_tag, wrong
+from manor.config.read_context import BAD, ReadContext, Reader, missing_tag, unknown_tag, wrong
 from manor.config.struct_reader import StructReader
 from manor.config.units import UnsupportedTags
 
@@ -44,15 +45,15 @@ def union_reader(members: tuple[Any, ...], unsupported: tuple[str, ...], reader_
     if len(kinds) == 1 and not variants:
         only = reader_for(kinds[0])
 
-        def optional(node: Node, reading: Reading) -> Any:
+        def optional(node: Node, reading: ReadContext) -> Any:
             if type(node) is Scalar and node.null and node.tag is None:
                 return None
             return only(node, reading)
 
-        return optional if nullable else only
+        return _with_capitalized_null(optional) if nullable else only
     ordered = [reader for _, reader in sorted(scalars, key=lambda pair: pair[0])]
 
-    def read(node: Node, reading: Reading) -> Any:
+    def read(node: Node, reading: ReadContext) -> Any:
         if type(node) is Broken:
             return BAD
         if node.tag is not None:
@@ -80,10 +81,21 @@ def union_reader(members: tuple[Any, ...], unsupported: tuple[str, ...], reader_
         forms = [
             *(["a mapping"] if structs or mappings else []),
             *(["a list"] if lists else []),
-            *(["a text or number"] if ordered else []),
+            *(["a string or number"] if ordered else []),
             *(f"`!{name}`" for name in sorted(variants)),
         ]
         return wrong(node, reading, " or ".join(forms))
+
+    return _with_capitalized_null(read) if nullable else read
+
+
+def _with_capitalized_null(reader: Reader) -> Reader:
+    """Read `Null` and `NULL` as null, unless the field accepts them as strings."""
+
+    def read(node: Node, reading: ReadContext) -> Any:
+        if type(node) is Scalar and node.plain and node.tag is None and node.text in CAPITALIZED_NULLS:
+            return first_that_fits([reader, lambda _node, _reading: None], node, reading)
+        return reader(node, reading)
 
     return read
 
@@ -102,13 +114,13 @@ def _flat(members: tuple[Any, ...], unsupported: tuple[str, ...]) -> tuple[tuple
     return tuple(flat), unsupported
 
 
-def first_that_fits(readers: list[Reader], node: Node, reading: Reading) -> Any:
+def first_that_fits(readers: list[Reader], node: Node, reading: ReadContext) -> Any:
     """The first reader without a problem; when there is none, what each of them said."""
     if len(readers) == 1:
         return readers[0](node, reading)
     said: list[str] = []
     for reader in readers:
-        attempt = Reading(reading.dialect, Report(reading.dialect, None))
+        attempt = ReadContext(reading.dialect, Report(reading.dialect, None))
         value = reader(node, attempt)
         if value is not BAD:
             return value

@@ -1,4 +1,4 @@
-"""Texts that mean numbers: integers with units, durations, file modes; and the checks a struct can put on a field.
+"""Parse sizes, durations and file modes; define the validators that can annotate a field.
 
     timeout: Duration = 10.0
     port: Annotated[int, Range(1, 65535)] = 80
@@ -19,6 +19,7 @@ import msgspec
 
 from manor.config.dialect import BareMode, Dialect
 from manor.config.errors import shortened
+from manor.config.file_modes import ambiguity_warning, read_digits
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1
@@ -120,7 +121,7 @@ def parse_duration(text: str, *, bare_seconds: bool = False) -> float:
         total += float(found[1]) * _SECONDS[found[2]]
         at = found.end()
     if not body or at < len(body) or not math.isfinite(total):
-        raise ValueError(f'not a length of time: "{shortened(text)}"; write numbers with units such as `1h 30min`')
+        raise ValueError(f'not a duration: "{shortened(text)}"; write numbers with units such as `1h 30min`')
     return total
 
 
@@ -128,7 +129,7 @@ def format_duration(seconds: float) -> str:
     """The shortest text that `parse_duration` reads as these seconds, down to milliseconds: `1h 30min`."""
     milliseconds = round(seconds * 1000)
     if milliseconds < 0:
-        raise ValueError(f"{seconds} is negative; a length of time is 0 or more")
+        raise ValueError(f"{seconds} is negative; a duration is 0 or more")
     parts = []
     for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000), ("ms", 1)):
         number, milliseconds = divmod(milliseconds, length)
@@ -138,26 +139,25 @@ def format_duration(seconds: float) -> str:
 
 
 def parse_mode(text: str, bare: BareMode = BareMode.REFUSED) -> int:
-    """A file mode. What `755` and `0755` mean is the dialect's affair; `0o755` is clear to everybody."""
-    body = text.strip(" \t\n")
-    digits = body.isascii() and body.isdigit() and len(body) <= TEXT_MAX
-    if digits and bare is BareMode.OCTAL:
-        if set(body) <= set("01234567"):
-            return int(body, 8)
-        raise ValueError(f'not a mode: "{shortened(text)}"; write octal digits such as `0644`')
-    if digits and len(body) > 1 and body.startswith("0") and bare is BareMode.REFUSED:
-        raise ValueError(f'"{shortened(text)}" would be read as decimal; write `0o{body.lstrip("0") or "0"}`')
+    """Parse a file mode. `bare` says how to read digits without a base prefix."""
+    body = text.strip()
+    if body.isascii() and body.isdigit() and len(body) <= TEXT_MAX:
+        if bare in (BareMode.PREFER_DECIMAL, BareMode.PREFER_OCTAL):
+            return read_digits(body, prefer_octal=bare is BareMode.PREFER_OCTAL)
+        if bare is BareMode.OCTAL:
+            if set(body) <= set("01234567"):
+                return int(body, 8)
+            raise ValueError(f'not a mode: "{shortened(text)}"; write octal digits such as `0644`')
+        if bare is BareMode.REFUSED and len(body) > 1 and body.startswith("0"):
+            raise ValueError(f'"{shortened(text)}" would be read as decimal; write `0o{body.lstrip("0") or "0"}`')
     return parse_int(text)
 
 
-def _octal_looking(text: str, dialect: Dialect) -> str | None:
-    body = text.strip()
-    if dialect.bare_mode is BareMode.DECIMAL and re.fullmatch("[0-7]{3,4}", body):
-        return f'mode "{body}" is decimal; write `0o{body.lstrip("0") or "0"}` if octal is meant'
-    return None
+def _mode_warning(text: str, dialect: Dialect) -> str | None:
+    return ambiguity_warning(text.strip(), parse_mode(text, dialect.bare_mode))
 
 
-# What may stand in `Annotated[...]`
+# Validators for `Annotated[...]`
 
 
 class Parse(msgspec.Struct, frozen=True):
@@ -235,5 +235,5 @@ def _absolute(value: str) -> str | None:
 
 Duration = Annotated[float, ParseIn(lambda text, dialect: parse_duration(text, bare_seconds=dialect.bare_seconds))]
 Size = Annotated[int, Parse(parse_size)]
-Mode = Annotated[int, ParseIn(lambda text, dialect: parse_mode(text, dialect.bare_mode), _octal_looking)]
+Mode = Annotated[int, ParseIn(lambda text, dialect: parse_mode(text, dialect.bare_mode), _mode_warning)]
 AbsolutePath = Annotated[str, Check(_absolute)]

@@ -1,4 +1,4 @@
-"""Bytes -> nodes: libyaml finds the events, this module builds from them, with every bound checked on the way.
+"""Build a tree of nodes from libyaml's events, enforcing limits on size and depth.
 
 Theory of operation. libyaml's own composer recurses and crashes on deep nesting, and PyYAML's knows no bounds, so only
 libyaml's flat stream of events is used. Open collections stand on a list; each finished node carries its size and
@@ -11,6 +11,7 @@ by the `Includes` of the caller. Readers of options never see them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -27,8 +28,9 @@ from yaml._yaml import CParser
 
 from manor.config.dialect import DEPTH_MAX, Dialect
 from manor.config.errors import Position
+from manor.config.invisible_characters import INVISIBLE, MISPLACED, describe, with_ordinary_spaces
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence
-from manor.config.problem_log import Budget, Report, Stop
+from manor.config.problem_log import NodeBudget, ParseAborted, Report
 from manor.config.syntax_errors import Lines, decoded, syntax_problem, without_surrogate_escapes
 
 TAG_DIRECTIVES_MAX: Final = 100  # libyaml compares each with all before it
@@ -39,7 +41,7 @@ _OPEN: Final = Scalar("", 1, 1, None, "", True)  # an anchor whose node has not 
 class Includes(Protocol):
     """Where the content of `!*Include` comes from."""
 
-    def include(self, at: Scalar, budget: Budget) -> Node: ...
+    def include(self, at: Scalar, budget: NodeBudget) -> Node: ...
 
 
 def compose(
@@ -47,7 +49,7 @@ def compose(
     file: str,
     dialect: Dialect,
     report: Report,
-    budget: Budget,
+    budget: NodeBudget,
     includes: Includes | None = None,
     *,
     first_document_only: bool = False,
@@ -55,7 +57,7 @@ def compose(
     """The one document of a file, as nodes; an empty file is a missing value.
 
     Raises:
-        Stop: the bytes are no YAML, or a bound is crossed. Lesser problems go into the report.
+        ParseAborted: the bytes are no YAML, or a bound is crossed. Lesser problems go into the report.
     """
     source, decode_error = decoded(text, file)
     if decode_error is not None:
@@ -77,7 +79,24 @@ def compose(
                 return composer.document(first_document_only)
             except YAMLError as another:
                 error = another
-        raise report.stop(*syntax_problem(error, lines)) from None
+        at, what = syntax_problem(error, lines)
+        raise report.stop(*(_invisible_cause(source, at, dialect) or (at, what))) from None
+
+
+def _invisible_cause(source: str, error_at: Position, dialect: Dialect) -> tuple[Position, str] | None:
+    """Blame the nearest invisible character for a syntax error, if the parser gets further without those."""
+    cleaned, file = with_ordinary_spaces(source), error_at.file
+    if cleaned == source:
+        return None
+    try:
+        compose(cleaned.encode(), file, dialect, Report(dialect, None), NodeBudget())
+    except ParseAborted as stop:
+        if stop.problem.at.line <= error_at.line:
+            return None
+    for number, line in reversed(list(enumerate(source.split("\n")[: error_at.line], 1))):
+        if found := re.search(INVISIBLE, line):
+            return Position(file, number, found.start() + 1), describe(found[0])
+    return None
 
 
 class _Composer:
@@ -88,7 +107,7 @@ class _Composer:
         file: str,
         dialect: Dialect,
         report: Report,
-        budget: Budget,
+        budget: NodeBudget,
         includes: Includes | None,
     ) -> None:
         self._next: Callable[[], Any] = CParser(source).get_event
@@ -129,6 +148,8 @@ class _Composer:
             if kind is ScalarEvent:
                 node = Scalar(file, line, column, event.tag, event.value, not event.style)
                 self._budget.nodes_left -= 1
+                if node.plain and not node.text.isascii():
+                    self._note_invisible(node)
                 if event.anchor:
                     anchors[event.anchor] = node
                 if event.tag is not None and event.tag.startswith(self._directive):
@@ -164,12 +185,18 @@ class _Composer:
                 return self._misplaced(node) if node.tag == "!*Unpack" and not self._dialect.plain_data else node
             open_children[-1].append(node)
 
+    def _note_invisible(self, node: Scalar) -> None:
+        if found := re.search(INVISIBLE, node.text):
+            cause = self._report.causes[node.file, node.line] = describe(found[0])
+            if re.search(MISPLACED, node.text):
+                self._report.warning(node.at, cause)
+
     def _aliased(self, anchor: str, anchors: dict[str, Node], at: Position, depth: int) -> Node:
         found = anchors.get(anchor)
         if found is None:
             raise self._report.stop(at, f"no anchor `&{anchor}` before this alias; check its name")
         if found is _OPEN:
-            what = f"the alias `*{anchor}` stands inside its own anchor; a value cannot hold itself"
+            what = f"the alias `*{anchor}` is inside its own anchor; a value cannot hold itself"
             raise self._report.stop(at, what, code="BadYamlValue")
         self._budget.spend(found.size, at, self._report)
         if depth + found.height > DEPTH_MAX:
@@ -190,7 +217,7 @@ class _Composer:
             self._unpack(node)
         return self._directive_sequence(node) if directive else node
 
-    def _too_deep(self, at: Position) -> Stop:
+    def _too_deep(self, at: Position) -> ParseAborted:
         return self._report.stop(at, f"nested deeper than {DEPTH_MAX} levels; write it flatter", code="TooLarge")
 
     # mappings
@@ -246,7 +273,7 @@ class _Composer:
         if self._dialect.duplicate_is_error:
             self._report.error(key.at, text + "keep one of them", code="YamlParse")
         else:
-            self._report.warning(key.at, text + "the first one holds")
+            self._report.warning(key.at, text + "the first one is used")
 
     # `!*Unpack` and `!*Include…`
 

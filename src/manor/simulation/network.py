@@ -1,4 +1,4 @@
-"""A deterministic world for sans-IO cores: one virtual clock, one seeded generator, a network that may misbehave.
+"""Deterministic simulation: a virtual clock, and a network with seeded delay, loss and partitions.
 
 Theory of operation. Everything that will happen is an entry of one heap, ordered by virtual time and then by the
 order of its making, so equal seeds give equal histories. Whoever is attached to an address gets what is sent there;
