@@ -1,4 +1,4 @@
-"""How Sphinx builds the book: `make docs`, warnings are errors."""
+"""Sphinx configuration. `make docs` treats warnings as errors."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The book builds without a warning, and its schedulers schedule."""
+"""The documentation builds without warnings, and its example schedulers and scripts work."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SCHEDULE = {
 }
 
 
-def test_the_book_builds_and_all_its_references_lead_somewhere(tmp_path: Path) -> None:
+def test_the_documentation_builds_and_all_its_references_lead_somewhere(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "sphinx", "-q", "-W", "--keep-going", "docs", str(tmp_path)]
     outcome = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert outcome.returncode == 0, outcome.stderr

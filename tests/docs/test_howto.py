@@ -1,4 +1,4 @@
-"""What the book tells to copy works as it stands there."""
+"""The snippets in the how-to guides work as written."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 @pytest.mark.case("manor-16")
 def test_podman_instead_of_lithos(tmp_path: Path) -> None:
     build_package()
-    text = (ROOT / "docs/howto/replace.md").read_text()
+    text = (ROOT / "docs/howto/podman.md").read_text()
     for path, content in FILE.findall(text):
         (tmp_path / "nodes" / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "nodes" / path).write_text(content)
