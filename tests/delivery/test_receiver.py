@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from manor.config.errors import ManorError
 from manor.delivery.errors import BadUsage, ImageMalformed, NameTaken, NoSpace
 from manor.delivery.manifest import Entry, Manifest, build, parse
-from manor.delivery.receiver import Place, Receiver, Wrong
+from manor.delivery.receiver import BadObjects, Place, Receiver
 from manor.delivery.releases import Releases
 
 
@@ -143,7 +143,7 @@ def test_links_and_flipped_bits_in_staging_harm_nothing(node: Node, tmp_path: Pa
     flipped.write_text("0")
     os.link(held, tmp_path / "held")  # by which its sender could change it later
     before = precious.stat()
-    with pytest.raises(Wrong) as caught:
+    with pytest.raises(BadObjects) as caught:
         node.receiver.commit("site", "app.1", manifest.id)
     assert caught.value.names == sorted(by_path[name] for name in "xyz")
     assert precious.stat() == before

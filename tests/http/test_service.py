@@ -14,11 +14,11 @@ import pytest
 
 from manor.http import pipeline as answer
 from manor.http.api_style import FORGIVING, STRICT
-from manor.http.connections import Gate
+from manor.http.connections import ConnectionLimiter
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.http.service import Asked, Running, Service, start
+from manor.http.service import AuditRecord, Running, Service, start
 from manor.http.static_files import single_page_application
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import RequestVerifier, sign
@@ -337,7 +337,7 @@ def test_a_node_without_a_key_hears_any_report_and_with_one_only_signed_ones(
 
 def test_every_changing_request_is_told_to_the_audit_also_a_refused_one() -> None:
     tokens, secrets = known(oli="operator", vic="viewer")
-    heard: list[Asked] = []
+    heard: list[AuditRecord] = []
     made = service(tokens=tokens, audit=heard.append)
     made.post("/v1/query", lambda request: 1, changes=False)
 
@@ -469,7 +469,7 @@ def test_pages_stand_where_no_route_is(tmp_path: Path) -> None:
 
 
 def test_too_many_connections_are_answered_503() -> None:
-    made = service(gate=Gate(connections_max=10, per_address_max=2))
+    made = service(gate=ConnectionLimiter(connections_max=10, per_address_max=2))
 
     async def story() -> None:
         running = await start(made, "127.0.0.1", 0)
@@ -485,7 +485,7 @@ def test_too_many_connections_are_answered_503() -> None:
 
 
 def test_connections_that_stay_silent_are_closed_and_others_answered() -> None:
-    made = service(gate=Gate(connections_max=10, per_address_max=2, headers_within_s=0.3))
+    made = service(gate=ConnectionLimiter(connections_max=10, per_address_max=2, headers_within_s=0.3))
 
     async def story() -> None:
         running = await start(made, "127.0.0.1", 0)

@@ -47,7 +47,7 @@ class Place:
     levels: int = 1
 
 
-class Wrong(Corrupt):
+class BadObjects(Corrupt):
     """Objects that are missing or have other contents; `names` may be sent again."""
 
     def __init__(self, names: list[str]) -> None:
@@ -100,7 +100,7 @@ class Receiver:
         """Verify what has come and make it visible.
 
         Raises:
-            Wrong: objects to be sent again; NameTaken: meanwhile the name got other contents; BadUsage: never begun.
+            BadObjects: objects must be sent again; NameTaken: the name has other contents; BadUsage: never begun.
         """
         place = self._place(sandbox, name)
         check_id(id)
@@ -114,7 +114,7 @@ class Receiver:
             staging, objects = self._directories(place, id)
             wrong = [one for one, entry in manifest.objects.items() if not _verified(staging, objects, entry)]
             if wrong:
-                raise Wrong(sorted(wrong))
+                raise BadObjects(sorted(wrong))
             self._reveal(sandbox, name, place, manifest)
             self._coming.pop((sandbox, name), None)
             with contextlib.suppress(OSError):  # another push of the same image may still write there

@@ -11,7 +11,7 @@ from manor.http.routes import Suffixes
 
 
 @dataclass(frozen=True, slots=True)
-class Manners:
+class ApiStyle:
     formats: tuple[Format, ...]
     other_suffixes: Suffixes
     needs_json_type: bool  # a body of another content type is 415
@@ -24,13 +24,13 @@ class Manners:
         return {"error": problem.text, "code": problem.code, **problem.details}
 
 
-FORGIVING: Final = Manners(
+FORGIVING: Final = ApiStyle(
     formats=(),
     other_suffixes=Suffixes.NOT_FOUND,
     needs_json_type=False,
     says_ok=True,
 )
-STRICT: Final = Manners(
+STRICT: Final = ApiStyle(
     formats=(Format.JSON, Format.PRETTY, Format.GRON),
     other_suffixes=Suffixes.JSON,
     needs_json_type=True,

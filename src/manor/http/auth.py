@@ -20,7 +20,7 @@ THIS_MACHINE: Final = Identity("local", "admin")  # whoever asks over loopback, 
 ReadBody = Callable[[], Awaitable[bytes]]
 
 
-class Asking(Protocol):
+class IncomingRequest(Protocol):
     """What is looked at of a request."""
 
     @property
@@ -35,7 +35,7 @@ class Asking(Protocol):
     def headers(self) -> Mapping[str, str]: ...
 
 
-class Doorkeeper:
+class Authenticator:
     """Keys and tokens of one service, and what it remembers of those who had wrong ones."""
 
     def __init__(self, tokens: Tokens | None, verifier: RequestVerifier | None, *, open_to_loopback: bool) -> None:
@@ -46,7 +46,7 @@ class Doorkeeper:
         self._failures = FailureLimit()
         self._failed_sign_ins = FailureLimit()  # apart: an open page's old cookie must not keep its user out
 
-    async def identify(self, request: Asking, access: str, read_body: ReadBody) -> Identity | None:
+    async def identify(self, request: IncomingRequest, access: str, read_body: ReadBody) -> Identity | None:
         """Who it is, as far as that can be told.
 
         Raises:
@@ -69,7 +69,7 @@ class Doorkeeper:
             return  # a node alone on its loopback address, without a key
         check_permission(identity, access)
 
-    async def _identify(self, request: Asking, read_body: ReadBody) -> Identity | None:
+    async def _identify(self, request: IncomingRequest, read_body: ReadBody) -> Identity | None:
         remote = request.remote or ""
         if request.headers.get("Authorization", "").startswith(f"{SCHEME} "):
             # Not bound by the failures of others: a container must not be able to cut its node off.
@@ -84,7 +84,7 @@ class Doorkeeper:
             raise HttpProblem(403, text)
         return await _owner(token, self.tokens, remote, self._failures)
 
-    def _signer(self, request: Asking, body: bytes) -> Identity:
+    def _signer(self, request: IncomingRequest, body: bytes) -> Identity:
         if self.verifier is None:
             raise HttpProblem(401, "this node has no cluster key, so it cannot verify a signed request")
         header, asked_by = request.headers["Authorization"], request.headers.get(ON_BEHALF_OF, "")

@@ -1,6 +1,6 @@
 """How many connections may be open, and how long one may take to say what it wants.
 
-The HTTP library bounds neither. So each connection's protocol is wrapped in a `GatedConnection`, which passes
+The HTTP library bounds neither. So each connection's protocol is wrapped in a `LimitedConnection`, which passes
 everything on, counts, and closes those that begin a request and do not finish its headers in time.
 """
 
@@ -20,7 +20,7 @@ _BUSY: Final = (
 )
 
 
-class Gate:
+class ConnectionLimiter:
     """Counts the open connections of one server."""
 
     def __init__(
@@ -35,13 +35,13 @@ class Gate:
         self.headers_within_s = headers_within_s
         self.refused = 0
         self.by_address: Counter[str] = Counter()
-        self._by_transport: dict[asyncio.BaseTransport, GatedConnection] = {}
+        self._by_transport: dict[asyncio.BaseTransport, LimitedConnection] = {}
 
     def factory(self, inner: Callable[[], asyncio.Protocol]) -> Callable[[], asyncio.Protocol]:
         """A protocol factory that puts the gate before another."""
-        return lambda: GatedConnection(self, inner())
+        return lambda: LimitedConnection(self, inner())
 
-    def enter(self, connection: GatedConnection, transport: asyncio.Transport, address: str) -> bool:
+    def enter(self, connection: LimitedConnection, transport: asyncio.Transport, address: str) -> bool:
         """May this connection stay? Then it is counted until it leaves."""
         if len(self._by_transport) >= self.connections_max or self.by_address[address] >= self.per_address_max:
             self.refused += 1
@@ -69,10 +69,10 @@ class Gate:
             connection.in_request = False
 
 
-class GatedConnection(asyncio.Protocol):
+class LimitedConnection(asyncio.Protocol):
     """One connection: passes everything to the HTTP library's protocol."""
 
-    def __init__(self, gate: Gate, inner: asyncio.Protocol) -> None:
+    def __init__(self, gate: ConnectionLimiter, inner: asyncio.Protocol) -> None:
         self._gate = gate
         self._inner = inner
         self._transport: asyncio.Transport | None = None

@@ -65,7 +65,7 @@ class Response:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class AuditRecord:
     """A changing request and how it ended, for whoever keeps an audit."""
 
     method: str

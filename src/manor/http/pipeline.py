@@ -14,26 +14,26 @@ from aiohttp.abc import AbstractStreamWriter
 
 from manor.http import limits
 from manor.http.access import check_host, check_origin, token_of
-from manor.http.api_style import Manners
-from manor.http.auth import Doorkeeper
+from manor.http.api_style import ApiStyle
+from manor.http.auth import Authenticator
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format, encode
-from manor.http.message import Asked, Request, Response
-from manor.http.routes import Found, Route, RouteTable, allowed_methods
+from manor.http.message import AuditRecord, Request, Response
+from manor.http.routes import Route, RouteMatch, RouteTable, allowed_methods
 from manor.http.static_files import CONTENT_SECURITY_POLICY, FindPage, Page
 from manor.trust.tokens import Identity
 
 log = logging.getLogger(__name__)
 
 
-class Rules(Protocol):
+class ServiceConfig(Protocol):
     """What an answer has to know of the service: its routes, and the rules for all of them."""
 
     routes: RouteTable
     find_page: FindPage | None
-    doorkeeper: Doorkeeper
+    doorkeeper: Authenticator
     allowed_hosts: frozenset[str]
-    manners: Manners
+    manners: ApiStyle
     own_headers: dict[str, str]
     body_bytes_max: int
     body_within_s: float
@@ -46,10 +46,10 @@ class SentFile(web.FileResponse):
         return None if self.prepared else await super().prepare(request)
 
 
-class Answer:
+class RequestPipeline:
     """One request on its way through the service."""
 
-    def __init__(self, service: Rules, request: web.Request) -> None:
+    def __init__(self, service: ServiceConfig, request: web.Request) -> None:
         self._service = service
         self._request = request
         self._identity: Identity | None = None
@@ -57,9 +57,9 @@ class Answer:
         self.changes = request.method not in ("GET", "HEAD")
         self.body_is_broken = False  # then nobody can tell where the next request begins
 
-    def asked(self, status: int) -> Asked:
+    def asked(self, status: int) -> AuditRecord:
         request = self._request
-        return Asked(request.method, request.raw_path, request.remote or "", self._identity, self._body, status)
+        return AuditRecord(request.method, request.raw_path, request.remote or "", self._identity, self._body, status)
 
     async def make(self) -> web.StreamResponse:
         request, service = self._request, self._service
@@ -93,7 +93,7 @@ class Answer:
             headers["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
         return SentFile(page.file, headers=headers)
 
-    async def _handle(self, found: Found) -> web.StreamResponse:
+    async def _handle(self, found: RouteMatch) -> web.StreamResponse:
         route = found.routes.get(self._method)
         if route is None:
             allowed = allowed_methods(found.routes)
@@ -117,7 +117,7 @@ class Answer:
     def _limit(self, route: Route) -> int:
         return route.body_bytes_max if route.body_bytes_max is not None else self._service.body_bytes_max
 
-    def _message(self, found: Found) -> Request:
+    def _message(self, found: RouteMatch) -> Request:
         request = self._request
         return Request(
             method=self._method,

@@ -47,7 +47,7 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class RouteMatch:
     """What a path leads to: the routes by method, and what the path said."""
 
     routes: Mapping[str, Route]
@@ -68,7 +68,7 @@ class RouteTable:
         assert route.method not in methods, f"{route.method} {route.pattern} is here already"
         methods[route.method] = route
 
-    def find(self, path: str, formats: Collection[Format], suffixes: Suffixes) -> Found | None:
+    def find(self, path: str, formats: Collection[Format], suffixes: Suffixes) -> RouteMatch | None:
         """Look up a raw (still percent-encoded) path: as it is, then without the suffix that names a format."""
         asked = split_suffix(path, formats)
         if asked is not None:
@@ -80,18 +80,18 @@ class RouteTable:
             found = self._find(path.rpartition(".")[0], Format.JSON)
         return found
 
-    def _find(self, path: str, format_: Format) -> Found | None:
+    def _find(self, path: str, format_: Format) -> RouteMatch | None:
         components = _decoded(path)
         if components is None:
             return None
         decoded = "/".join(components)
         literal = self._literal.get(decoded)
         if literal is not None:
-            return Found(literal, decoded, {}, format_)
+            return RouteMatch(literal, decoded, {}, format_)
         for pattern, routes in self._patterns:
             parameters = _match(pattern, components)
             if parameters is not None:
-                return Found(routes, decoded, parameters, format_)
+                return RouteMatch(routes, decoded, parameters, format_)
         return None
 
     def _methods(self, pattern: str) -> dict[str, Route]:

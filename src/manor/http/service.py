@@ -29,19 +29,19 @@ from typing import Any, Final
 from aiohttp import web
 
 from manor.http import limits
-from manor.http.api_style import STRICT, Manners
-from manor.http.auth import Doorkeeper
-from manor.http.connections import Gate
+from manor.http.api_style import STRICT, ApiStyle
+from manor.http.auth import Authenticator
+from manor.http.connections import ConnectionLimiter
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format, encode
-from manor.http.message import Asked
-from manor.http.pipeline import Answer, send
+from manor.http.message import AuditRecord
+from manor.http.pipeline import RequestPipeline, send
 from manor.http.routes import Handler, Route, RouteTable
 from manor.http.static_files import CONTENT_SECURITY_POLICY, FindPage
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import Tokens
 
-__all__ = ["Asked", "Running", "Service", "start"]
+__all__ = ["AuditRecord", "Running", "Service", "start"]
 
 log = logging.getLogger(__name__)
 
@@ -61,9 +61,9 @@ class Service:
         allowed_hosts: Iterable[str] = (),
         body_bytes_max: int = limits.BODY_BYTES_MAX,
         open_to_loopback: bool = False,
-        manners: Manners = STRICT,
-        audit: Callable[[Asked], None] | None = None,
-        gate: Gate | None = None,
+        manners: ApiStyle = STRICT,
+        audit: Callable[[AuditRecord], None] | None = None,
+        gate: ConnectionLimiter | None = None,
         body_within_s: float = limits.BODY_WITHIN_S,
     ) -> None:
         """
@@ -74,9 +74,9 @@ class Service:
             open_to_loopback: with tokens, loopback addresses still need none.
             audit: called after every changing request, also refused ones.
         """
-        self.doorkeeper = Doorkeeper(tokens, verifier, open_to_loopback=open_to_loopback)
+        self.doorkeeper = Authenticator(tokens, verifier, open_to_loopback=open_to_loopback)
         self.allowed_hosts = frozenset(host.lower() for host in allowed_hosts)
-        self.gate = gate or Gate()
+        self.gate = gate or ConnectionLimiter()
         self.own_headers = {"Server": f"{name}/{version}", "X-Content-Type-Options": "nosniff"}
         self.body_bytes_max = body_bytes_max
         self.body_within_s = body_within_s
@@ -132,7 +132,7 @@ class Service:
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         self.gate.request_begins(request.transport)
         try:
-            answer = Answer(self, request)
+            answer = RequestPipeline(self, request)
             try:
                 response = await answer.make()
             except HttpProblem as problem:

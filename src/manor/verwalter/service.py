@@ -18,7 +18,7 @@ import aiohttp
 from manor import VERSION
 from manor.cantal.query_client import Client
 from manor.config.errors import ConfigError, ManorError
-from manor.http.service import Asked, Running, Service, start
+from manor.http.service import AuditRecord, Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel.sd_notify import notify
 from manor.trust.requests import RequestVerifier
@@ -29,7 +29,7 @@ from manor.verwalter.daemon_metrics import OwnMetrics
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
-from manor.verwalter.images.service import Delivered
+from manor.verwalter.images.service import ImageService
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
@@ -146,7 +146,7 @@ class Daemon:
         self.rounds = Rounds(
             self.node, Metrics(Client(options.cantal_url, timeout=METRICS_WITHIN_S)), history, options.config_dir
         )
-        self.delivered = Delivered(self.node, self.rounds.reports, peers, self.deployer, options)
+        self.delivered = ImageService(self.node, self.rounds.reports, peers, self.deployer, options)
         self.reporter = Reporter(
             self.node,
             self.deployer,
@@ -187,7 +187,7 @@ class Daemon:
         service.pages(single_page_application(APPLICATION))
         return service
 
-    def _noticed(self, asked: Asked) -> None:
+    def _noticed(self, asked: AuditRecord) -> None:
         """A request that changed something, or tried to."""
         path = asked.path.partition("?")[0]
         if path == "/v1/node_report" and asked.status == 200:

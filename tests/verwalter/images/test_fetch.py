@@ -27,7 +27,7 @@ def test_who_waits_for_a_free_source_does_not_fail(
     node: Any = SimpleNamespace(errors=errors, membership=SimpleNamespace(members=members))
     options: Any = SimpleNamespace(storage_dir=tmp_path, config_dir=tmp_path)
     parts: Any = SimpleNamespace(look_at_images_soon=lambda: None)
-    here = service.Delivered(node, parts, parts, parts, options)
+    here = service.ImageService(node, parts, parts, parts, options)
     here.reporter = parts
     here.receiver = parts
     parts.begin, parts.commit = lambda *_: {"state": "wanted"}, lambda *_: None

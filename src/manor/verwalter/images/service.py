@@ -20,7 +20,7 @@ import aiohttp
 from manor.config.errors import ConfigError, ManorError
 from manor.delivery.errors import BadUsage, Busy, DeliveryError, ImageMalformed, NameTaken, NoSpace
 from manor.delivery.manifest import MANIFEST_BYTES_MAX
-from manor.delivery.receiver import OBJECTS, Place, Receiver, Wrong
+from manor.delivery.receiver import OBJECTS, BadObjects, Place, Receiver
 from manor.delivery.releases import METADATA_BYTES_MAX, Releases
 from manor.delivery.rsync_daemon import daemon_command, fetch_command, write_config
 from manor.http.errors import HttpProblem
@@ -54,7 +54,7 @@ CLEANED: Final = ".cleaned"  # its time is that of the last cleaning
 _STATUSES: Final = ((NameTaken, 409), (NoSpace, 507), (BadUsage, 400), (ImageMalformed, 422), (ConfigError, 422))
 
 
-class Delivered:
+class ImageService:
     """One node's images and releases."""
 
     reporter: Reporter
@@ -399,7 +399,7 @@ async def _worded(act: Any, *arguments: Any) -> Any:
     """In a thread, with the errors of delivery as answers."""
     try:
         return await asyncio.to_thread(act, *arguments)
-    except Wrong as error:
+    except BadObjects as error:
         raise HttpProblem(422, str(error), code="wrong-objects", details={"objects": error.names}) from error
     except ManorError as error:
         status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 400)

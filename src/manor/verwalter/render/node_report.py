@@ -17,6 +17,7 @@ import msgspec
 
 from manor import VERSION
 from manor.config.errors import ConfigError
+from manor.delivery.receiver import Place
 from manor.kernel.inotify import Watches
 from manor.lithos import process_config as lithos
 from manor.verwalter.election.network import Peers
@@ -44,14 +45,6 @@ BETWEEN_S: Final = 0.2
 SEND_WITHIN_S: Final = 3.0
 IMAGES_MAX: Final = 1_000  # of one sandbox; lithos_clean keeps far fewer
 PATH: Final = "/v1/node_report"
-
-
-@dataclass(frozen=True, slots=True)
-class Place:
-    """Where the images of a sandbox lie, and how many components their names have."""
-
-    image_dir: Path
-    levels: int
 
 
 @dataclass(frozen=True, slots=True)
