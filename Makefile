@@ -1,51 +1,57 @@
-# `make demo` and `make test` are the two commands to know; each installs what it needs first.
+# `make demo` and `make test` are the two commands to know; each target installs only what it needs (scripts/packages/).
 ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-slow simulate lint bench conformance web docs lock
+.PHONY: setup demo deb test test-slow simulate lint bench conformance venv web docs lock
 setup:
-	@scripts/setup
+	@scripts/setup demo
 
-demo: deb docs/_build/index.html
+demo: deb docs/_build/index.html setup
 	.venv/bin/manor demo $(ARGS)
 
-deb: setup
+deb: web
 	@.venv/bin/python packaging/build_deb.py
 
-test: setup
+test:
+	@scripts/setup demo test
 	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not slow" $(ARGS)
 
-test-slow: setup
+test-slow:
+	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 2 --dist worksteal -m slow $(ARGS)
 
-simulate: setup
+simulate: venv
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)
 
-lint: setup
+lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/mypy
 	.venv/bin/lint-imports
 	@scripts/node npm run --silent check --prefix web
 
-bench: setup
-	@scripts/setup-bench
+bench:
+	@scripts/setup demo test bench
 	.venv/bin/python -m benchmarks $(ARGS)
 
 # Prometheus's own cases against cantal's PromQL; DATA is a directory of its `*.test` files
-conformance: setup
+conformance: venv
 	@.venv/bin/python -m tests.cantal.promql.conformance "$(DATA)" $(ARGS)
 
-web: setup
+venv:
+	@scripts/setup --quick
+
+web:
+	@scripts/setup
 
 BOOK = .venv/bin/sphinx-build -q -W --keep-going docs docs/_build
-docs: setup
+docs: venv
 	$(BOOK)
 	@echo "docs/_build/index.html"
 
-docs/_build/index.html: $(wildcard docs/*.* docs/*/*.md docs/*/*/*) | setup
+docs/_build/index.html: $(wildcard docs/*.* docs/*/*.md docs/*/*/*) | venv
 	@$(BOOK)
 
-lock: setup
+lock: venv
 	.venv/bin/uv pip compile -q --python-version 3.11 --generate-hashes --no-emit-index-url --no-header --group dev pyproject.toml -o requirements.lock

@@ -2,6 +2,7 @@
 
 import os
 import platform
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,8 @@ class CompileInit(BuildHookInterface[Any]):
         root = Path(self.root)
         unfinished = root / f"{TARGET}.tmp.{os.getpid()}"
         compiler = os.environ.get("CC", "cc")
+        if os.environ.get("MANOR_INIT_OPTIONAL") and not shutil.which(compiler):
+            return
         subprocess.run(
             [compiler, "-static", "-Os", "-s", "-Wall", "-Wextra", "-Werror", "-o", unfinished, root / SOURCE],
             check=True,
