@@ -133,6 +133,18 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "cli.doctor:CONTROLLERS": "cli.doctor.resource_limits:CONTROLLERS",
+    "cli.doctor:KERNEL_LEAST": "cli.doctor.machine:KERNEL_LEAST",
+    "cli.doctor:between": "cli.doctor.cluster:compare_hosts",
+    "cli.doctor:cluster_key": "cli.doctor.machine:cluster_key",
+    "cli.doctor:control_groups": "cli.doctor.resource_limits:control_groups",
+    "cli.doctor:id_maps": "cli.doctor.machine:id_maps",
+    "cli.doctor:kernel": "cli.doctor.machine:kernel",
+    "cli.doctor:launcher": "cli.doctor.machine:launcher",
+    "cli.doctor:machine_id": "cli.doctor.machine:machine_id",
+    "cli.doctor:overlay": "cli.doctor.machine:overlay",
+    "cli.doctor:programs": "cli.doctor.machine:programs",
+    "cli.doctor:ways": "cli.doctor.cluster:check_connectivity",
     "cli.logs:PAGES_PORT": "cli.tunnel:PAGES_PORT",
     "cli.logs:TRY_EVERY_S": "cli.tunnel:TRY_EVERY_S",
     "cli.logs:TUNNEL_WITHIN_S": "cli.tunnel:TUNNEL_WITHIN_S",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import pwd
 import subprocess
@@ -18,7 +17,7 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.cli import clusters, deploy, doctor, logs, on_node, project, setup, status, tunnel
+from manor.cli import clusters, deploy, logs, on_node, project, setup, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.cli.packages import Package
 from manor.config.errors import ManorError
@@ -581,19 +580,3 @@ def test_an_error_behind_a_tunnel_is_told_as_it_is(monkeypatch: pytest.MonkeyPat
 def test_commands_reach_a_cluster_that_is_not_kept_by_any_of_its_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     found = project.choose_cluster("root@10.0.0.7")
     assert found.file == ClusterFile(hosts=(Host(login="root@10.0.0.7", name="10.0.0.7", address=""),))
-
-
-def test_doctor_has_a_line_for_each_need_and_fails_only_for_what_lacks(capsys: pytest.CaptureFixture[str]) -> None:
-    outcome = doctor.main(["--json"])
-    findings = {finding["what"]: finding for finding in json.loads(capsys.readouterr().out)}
-    wanted_lines = {"kernel", "bubblewrap", "manor-init", "overlayfs", "control groups", "rsync", "machine id"}
-    assert wanted_lines <= set(findings)
-    assert findings["kernel"]["verdict"] == "ok"
-    assert outcome == any(finding["verdict"] == "lacking" for finding in findings.values())
-
-
-def test_doctor_says_what_would_be_right(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(doctor, "KERNEL_LEAST", (99, 0))
-    monkeypatch.setattr(doctor, "CHECKS", (doctor.kernel,))
-    assert doctor.main([]) == 1
-    assert "Linux 5.6 or newer would be right" in capsys.readouterr().out

@@ -1,0 +1,92 @@
+"""Checks of a cluster over SSH: each machine's own checks, connectivity, clock skew, versions and keys."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from manor.cli.clusters import Cluster, Remote
+from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.setup import CLOCK_WARNING_S, LOOK, PORTS, Facts, parse_facts
+from manor.config.errors import ManorError
+
+
+def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+    for check in CLUSTER_CHECKS:
+        yield from check(cluster, remotes)
+
+
+def check_hosts(_cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+    """Check all hosts in parallel, then compare them."""
+    with ThreadPoolExecutor(max(1, len(remotes))) as pool:
+        for found in pool.map(lambda remote: list(_remote_findings(remote)), remotes):
+            yield from found
+        facts = [one for one in pool.map(_gather_facts, remotes) if one is not None]
+        for found in pool.map(lambda remote: list(check_connectivity(remote, facts)), remotes):
+            yield from found
+    yield from compare_hosts(facts)
+
+
+def _remote_findings(remote: Remote) -> Iterator[Finding]:
+    """Run `manor doctor` on a host and return its problems."""
+    try:
+        answer = remote.run("command -v manor >/dev/null || exit 66\nmanor doctor --json 2>/dev/null || true")
+    except ManorError as error:
+        text = "manor is not installed there; run `manor setup`" if "status 66" in str(error) else str(error)
+        yield Finding(remote.login, Verdict.LACKING, text)
+        return
+    found = [one for one in json.loads(answer) if one["verdict"] != Verdict.GOOD.value]
+    for one in found:
+        yield Finding(f"{remote.login}: {one['what']}", Verdict(one["verdict"]), one["text"])
+    if not found:
+        yield Finding(remote.login, Verdict.GOOD, "all checks passed")
+
+
+def _gather_facts(remote: Remote) -> Facts | None:
+    try:
+        began = time.time()
+        return parse_facts(remote.login, remote.run(LOOK, ""), (began + time.time()) / 2)
+    except ManorError:
+        return None  # _remote_findings has reported it
+
+
+def compare_hosts(looked: Sequence[Facts]) -> Iterator[Finding]:
+    """Find clock skew, differing versions or keys, and duplicate host names or machine ids."""
+    for one in looked:
+        if abs(one.clock_off_s) > CLOCK_WARNING_S:
+            text = f"clock skew of {one.clock_off_s:+.0f} s from this machine; enable `systemd-timesyncd` or chrony"
+            yield Finding(f"{one.login}: clock", Verdict.WARNING, text)
+    for what, values, remedy in (
+        ("versions", {one.login: one.package for one in looked}, "run `manor setup` to install one version"),
+        ("cluster keys", {one.login: one.key for one in looked}, "run `manor setup` to install one key"),
+    ):
+        if len(set(values.values())) > 1:
+            told = ", ".join(f"{login} {value or 'none'}" for login, value in values.items())
+            yield Finding(what, Verdict.LACKING, f"differ: {told}; {remedy}")
+    for what in ("name", "machine_id"):
+        seen: dict[str, str] = {}
+        for one in looked:
+            other = seen.setdefault(getattr(one, what), one.login)
+            if other != one.login:
+                text = f"the same as on {other}: {getattr(one, what)}; every machine needs its own"
+                yield Finding(f"{one.login}: {what.replace('_', ' ')}", Verdict.LACKING, text)
+
+
+def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Finding]:
+    """Can this machine reach the others' agents?"""
+    targets = [f"{one.address}/{port}" for one in looked if one.login != remote.login for port in PORTS]
+    script = 'for target in "$@"; do timeout 2 bash -c "exec 3<>/dev/tcp/$target" 2>/dev/null || echo "$target"; done'
+    try:
+        closed = remote.run(script, *targets).split()
+    except ManorError:
+        return
+    for target in closed:
+        address, _, port = target.partition("/")
+        text = f"cannot reach {PORTS[int(port)]} at {address}:{port}; check the service and the firewall"
+        yield Finding(f"{remote.login}: network", Verdict.LACKING, text)
+
+
+CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (check_hosts,)

@@ -1,0 +1,131 @@
+"""Checks of the local machine: kernel, bubblewrap, user namespaces, cgroups, programs, identity."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.doctor.resource_limits import control_groups
+
+KERNEL_LEAST: Final = (5, 12)  # mount_setattr(2), which manor-init calls
+KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers
+# The newest options that the launcher uses. Distributions backported them, so the version number does not tell.
+BUBBLEWRAP_OPTIONS: Final = ("--bind-fd", "--ro-bind-fd", "--size", "--perms")
+
+
+def kernel() -> Iterator[Finding]:
+    release = os.uname().release
+    numbers = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
+    if numbers < KERNEL_LEAST:
+        yield Finding("kernel", Verdict.LACKING, f"{release}; upgrade to Linux 5.12 or newer")
+    elif numbers < KERNEL_FOR_WRITABLE_ROOT:
+        yield Finding("kernel", Verdict.WARNING, f"{release}; OCI images with a writable root need Linux 5.19 or newer")
+    else:
+        yield Finding("kernel", Verdict.GOOD, release)
+
+
+def launcher() -> Iterator[Finding]:
+    from manor.container.launch import BWRAP, INIT
+
+    yield _check_bubblewrap(BWRAP)
+    if os.access(INIT, os.X_OK):
+        yield Finding("manor-init", Verdict.GOOD, INIT)
+    else:
+        yield Finding("manor-init", Verdict.LACKING, f"{INIT} is missing; reinstall manor with a C compiler present")
+
+
+def _check_bubblewrap(path: str) -> Finding:
+    try:
+        usage = subprocess.run([path, "--help"], capture_output=True, text=True, check=False).stdout.split()
+    except OSError as error:
+        return Finding("bubblewrap", Verdict.LACKING, f"{path}: {error.strerror}; `apt install bubblewrap`")
+    if missing := [option for option in BUBBLEWRAP_OPTIONS if option not in usage]:
+        advice = "install bubblewrap 0.10 or newer, or the distribution's update of 0.8 or 0.9"
+        return Finding("bubblewrap", Verdict.LACKING, f"{path} lacks {', '.join(missing)}; {advice}")
+    return Finding("bubblewrap", Verdict.GOOD, path)
+
+
+def id_maps() -> Iterator[Finding]:
+    if os.geteuid() == 0:
+        yield Finding("id maps", Verdict.GOOD, "not needed for root")
+        return
+    from manor.vagga.errors import PreparationError
+    from manor.vagga.id_ranges import maps_for
+
+    missing = [program for program in ("newuidmap", "newgidmap") if shutil.which(program) is None]
+    if missing:
+        yield Finding("id maps", Verdict.LACKING, f"{' and '.join(missing)} not found; `apt install uidmap`")
+        return
+    try:
+        maps_for(["0-65535"], ["0-65535"])
+    except PreparationError as error:
+        yield Finding("id maps", Verdict.LACKING, str(error))
+        return
+    yield Finding("id maps", Verdict.GOOD, "newuidmap, newgidmap and enough subordinate ids")
+
+
+def overlay() -> Iterator[Finding]:
+    known = {line.split()[-1] for line in Path("/proc/filesystems").read_text().splitlines() if line.strip()}
+    modules = Path("/lib/modules", os.uname().release, "kernel/fs/overlayfs")  # loaded at the first mount
+    if "overlay" in known or any(modules.glob("overlay.ko*")):
+        yield Finding("overlayfs", Verdict.GOOD, "supported")
+    else:
+        yield Finding("overlayfs", Verdict.WARNING, "not available; image layers need it: `modprobe overlay`")
+
+
+def programs() -> Iterator[Finding]:
+    for program, package, use in (("rsync", "rsync", "`manor push`"), ("ssh", "openssh-client", "`manor push`")):
+        found = shutil.which(program)
+        if found is not None:
+            yield Finding(program, Verdict.GOOD, found)
+        else:
+            yield Finding(program, Verdict.WARNING, f"not found; {use} needs it: `apt install {package}`")
+
+
+def machine_id() -> Iterator[Finding]:
+    path = Path("/etc/machine-id")
+    try:
+        good = re.fullmatch(r"[0-9a-f]{32}\n?", path.read_text()) is not None
+    except OSError as error:
+        yield Finding("machine id", Verdict.LACKING, f"{path}: {error.strerror}; `systemd-machine-id-setup` creates it")
+        return
+    if good:
+        yield Finding("machine id", Verdict.GOOD, str(path))
+    else:
+        yield Finding("machine id", Verdict.LACKING, f"{path}: is not 32 hexadecimal digits")
+
+
+def cluster_key() -> Iterator[Finding]:
+    from manor.trust.errors import KeyFileError
+    from manor.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
+
+    if not CLUSTER_KEY_FILE.exists():
+        yield Finding("cluster key", Verdict.WARNING, f"no {CLUSTER_KEY_FILE}; `manor setup` creates it")
+        return
+    if not os.access(CLUSTER_KEY_FILE, os.R_OK):
+        yield Finding("cluster key", Verdict.GOOD, f"{CLUSTER_KEY_FILE} (not readable by this user, as intended)")
+        return
+    try:
+        ClusterKeys.read()
+    except KeyFileError as error:
+        yield Finding("cluster key", Verdict.LACKING, str(error))
+    else:
+        yield Finding("cluster key", Verdict.GOOD, str(CLUSTER_KEY_FILE))
+
+
+CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
+    kernel,
+    launcher,
+    id_maps,
+    overlay,
+    control_groups,
+    programs,
+    machine_id,
+    cluster_key,
+)

@@ -1,0 +1,77 @@
+"""Check that containers' CPU, memory and process limits take effect.
+
+A controller that the kernel offers is not enough: on cgroup v2, systemd must also have enabled it for lithos' slice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.cli.doctor.finding import Finding, Verdict
+from manor.config.errors import ManorError
+from manor.kernel import cgroups
+
+CONTROLLERS: Final = ("cpu", "memory", "pids")
+MASTER_CONFIG: Final = Path("/etc/lithos/master.yaml")
+THROTTLED_WITHIN_S: Final = 10.0
+UNIT_SETTINGS: Final = {"cpu": "CPUWeight=100", "memory": "MemoryAccounting=yes", "pids": "TasksAccounting=yes"}
+
+
+def control_groups() -> Iterator[Finding]:
+    try:
+        verdict, text = _check(cgroups.layout(), _lithos_cgroup())
+    except OSError as error:
+        verdict, text = Verdict.WARNING, f"cannot test container limits: {error}"
+    yield Finding("control groups", verdict, text)
+
+
+def _check(layout: cgroups.Layout, parent: str) -> tuple[Verdict, str]:
+    kind = layout.kind.name.lower()
+    if missing := [name for name in CONTROLLERS if name not in layout.controllers]:
+        return Verdict.WARNING, f"{kind}, without {', '.join(missing)}: these container limits have no effect"
+    summary, directory = f"{kind}, with {', '.join(CONTROLLERS)}", layout.controllers["cpu"] / parent
+    if not directory.is_dir():  # lithos does not run here
+        return Verdict.GOOD, summary
+    if layout.kind is cgroups.Kind.V2:
+        enabled = (directory / "cgroup.controllers").read_text().split()
+        if missing := [name for name in CONTROLLERS if name not in enabled]:
+            advice = f"set {' and '.join(UNIT_SETTINGS[name] for name in missing)} in lithos.service"
+            return Verdict.WARNING, f"{', '.join(missing)} limits have no effect: not enabled in {parent}; {advice}"
+    if os.geteuid() != 0:
+        return Verdict.GOOD, summary
+    if not _quota_throttles(layout, f"{parent}/manor-doctor.{os.getpid()}"):
+        return Verdict.WARNING, "`cpu-quota` did not throttle a test process; the kernel needs CONFIG_CFS_BANDWIDTH"
+    return Verdict.GOOD, f"{summary}; a CPU quota throttled a test process"
+
+
+def _lithos_cgroup() -> str:
+    from manor.lithos.process_config import read_master
+
+    with contextlib.suppress(ManorError, OSError):  # not a node, or a problem that lithos_check reports
+        return read_master(MASTER_CONFIG).value.cgroup_name
+    return "lithos.slice"
+
+
+def _quota_throttles(layout: cgroups.Layout, path: str) -> bool:
+    """Run a busy loop under a CPU quota, in a temporary cgroup that is set up like a container's."""
+    with contextlib.ExitStack() as cleanup:
+        (group,) = cgroups.make(path, ["cpu"], at=layout)
+        cleanup.callback(cgroups.remove, path, at=layout)
+        if cgroups.limit(path, cgroups.Limits(cpu_quota=0.01), at=layout):
+            return False
+        busy = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while kill -0 $PPID; do :; done"]))
+        cleanup.callback(busy.kill)
+        cgroups.join(path, ["cpu"], busy.pid, at=layout)
+        deadline = time.monotonic() + THROTTLED_WITHIN_S
+        while time.monotonic() < deadline:
+            if re.search(r"^nr_throttled [1-9]", (group / "cpu.stat").read_text(), re.MULTILINE):
+                return True
+            time.sleep(0.05)
+    return False

@@ -1,0 +1,50 @@
+"""`manor doctor` on the local machine. tests/machines runs it under a real systemd with cgroup v2."""
+
+import json
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli import doctor
+from manor.cli.doctor import machine, resource_limits
+from manor.kernel import cgroups
+
+
+def test_every_requirement_has_a_line_and_only_a_lacking_one_fails(capsys):
+    status = doctor.main(["--json"])
+    verdicts = {finding["what"]: finding["verdict"] for finding in json.loads(capsys.readouterr().out)}
+    assert {"kernel", "bubblewrap", "manor-init", "overlayfs", "control groups", "rsync", "machine id"} <= set(verdicts)
+    assert status == ("lacking" in verdicts.values())
+
+
+@pytest.mark.parametrize(
+    ("release", "verdict"), [("5.6.0", "lacking"), ("5.11.9", "lacking"), ("5.12.0-1", "warning"), ("6.1.0", "ok")]
+)
+def test_minimum_kernel(monkeypatch, capsys, release, verdict):
+    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=release))
+    monkeypatch.setattr(doctor, "CHECKS", (machine.kernel,))
+    assert doctor.main([]) == (verdict == "lacking")
+    assert capsys.readouterr().out.startswith(verdict)
+
+
+def test_an_old_bubblewrap_is_reported_with_the_options_it_lacks(tmp_path, monkeypatch):
+    bwrap = tmp_path / "bwrap"
+    bwrap.write_text("#!/bin/sh\necho --bind SRC DEST --perms OCTAL --size BYTES\n")
+    bwrap.chmod(0o755)
+    monkeypatch.setattr("manor.container.launch.BWRAP", str(bwrap))
+    finding = next(machine.launcher())
+    assert finding.verdict.value == "lacking"
+    assert "lacks --bind-fd, --ro-bind-fd;" in finding.text
+
+
+def test_a_controller_that_systemd_has_not_enabled_is_reported(tmp_path, monkeypatch):
+    (tmp_path / "master.yaml").write_text("cgroup-name: apps.slice\n")
+    (tmp_path / "apps.slice").mkdir()
+    (tmp_path / "apps.slice/cgroup.controllers").write_text("io memory pids\n")
+    layout = cgroups.Layout((cgroups.Hierarchy(tmp_path, "cgroup2", "", ("cpu", "memory", "pids")),))
+    monkeypatch.setattr(cgroups, "layout", lambda: layout)
+    monkeypatch.setattr(resource_limits, "MASTER_CONFIG", tmp_path / "master.yaml")
+    (finding,) = resource_limits.control_groups()
+    assert finding.verdict.value == "warning"
+    assert finding.text == "cpu limits have no effect: not enabled in apps.slice; set CPUWeight=100 in lithos.service"
