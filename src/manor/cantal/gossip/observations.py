@@ -7,8 +7,7 @@ from typing import NamedTuple
 
 from manor.cantal.gossip.messages import Direction, Report
 from manor.cantal.gossip.settings import REPLAY_WINDOW
-
-_WINDOW_MASK = (1 << REPLAY_WINDOW) - 1
+from manor.trust.replay import SequenceWindow
 
 
 class Hearsay(NamedTuple):
@@ -41,30 +40,20 @@ class Observation:
     incarnation: int = 0  # that it said itself last
     start: int = 0  # of the process whose packets we accept
     answered_start: int = 0  # of the process that answered a ping of ours
-    _newest: int = 0  # counter
-    _seen: int = 0  # bit i: the packet `_newest - i` came
+    _window: SequenceWindow | None = None  # packet counters of that process
 
     def accepts(self, start: int, counter: int) -> bool:
         """Is the packet new? Packets of an older process, and those that came before, are not."""
-        if start != self.start:
-            if start < self.start:
-                return False
-            self.start, self._newest, self._seen = start, counter, 1
-            return True
-        ahead = counter - self._newest
-        if ahead > 0:
-            self._newest = counter
-            self._seen = (self._seen << ahead | 1) & _WINDOW_MASK if ahead < REPLAY_WINDOW else 1
-            return True
-        bit = 1 << -ahead
-        if -ahead >= REPLAY_WINDOW or self._seen & bit:
+        if start < self.start:
             return False
-        self._seen |= bit
+        if start == self.start and self._window is not None:
+            return self._window.accept(counter)
+        self.begin_anew(start, counter)
         return True
 
     def begin_anew(self, start: int, counter: int) -> None:
         """A process that began earlier by its clock than the one we knew, and yet lives."""
-        self.start, self._newest, self._seen = start, counter, 1
+        self.start, self._window = start, SequenceWindow(REPLAY_WINDOW, counter)
 
     def answered(self, *, address: str, sent_at: float, now: float) -> None:
         """A ping of ours to this address was answered."""

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import io
 from collections import OrderedDict
-from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal
 
 import cbor2
@@ -23,6 +22,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.trust.errors import BadSeal
 from manor.trust.keys import PurposeKeys
+from manor.trust.replay import SequenceWindow
 from manor.verwalter.schedule import Stamp
 
 NodeId = str  # a machine id in lower-case hexadecimal
@@ -205,25 +205,6 @@ class _Body(msgspec.Struct):
     errors: _Number = 0
 
 
-@dataclass(slots=True)
-class _Life:
-    """The numbers of one boot of a sender."""
-
-    highest: int
-    mask: int = 1  # bit n: `highest - n` came
-
-    def accept(self, seq: int) -> bool:
-        if seq > self.highest:
-            self.mask = (self.mask << min(seq - self.highest, WINDOW) | 1) & (2**WINDOW - 1)
-            self.highest = seq
-            return True
-        behind = self.highest - seq
-        if behind >= WINDOW or self.mask >> behind & 1:
-            return False
-        self.mask |= 1 << behind
-        return True
-
-
 class ReplayWindow:
     """Per sender and boot the last 64 numbers. A boot never seen is believed only with an epoch that is not older than
     the sender's last one, or than ours: a machine that was installed anew begins with the epoch it finds.
@@ -232,7 +213,7 @@ class ReplayWindow:
     """
 
     def __init__(self) -> None:
-        self._lives: dict[NodeId, OrderedDict[bytes, _Life]] = {}
+        self._lives: dict[NodeId, OrderedDict[bytes, SequenceWindow]] = {}
         self._epochs: dict[NodeId, int] = {}
 
     def accept(self, packet: Packet, own_epoch: int) -> bool:
@@ -248,7 +229,7 @@ class ReplayWindow:
         if life is None:
             if epoch < min(known, own_epoch):
                 return False
-            lives[packet.boot] = _Life(packet.seq)
+            lives[packet.boot] = SequenceWindow(WINDOW, packet.seq)
             if len(lives) > BOOTS_MAX:
                 lives.popitem(last=False)
         elif not life.accept(packet.seq):
