@@ -232,10 +232,10 @@ def test_with_tokens_nobody_is_401_too_little_is_403_and_enough_is_heard() -> No
     run(story, service(tokens=tokens))
 
 
-def test_loopback_needs_no_token_where_the_agent_says_so() -> None:
+def test_loopback_needs_a_token_for_changes() -> None:
     async def story(http: aiohttp.ClientSession) -> None:
         async with http.post("/v1/action", json=1) as answer:
-            assert answer.status == 200
+            assert answer.status == 401
 
     run(story, service(tokens=known(vic="viewer")[0], open_to_loopback=True))
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from manor.config.errors import ManorError, visible
-from manor.http.client import Client
+from manor.http.client import Client, NotAuthorised
 from manor.ports import CANTAL_PORT
 
 PORT: Final = CANTAL_PORT
@@ -45,7 +45,17 @@ class Agent:
         return self._client.get(path)
 
     def send(self, method: str, path: str, body: Any = None) -> Any:
-        return self._client.send(method, path, body)
+        """Request a change. Without a token, a user who can read the cluster key (root) signs with that."""
+        try:
+            return self._client.send(method, path, body)
+        except NotAuthorised:
+            from manor.trust.keys import CLUSTER_KEY_FILE
+            from manor.trust.requests import sign_as_this_machine
+
+            signer = sign_as_this_machine(CLUSTER_KEY_FILE, purpose="peer", node_id=self.get("/v1/status")["id"])
+            if signer is None or self._client.token is not None:
+                raise
+            return replace(self._client, signer=signer).send(method, path, body)
 
     def has_shown(self, document: Any) -> bool:
         """Writes the document if answers are wanted as they came."""

@@ -15,7 +15,7 @@ from manor.trust.tokens import PERMISSIONS, Identity, Tokens
 
 EVERYBODY: Final = Identity("anonymous", "admin")  # where no tokens are set up
 ON_BEHALF_OF: Final = "Manor-For"  # `NAME;ROLE;PATTERN PATTERN`: for whom a node hands a request on; it is signed too
-THIS_MACHINE: Final = Identity("local", "admin")  # whoever asks over loopback, where that is enough
+THIS_MACHINE: Final = Identity("local", "viewer")  # any local user, or a container on the host's network
 
 ReadBody = Callable[[], Awaitable[bytes]]
 
@@ -67,6 +67,8 @@ class Authenticator:
         """401 for nobody, 403 for somebody who may not."""
         if access == "c" and self.tokens is None and self.verifier is None:
             return  # a node alone on its loopback address, without a key
+        if identity is THIS_MACHINE and "v" not in access:
+            identity = None  # 401, not 403: it showed no credentials
         check_permission(identity, access)
 
     async def _identify(self, request: IncomingRequest, read_body: ReadBody) -> Identity | None:

@@ -5,7 +5,7 @@ A pattern is a path whose components may be `{name}` (one component) and whose l
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, TypeAlias
@@ -62,6 +62,10 @@ class RouteTable:
     def __init__(self) -> None:
         self._literal: dict[str, dict[str, Route]] = {}
         self._patterns: list[tuple[tuple[str, ...], dict[str, Route]]] = []
+
+    def __iter__(self) -> Iterator[Route]:
+        for methods in (*self._literal.values(), *(methods for _pattern, methods in self._patterns)):
+            yield from methods.values()
 
     def add(self, route: Route) -> None:
         methods = self._methods(route.pattern)

@@ -63,14 +63,18 @@ def sign(
     return value
 
 
-def sign_as_this_machine(file: Path = CLUSTER_KEY_FILE) -> Signer | None:
-    """For commands without a token: who can read the cluster's key may ask this machine's verwalter what a viewer may.
+def sign_as_this_machine(
+    file: Path = CLUSTER_KEY_FILE, *, purpose: str = "node-report", node_id: str | None = None
+) -> Signer | None:
+    """Let a command without a token authenticate to a local agent with the cluster key; None if it is unreadable.
 
-    None where there is no key that we can read.
+    Args:
+        purpose: `node-report` for verwalter, `peer` for cantal.
+        node_id: the agent's id, by default the machine id.
     """
     try:
-        keys = ClusterKeys.read(file).purpose("node-report")
-        own_id = MACHINE_ID_FILE.read_text().strip()
+        keys = ClusterKeys.read(file).purpose(purpose)
+        own_id = node_id or MACHINE_ID_FILE.read_text().strip()
     except (KeyFileError, OSError):
         return None
     return lambda method, path, body: sign(

@@ -10,6 +10,7 @@ from urllib.parse import quote, urlencode
 
 import aiohttp
 
+from manor.http.access import check_origin, check_permission, token_of
 from manor.http.auth import ON_BEHALF_OF, on_behalf_of
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
@@ -126,6 +127,12 @@ class Cantal:
     async def answer(self, request: Request) -> Response:
         path = f"/{quote(request.parameters['path'])}"
         headers = {name: request.headers[name] for name in ASKED_ON if name in request.headers}
+        if request.method != "GET" and not path.startswith("/api/"):  # a change, not a PromQL query
+            token, from_cookie = token_of(request.headers)
+            check_origin(request.headers.get("Origin"), request.headers.get("Host"), cookie=from_cookie)
+            check_permission(request.identity, "o")
+            if token is not None:
+                headers["Authorization"] = f"Bearer {token}"
         suffix = "" if request.format is Format.JSON else f".{request.format.value}"
         try:
             async with (
