@@ -12,10 +12,10 @@ import pytest
 from manor.vagga.errors import PreparationError, SetupError
 from manor.vagga.id_ranges import parse_ranges
 from manor.vagga.image_store.build_state import BuildState
-from manor.vagga.image_store.layers import Layer, flatten, merge, read_entries, settle
+from manor.vagga.image_store.layers import Layer, flatten, merge, normalize_layer, read_entries
 from manor.vagga.run.arguments import variables
 from manor.vagga.run.planner import parse_environ_file
-from manor.vagga.run.supervise import Ending
+from manor.vagga.run.supervise import ExitPolicy
 from manor.vagga.warm_start.runner import environment, matches
 
 
@@ -62,7 +62,9 @@ def test_an_environ_file_is_read_line_by_line() -> None:
 
 
 def as_layer(directory: Path) -> Layer:
-    (directory / "files").write_text("".join(e.line(p) for p, e in settle(directory / "diff", 2_000_000_000).items()))
+    (directory / "files").write_text(
+        "".join(e.line(p) for p, e in normalize_layer(directory / "diff", 2_000_000_000).items())
+    )
     return Layer(directory, directory / "diff", directory.name, BuildState())
 
 
@@ -100,7 +102,7 @@ def test_layers_become_the_merged_view(tmp_path: Path) -> None:
     assert (image / "keep/a").samefile(image / "keep/a2") and (image / "keep/a").samefile(low / "keep/a")
     assert (image / "keep/a").stat().st_mode & 0o7777 == 0o4711
     (tmp_path / "files").write_text(merged.text())
-    assert read_entries(tmp_path / "files") == settle(image, 2_000_000_000), "`files` tells what is there"
+    assert read_entries(tmp_path / "files") == normalize_layer(image, 2_000_000_000), "`files` tells what is there"
 
 
 @pytest.mark.parametrize(
@@ -115,7 +117,7 @@ def test_layers_become_the_merged_view(tmp_path: Path) -> None:
     ],
 )
 def test_a_group_ends_by_its_mode(mode: str, ends: list[tuple[str, int]], status: int, after: int) -> None:
-    ending = Ending(mode, {"a", "b", "c"})
+    ending = ExitPolicy(mode, {"a", "b", "c"})
     for number, (name, code) in enumerate(ends, start=1):
         assert ending.status is None and number <= after
         ending.ended(name, code)

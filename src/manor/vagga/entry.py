@@ -21,7 +21,7 @@ from manor.container.launch import LaunchFailed
 def main() -> int:
     """The exit statuses are a table in the reference."""
     if _signal.getsignal(_signal.SIGINT) == _signal.default_int_handler:
-        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)  # ends us without a trace; see `errors.tidy_end`
+        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)  # ends us without a trace; see `errors.cleanup_on_signal`
     words = sys.argv[1:]
     found = plan_cache.find(words)
     if found is not None:
@@ -29,7 +29,7 @@ def main() -> int:
         try:
             os._exit(runner.run_all(plans, words[1:], inner, lambda: plan_cache.unchanged(files)))  # saves 2 ms
         except (LaunchFailed, OSError):  # something has gone that the plan does not know of
-            runner.forget_signals()
+            runner.unblock_signals()
     if sys.flags.no_site:  # see packaging/vagga.in
         import site
 

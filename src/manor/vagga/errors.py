@@ -25,7 +25,7 @@ from typing import Final
 
 from manor.config.errors import ManorError
 
-MAKE_ROOM: Final = "make room, for instance with `vagga _clean --unused`"
+FREE_SPACE_HINT: Final = "make room, for instance with `vagga _clean --unused`"
 FULL_BYTES: Final = 1 << 20  # a disk with less room than this is the reason when a program fails
 
 
@@ -81,7 +81,7 @@ class SetupError(VaggaError):
     exit_status = 124
 
 
-class Failed(VaggaError):
+class WorkerFailed(VaggaError):
     """What failed in another process of ours, with its message and exit status."""
 
     def __init__(self, message: str, exit_status: int) -> None:
@@ -94,7 +94,7 @@ class Terminated(BaseException):
 
 
 @contextlib.contextmanager
-def tidy_end() -> Iterator[None]:
+def cleanup_on_signal() -> Iterator[None]:
     """In here INT and TERM raise, so that what is unfinished is removed; elsewhere they just end vagga.
 
     Only around waiting: while msgspec learns a type an exception out of nowhere crashes it.
@@ -142,12 +142,12 @@ def full_disk(place: Path) -> str:
     free = status.f_bavail * status.f_frsize
     if free >= FULL_BYTES:
         return ""
-    return f"no space left on the disk of {place} ({free >> 10} KiB are free); {MAKE_ROOM}"
+    return f"no space left on the disk of {place} ({free >> 10} KiB are free); {FREE_SPACE_HINT}"
 
 
-def told(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """A failure of the system in one line: path, the kernel's word, and what helps."""
     names = " -> ".join(str(name) for name in (error.filename, error.filename2) if name)
     text = f"{names}: {error.strerror or error}" if names else str(error.strerror or error)
-    advice = {28: MAKE_ROOM, 30: "the file system is mounted read-only"}
+    advice = {28: FREE_SPACE_HINT, 30: "the file system is mounted read-only"}
     return f"{text}; {advice[error.errno]}" if error.errno in advice else text

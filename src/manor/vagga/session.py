@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from manor.vagga.errors import UsageError, warn
 
 if TYPE_CHECKING:
-    from manor.vagga.build.build_order import Check
+    from manor.vagga.build.build_order import BuildPolicy
     from manor.vagga.build.image_lookup import Images
     from manor.vagga.project.loader import Project
 
@@ -118,10 +118,10 @@ class Session:
         return Images(self.project)
 
     @property
-    def check(self) -> Check:
+    def check(self) -> BuildPolicy:
         """What may be done to have an image."""
-        from manor.vagga.build.build_order import Check
+        from manor.vagga.build.build_order import BuildPolicy
 
         if "no_version_check" in self.flags:
-            return Check.NO_CHECK
-        return Check.NO_BUILD if "no_build" in self.flags else Check.BUILD
+            return BuildPolicy.NO_CHECK
+        return BuildPolicy.NO_BUILD if "no_build" in self.flags else BuildPolicy.BUILD

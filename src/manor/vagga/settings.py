@@ -89,13 +89,13 @@ class ProjectSettings(Settings, frozen=True, kw_only=True):
     """A project's own file."""
 
     def __problems__(self) -> Iterator[tuple[tuple[str | int, ...], str]]:
-        for name in said(self):
+        for name in given_options(self):
             if name not in IN_PROJECTS:
                 option = name.replace("_", "-")
                 yield (name,), f"`{option}` is not allowed in a project; put it into your own settings"
 
 
-def said(settings: Settings) -> dict[str, Any]:
+def given_options(settings: Settings) -> dict[str, Any]:
     """The options this source gives."""
     return {
         name: value for name in Settings.__struct_fields__ if (value := getattr(settings, name)) not in (None, {}, ())
@@ -106,7 +106,7 @@ def merged(sources: Iterable[Settings]) -> Settings:
     """All sources as one, later ones over earlier ones; mappings key by key, all else as a whole."""
     total: dict[str, Any] = {}
     for source in sources:
-        for name, value in said(source).items():
+        for name, value in given_options(source).items():
             total[name] = {**total.get(name, {}), **value} if isinstance(value, dict) else value
     return Settings(**total)
 

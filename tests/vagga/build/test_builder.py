@@ -18,7 +18,7 @@ import pytest
 
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
-from manor.vagga.image_store.layers import read_entries, settle, walk_files
+from manor.vagga.image_store.layers import normalize_layer, read_entries, walk_files
 from tests.vagga.projects import BUSY_PROGRAMS, ProjectFolder, copy_programs, make_tiny, processes_in, wait_for
 
 Tiny = Callable[..., ProjectFolder]
@@ -42,7 +42,7 @@ def test_an_image_is_named_by_its_content(tiny: Tiny) -> None:
     again = project.run("_build", "tiny")
     assert again.stdout.decode().strip() == name and again.stderr == b"", "nothing runs, so there is nothing to tell"
     assert (project.root / ".vagga/.gitignore").read_text() == "*\n"
-    assert read_entries(project.image("tiny").parent / "files") == settle(project.image("tiny"), 1)
+    assert read_entries(project.image("tiny").parent / "files") == normalize_layer(project.image("tiny"), 1)
     other = project.root.parent / "elsewhere"
     shutil.copytree(project.root, other, ignore=shutil.ignore_patterns(".vagga"))
     elsewhere = ProjectFolder(other, project.home, project.settings)
@@ -468,7 +468,7 @@ def test_packing_gives_the_same_bytes_and_the_same_tree(tiny: Tiny, tmp_path: Pa
     subprocess.run(
         ["tar", "-xf", tmp_path / "tar", "-C", tmp_path / "out", "--same-owner", "--numeric-owner", "-p"], check=True
     )
-    assert settle(tmp_path / "out", 1) == read_entries(project.image("tiny").parent / "files")
+    assert normalize_layer(tmp_path / "out", 1) == read_entries(project.image("tiny").parent / "files")
     project.out("_pack_image", "--format", "oci-archive", "-f", str(tmp_path / "oci"), "tiny")
     project.out("_pack_image", "--format", "oci-archive", "-f", str(tmp_path / "oci2"), "tiny")
     assert (tmp_path / "oci").read_bytes() == (tmp_path / "oci2").read_bytes()

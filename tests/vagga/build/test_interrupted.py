@@ -21,7 +21,7 @@ from typing import Final
 import pytest
 
 from manor.kernel import mounts
-from manor.vagga.image_store.layers import read_entries, settle
+from manor.vagga.image_store.layers import normalize_layer, read_entries
 from tests.vagga.projects import TIMEOUT_S, ProjectFolder, children_of, make_tiny, new_place, processes_in, wait_for
 
 pytestmark = pytest.mark.system
@@ -178,7 +178,7 @@ class World:
         assert mounted == [str(self.disk)]
         finished = [*self.disk.glob("*/.roots/[!.]*/root"), *self.disk.glob("*/.layers/[!.p]*/diff")]
         for tree in set(finished) - self._whole:
-            told, there = read_entries(tree.with_name("files")), settle(tree, 1)
+            told, there = read_entries(tree.with_name("files")), normalize_layer(tree, 1)
             assert told == {path: entry._replace(owner=told[path].owner) for path, entry in there.items()}, tree
             self._whole.add(tree)
         result = self.project.run("show")

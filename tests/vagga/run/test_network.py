@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from manor.vagga.errors import PreparationError
-from manor.vagga.run.network import Network, WrongQuestion, connections
+from manor.vagga.run.network import Network, NetworkUsageError, connections
 from tests.vagga.projects import ProjectFolder, make_tiny, processes_in, wait_for
 
 Tiny = Callable[..., ProjectFolder]
@@ -30,7 +30,7 @@ def test_words_become_connections() -> None:
     assert reach("disjoint", "a", "c", "--", "b") == ["ac"]
     assert reach("split", "a", "b", "--", "b", "c") == ["ab", "bc"]
     for wrong in ([], ["disjoint", "a", "b"], ["isolate"], ["nonsense", "a"], ["fullmesh", "a"]):
-        with pytest.raises(WrongQuestion):
+        with pytest.raises(NetworkUsageError):
             connections(NODES, wrong)
     with pytest.raises(LookupError, match="no node `x`"):
         connections(NODES, ["isolate", "x"])

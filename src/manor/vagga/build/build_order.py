@@ -9,23 +9,23 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.vagga.build.builder import Builder, Order
+from manor.vagga.build.builder import Builder, BuildRequest
 from manor.vagga.build.deploy_checks import find_warnings, is_deployment
 from manor.vagga.build.explain import changes_of
-from manor.vagga.build.garbage_collection import bound_layers, remove_images, remove_paths
-from manor.vagga.build.image_lookup import Images, key_with
-from manor.vagga.build.user_namespace import Ask, on_stage
+from manor.vagga.build.garbage_collection import evict_layers, remove_images, remove_paths
+from manor.vagga.build.image_lookup import Images, image_key
+from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.build.workers import run_all
 from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion, warn
 from manor.vagga.id_ranges import Maps
-from manor.vagga.image_store.store import Image, turn
+from manor.vagga.image_store.store import Image, exclusive_lock
 from manor.vagga.inputs.downloads import Fetcher
 from manor.vagga.project.config import build_order
 
 JOBS_MAX: Final = 4
 
 
-class Check(enum.Enum):
+class BuildPolicy(enum.Enum):
     """What may be done to have an image."""
 
     BUILD = "build it if needed"
@@ -34,7 +34,7 @@ class Check(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HowToBuild:
+class BuildOptions:
     """Options of a build.
 
     Attributes:
@@ -54,15 +54,15 @@ class HowToBuild:
         return self.force or self.refresh_before > 0
 
 
-def require(images: Images, names: Iterable[str], check: Check) -> dict[str, Image]:
+def require(images: Images, names: Iterable[str], check: BuildPolicy) -> dict[str, Image]:
     """The images of containers, built first if that is needed and allowed."""
     wanted = list(dict.fromkeys(names))
     for name in wanted:
         images.check_name(name)
-    if check is Check.NO_CHECK:
+    if check is BuildPolicy.NO_CHECK:
         return {name: images.current(name) for name in wanted}
     missing = [name for name in wanted if images.find(name) is None]
-    if missing and check is Check.NO_BUILD:
+    if missing and check is BuildPolicy.NO_BUILD:
         name = missing[0]
         raise NeedsBuild(f"container `{name}` needs a build ({images.why(name)}); run `vagga _build {name}`")
     if missing:
@@ -74,9 +74,9 @@ def require(images: Images, names: Iterable[str], check: Check) -> dict[str, Ima
     return found
 
 
-def build(images: Images, names: Sequence[str], how: HowToBuild | None = None) -> dict[str, Image]:
+def build(images: Images, names: Sequence[str], how: BuildOptions | None = None) -> dict[str, Image]:
     """Build containers and all they are built from, each once, several at a time where that is possible."""
-    how, store, containers = how or HowToBuild(), images.store, images.project.containers
+    how, store, containers = how or BuildOptions(), images.store, images.project.containers
     store.create()
     remove_paths(images, store.leftovers())
     before = {name: store.current(name) for name in names}
@@ -92,7 +92,7 @@ def build(images: Images, names: Sequence[str], how: HowToBuild | None = None) -
     images.look_again()
     for name, version in built.items():
         if version is not None:
-            _compare_with_now(images, name, version)
+            _warn_if_inputs_changed(images, name, version)
     found = {name: images.must_find(name) for name in names}
     for name, image in found.items():
         store.point(image)
@@ -102,16 +102,16 @@ def build(images: Images, names: Sequence[str], how: HowToBuild | None = None) -
         if built.get(name) is not None and is_deployment(name):
             _warn_of_deployment(images, image)
     if built:
-        bound_layers(images)
+        evict_layers(images)
     return found
 
 
 def _warn_of_deployment(images: Images, image: Image) -> None:
-    for text in on_stage(images.maps(image.name), lambda _: list(find_warnings(images.store, image))):
+    for text in run_in_user_namespace(images.maps(image.name), lambda _: list(find_warnings(images.store, image))):
         warn(f"{image.name}: {text}")
 
 
-def _compare_with_now(images: Images, name: str, built: str) -> None:
+def _warn_if_inputs_changed(images: Images, name: str, built: str) -> None:
     try:
         now = images.versions.version(name)
     except UnknownVersion as error:
@@ -121,23 +121,23 @@ def _compare_with_now(images: Images, name: str, built: str) -> None:
         warn(f"files of container `{name}` were changed during the build, and the next call builds again: {changed}")
 
 
-def _build_one(images: Images, name: str, how: HowToBuild) -> str | None:
+def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
     """One container whose others are there; the version that came out, None if somebody else was faster."""
     images.look_again()  # others were built meanwhile
     maps, store = images.maps(name), images.store
-    with turn(store.versions / f".{name}.lock", f"builds container `{name}`"):
+    with exclusive_lock(store.versions / f".{name}.lock", f"builds container `{name}`"):
         if not how.is_needed_anyway and images.find(name) is not None:
             return None
         order = _order(images, name, how, maps)
         steps = order.container.setup
         fetcher = Fetcher(images.versions.files, order.settings, store.cache, refresh_before=how.refresh_before)
 
-        def work(ask: Ask) -> str:
+        def work(ask: CallParent) -> str:
             directory = Builder(order, ask).build()
             images.versions.files.save()
             return directory
 
-        directory = on_stage(maps, work, lambda number: steps[number - 1].fetch(fetcher))
+        directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
         image = Image(name, store.roots / directory)
         store.point(image)
         return image.meta().version
@@ -146,13 +146,13 @@ def _build_one(images: Images, name: str, how: HowToBuild) -> str | None:
 def root_after(images: Images, name: str, step: int) -> list[Path]:
     """The root as it was after a step, from the uppermost layer down."""
     images.store.create()
-    return Builder(_order(images, name, HowToBuild(), images.maps(name)), lambda _: None).root_after(step)
+    return Builder(_order(images, name, BuildOptions(), images.maps(name)), lambda _: None).root_after(step)
 
 
-def _order(images: Images, name: str, how: HowToBuild, maps: Maps) -> Order:
+def _order(images: Images, name: str, how: BuildOptions, maps: Maps) -> BuildRequest:
     container = images.project.containers[name]
     others = {other: images.must_find(other) for _, other in container.built_from()}
-    return Order(
+    return BuildRequest(
         name=name,
         container=container,
         store=images.store,
@@ -160,7 +160,7 @@ def _order(images: Images, name: str, how: HowToBuild, maps: Maps) -> Order:
         ids=maps.texts,
         versions=images.versions,
         image_of=others.__getitem__,
-        key_of=lambda version, made_from: key_with(maps, version, made_from),
+        key_of=lambda version, made_from: image_key(maps, version, made_from),
         force=how.force,
         refresh_before=how.refresh_before,
         shell=how.shell,

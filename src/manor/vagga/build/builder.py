@@ -22,9 +22,9 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.kernel import mounts
-from manor.vagga.build.cache_keys import Counted, Versions, digest
-from manor.vagga.build.user_namespace import Ask
-from manor.vagga.errors import PreparationError, StepFailed, UnknownVersion, full_disk, is_quiet, told
+from manor.vagga.build.cache_keys import RecipeStep, Versions, digest
+from manor.vagga.build.user_namespace import CallParent
+from manor.vagga.errors import PreparationError, StepFailed, UnknownVersion, describe_os_error, full_disk, is_quiet
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import (
     Layer,
@@ -36,10 +36,10 @@ from manor.vagga.image_store.layers import (
     mark_synced,
     merge,
 )
-from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, turn, write_json
+from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, exclusive_lock, write_json
 from manor.vagga.project.config import Container
 from manor.vagga.settings import Settings
-from manor.vagga.steps.build_root import HOST_FILES, SKELETON, Guest
+from manor.vagga.steps.build_root import HOST_FILES, SKELETON, BuildRoot
 from manor.vagga.steps.files import InputChanged
 from manor.vagga.steps.node import installed_modules
 from manor.vagga.steps.packages import finish_packages
@@ -53,7 +53,7 @@ LISTS: Final = "lists"  # of packages: in the layer of the end of a build, from 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
+class BuildRequest:
     """What is to be built, and how.
 
     Attributes:
@@ -89,7 +89,7 @@ class Progress:
     layers: list[Layer] = field(default_factory=list)
     state: BuildState = field(default_factory=BuildState)
     made_from: dict[str, str] = field(default_factory=dict)  # containers -> identities of their images
-    recipe: list[Counted] = field(default_factory=list)
+    recipe: list[RecipeStep] = field(default_factory=list)
     timings: list[str] = field(default_factory=list)
     reused: int = 0
     made: int = 0
@@ -98,7 +98,7 @@ class Progress:
 class Builder:
     """One build; `build` gives the name of the image's directory."""
 
-    def __init__(self, order: Order, ask: Ask) -> None:
+    def __init__(self, order: BuildRequest, ask: CallParent) -> None:
         self._order = order
         self._ask = ask
         self._versions = order.versions
@@ -110,9 +110,9 @@ class Builder:
         with store.unfinished(store.roots) as place, open(place / "build.log", "wb") as log:
             version = self._versions.begin(order.name)
             for number, step in enumerate(order.container.setup, start=1):
-                with self._naming(number, step):
+                with self._error_context(number, step):
                     version = self._do(number, step, version, log)
-            with self._naming(None, None):
+            with self._error_context(None, None):
                 self._end(log)
             return self._commit(version, place)
 
@@ -161,7 +161,7 @@ class Builder:
                 self._versions = self._versions.again()
         raise AssertionError("the last attempt returns or raises")
 
-    def _perform(self, number: int, step: Step, counted: Counted, log: BinaryIO) -> None:
+    def _perform(self, number: int, step: Step, counted: RecipeStep, log: BinaryIO) -> None:
         done, began = self._done, time.time()
         identity = self._take(step.needs_container) if step.needs_container is not None else None
         if step.name == "Container":
@@ -203,16 +203,16 @@ class Builder:
         header: str,
         log: BinaryIO,
         force: bool,
-        work: Callable[[Guest, Path], None],
+        work: Callable[[BuildRoot, Path], None],
         number: int,
-        counted: Counted | None,
+        counted: RecipeStep | None,
     ) -> str:
         """A layer: taken if it is there, else made by `work`, which also gets a directory beside it."""
         done, store = self._done, self._order.store
-        with turn(store.steps / f".{key}.lock", f"does the same step: {header}"):
+        with exclusive_lock(store.steps / f".{key}.lock", f"does the same step: {header}"):
             found = None if force else find_layer(store, key)
             if found is None:
-                self._tell(header, log)
+                self._report(header, log)
             layer = found or self._make(key, header, log, work, number, counted)
         done.reused += found is not None
         done.made += found is None
@@ -225,9 +225,9 @@ class Builder:
         key: str,
         title: str,
         log: BinaryIO,
-        work: Callable[[Guest, Path], None],
+        work: Callable[[BuildRoot, Path], None],
         number: int,
-        counted: Counted | None,
+        counted: RecipeStep | None,
     ) -> Layer:
         store, done, began = self._order.store, self._done, time.time()
         with store.unfinished(store.layers) as place:
@@ -247,7 +247,7 @@ class Builder:
                         work(guest, place)
                     except ManorError as error:
                         if self._order.shell and not isinstance(error, InputChanged) and os.isatty(0):
-                            self._tell(f"{error}\nThis shell sees what the step has left; `exit` ends it.", log)
+                            self._report(f"{error}\nThis shell sees what the step has left; `exit` ends it.", log)
                             guest.shell()
                         if isinstance(error, StepFailed) and (full := full_disk(place)):
                             raise StepFailed(f"{error}; {full}") from error  # programs seldom say so clearly
@@ -300,9 +300,9 @@ class Builder:
             print(f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}", file=sys.stderr, flush=True)
         return image.directory.name
 
-    def _guest(self, number: int, counted: Counted | None, log: BinaryIO) -> Guest:
+    def _guest(self, number: int, counted: RecipeStep | None, log: BinaryIO) -> BuildRoot:
         order = self._order
-        return Guest(
+        return BuildRoot(
             root=order.store.stage,
             store=order.store,
             settings=order.settings,
@@ -316,26 +316,26 @@ class Builder:
             is_empty=not self._done.layers,
         )
 
-    def _tell(self, text: str, log: BinaryIO) -> None:
+    def _report(self, text: str, log: BinaryIO) -> None:
         log.write(f"{text}\n".encode())
         log.flush()
         if not is_quiet():
             print(text, file=sys.stderr, flush=True)
 
     @contextlib.contextmanager
-    def _naming(self, number: int | None, step: Step | None) -> Any:
+    def _error_context(self, number: int | None, step: Step | None) -> Any:
         """A failure tells which step of which container it was, and how to look inside."""
         name, total = self._order.name, len(self._order.container.setup)
         where = f"container `{name}`, " + (f"step {number}/{total} {step.title}" if step else "end of the build")
         try:
             yield
         except (ManorError, OSError) as error:
-            text = str(error) if isinstance(error, ManorError) else told(error)
+            text = str(error) if isinstance(error, ManorError) else describe_os_error(error)
             look = f"; look inside with `vagga _run --step {number - 1} {name} sh`" if number and number > 1 else ""
             raise PreparationError(f"{where}: {text}{look}") from error
 
 
-def finish(guest: Guest, beside: Path) -> None:
+def finish(guest: BuildRoot, beside: Path) -> None:
     """Bring the root into its final state; lists of packages go beside the layer."""
     lists = beside / LISTS
     lists.mkdir()

@@ -15,17 +15,17 @@ from manor.vagga.errors import UnknownVersion
 from manor.vagga.id_ranges import parse_ranges
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.project.config import Container
-from manor.vagga.steps.step import Counts, Step
+from manor.vagga.steps.step import CacheInputs, Step
 
 FORMAT: Final = "vagga image 2"  # changes when the meaning of a step changes
 
 
-class Counted(msgspec.Struct, frozen=True):
+class RecipeStep(msgspec.Struct, frozen=True):
     """One step of a recipe, as recipe.json beside an image keeps it."""
 
     step: str
     title: str
-    counts: Counts
+    counts: CacheInputs
     version: str
 
 
@@ -35,7 +35,7 @@ class Versions:
     def __init__(self, containers: Mapping[str, Container], files: ProjectFiles) -> None:
         self.files = files
         self._containers = containers
-        self._known: dict[str, list[Counted] | UnknownVersion] = {}
+        self._known: dict[str, list[RecipeStep] | UnknownVersion] = {}
 
     def again(self) -> Versions:
         """The same containers, with the project as it is now."""
@@ -46,11 +46,11 @@ class Versions:
         recipe = self.recipe(name)
         return recipe[-1].version if recipe else self.begin(name)
 
-    def recipe(self, name: str) -> list[Counted]:
+    def recipe(self, name: str) -> list[RecipeStep]:
         """The steps with what counts of them."""
         known = self._known.get(name)
         if known is None:
-            steps: list[Counted] = []
+            steps: list[RecipeStep] = []
             try:
                 for step in self._containers[name].setup:
                     steps.append(self.count(steps[-1].version if steps else self.begin(name), step))
@@ -67,12 +67,12 @@ class Versions:
         container = self._containers[name]
         return digest([FORMAT, parse_ranges(container.uids), parse_ranges(container.gids)])
 
-    def count(self, before: str, step: Step) -> Counted:
+    def count(self, before: str, step: Step) -> RecipeStep:
         """One step after what came before."""
         counts = step.counts(self.files)
         other = step.needs_container
         version = digest([before, step.name, counts, other and self.version(other)])
-        return Counted(step.name, step.title, counts, version)
+        return RecipeStep(step.name, step.title, counts, version)
 
 
 def digest(value: Any) -> str:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from manor.vagga.build.cache_keys import Counted
+from manor.vagga.build.cache_keys import RecipeStep
 from manor.vagga.errors import UnknownVersion
 from manor.vagga.project.config import build_order
 
@@ -58,7 +58,7 @@ def changes_of(images: Images, name: str) -> list[str]:
         wanted = images.versions.recipe(name)
     except UnknownVersion as error:
         return [f"version unknown before the build: {error.missing}"]
-    there = msgspec.json.decode((current.directory / "recipe.json").read_bytes(), type=list[Counted])
+    there = msgspec.json.decode((current.directory / "recipe.json").read_bytes(), type=list[RecipeStep])
     total, same = len(wanted), 0
     for old, new in zip(there, wanted, strict=False):
         if old.version != new.version:

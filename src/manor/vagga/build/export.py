@@ -20,8 +20,8 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from manor.kernel.files import remove_tree
-from manor.vagga.build.user_namespace import on_stage
-from manor.vagga.errors import UsageError, tidy_end
+from manor.vagga.build.user_namespace import run_in_user_namespace
+from manor.vagga.errors import UsageError, cleanup_on_signal
 from manor.vagga.image_store.layers import walk_files
 from manor.vagga.image_store.oci_layout import ARCHITECTURES, BLOBS, GZIPPED, LAYOUT, MANIFEST, PLAIN, add_blob
 from manor.vagga.image_store.store import Image, locked
@@ -36,13 +36,13 @@ XZ_PRESET: Final = 6
 ZSTD_LEVEL: Final = 12
 
 
-@tidy_end()
+@cleanup_on_signal()
 def pack_image(images: Images, image: Image, form: str, compression: str, to: str | None) -> None:
     """Write to a file, by a temporary name, or to standard output. form: tar, oci (a directory), oci-archive."""
     with locked(image.last_use, shared=True), _destination(to, is_directory=form == "oci") as place:
         os.utime(image.last_use)
         if form == "tar":
-            on_stage(images.maps(image.name), lambda _: _write_tar(image.root, place, compression))
+            run_in_user_namespace(images.maps(image.name), lambda _: _write_tar(image.root, place, compression))
             return
         with tempfile.TemporaryDirectory(dir=place.parent if to else None) as directory:
             layout = place if form == "oci" else Path(directory, "layout")
@@ -52,7 +52,7 @@ def pack_image(images: Images, image: Image, form: str, compression: str, to: st
                     pack(layout, file, "none")
 
 
-@tidy_end()
+@cleanup_on_signal()
 def push_image(images: Images, image: Image, reference: str) -> None:
     """By skopeo, with the user's credentials."""
     with locked(image.last_use, shared=True), tempfile.TemporaryDirectory(prefix="vagga-") as directory:
@@ -88,7 +88,9 @@ def _write_layout(images: Images, image: Image, layout: Path, compression: str) 
     (layout / BLOBS).mkdir(parents=True)
     meta, container = image.meta(), images.project.containers[image.name]
     layer = layout / BLOBS / "layer"
-    plain_digest = on_stage(images.maps(image.name), lambda _: _write_layer(image.root, layer, compression))
+    plain_digest = run_in_user_namespace(
+        images.maps(image.name), lambda _: _write_layer(image.root, layer, compression)
+    )
     described = add_blob(layout, layer, GZIPPED if compression == "gzip" else PLAIN)
     environ = {"PATH": PATH, **meta.state.environ, **container.environ}
     config = {
@@ -118,7 +120,7 @@ def _blob(layout: Path, content: dict[str, Any], media_type: str) -> dict[str, A
     return add_blob(layout, place, media_type)
 
 
-class _Digesting:
+class _HashingWriter:
     """A stream that knows the digest of what went through."""
 
     def __init__(self, to: IO[bytes]) -> None:
@@ -135,7 +137,7 @@ class _Digesting:
 
 def _write_layer(root: Path, place: Path, compression: str) -> str:
     with open(place, "wb") as file, _compressor(compression)(file) as stream:
-        plain = _Digesting(stream)
+        plain = _HashingWriter(stream)
         pack(root, cast("IO[bytes]", plain), "none")
     return plain.digest.hexdigest()
 

@@ -14,11 +14,11 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
-from manor.vagga.build.user_namespace import on_stage
+from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.layers import get_layer
-from manor.vagga.image_store.store import LAST_USE, Image, is_in_use, locked, out_of_sight
+from manor.vagga.image_store.store import LAST_USE, Image, is_in_use, locked, rename_for_deletion
 
 if TYPE_CHECKING:
     from manor.vagga.build.image_lookup import Images
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ALL_IDS: Final = ("0-65535",)
 LAYERS_MAX_BYTES: Final = 20 << 30
 DOWNLOADS_KEPT_S: Final = 30 * 86400.0
-OTHERS_CACHES: Final = ("npm", "pip", "uv")  # who keeps them needs them whole
+TOOL_CACHES: Final = ("npm", "pip", "uv")  # who keeps them needs them whole
 
 
 def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
@@ -38,14 +38,14 @@ def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
         failures = []
         for path in paths:
             try:
-                remove_tree(out_of_sight(path))
+                remove_tree(rename_for_deletion(path))
             except (FileNotFoundError, BlockingIOError):
                 continue  # somebody else removes it, or has just begun to use it
             except OSError as error:
                 failures.append(f"{path}: {error.strerror}")
         return failures
 
-    failures: list[str] = on_stage(widest_maps(images), work)
+    failures: list[str] = run_in_user_namespace(widest_maps(images), work)
     return failures
 
 
@@ -60,7 +60,7 @@ def remove_images(images: Images, doomed: Iterable[Image]) -> list[Image]:
     paths += unused_layers(images, set(paths))
     for failure in remove_paths(images, paths):
         warn(f"cannot remove {failure}")
-    forget_links(images)
+    remove_dangling_links(images)
     return kept
 
 
@@ -74,7 +74,7 @@ def unused_layers(images: Images, without: set[Path]) -> list[Path]:
     return [layers / name for name in free if name not in needed]
 
 
-def bound_layers(images: Images) -> None:
+def evict_layers(images: Images) -> None:
     """After a build: those unused the longest go until the rest fits."""
     most = images.project.settings.layers_max_size
     most = LAYERS_MAX_BYTES if most is None else most
@@ -90,10 +90,10 @@ def bound_layers(images: Images) -> None:
             doomed.append(path)
     if doomed:
         remove_paths(images, doomed)
-        forget_links(images)
+        remove_dangling_links(images)
 
 
-def forget_links(images: Images) -> None:
+def remove_dangling_links(images: Images) -> None:
     """Links to images and layers that are gone, and locks of what has no link."""
     store = images.store
     for directory in (store.versions, store.steps):
@@ -120,7 +120,7 @@ def widest_maps(images: Images) -> Maps:
     return max(found, key=lambda maps: sum(part.count for part in maps.uids))
 
 
-class Doomed(msgspec.Struct, frozen=True):
+class Removal(msgspec.Struct, frozen=True):
     """Something to be removed."""
 
     path: str
@@ -149,7 +149,7 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
         reasons = {path: reason for path, reason in reasons.items() if path not in kept}
     if "everything" not in actions and any(path.parent == store.roots for path in reasons):
         reasons |= dict.fromkeys(unused_layers(images, set(reasons)), "made none of the images left")
-    doomed = [Doomed(str(path), size_of(path), reason) for path, reason in sorted(reasons.items())]
+    doomed = [Removal(str(path), size_of(path), reason) for path, reason in sorted(reasons.items())]
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(doomed)).decode())
     elif dry_run:
@@ -159,7 +159,7 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     failures = remove_paths(images, list(reasons))
     for failure in failures:
         print(f"vagga: cannot remove {failure}", file=sys.stderr)
-    forget_links(images)
+    remove_dangling_links(images)
     for path in store.links.iterdir() if store.links.is_dir() else ():
         if path.is_symlink() and not path.exists():
             path.unlink(missing_ok=True)
@@ -189,7 +189,7 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
         if image.directory not in wanted:
             yield image.directory, "the configuration does not want it"
     for directory in _below(images.store.cache):
-        for path in [directory] if directory.name in OTHERS_CACHES else _below(directory):
+        for path in [directory] if directory.name in TOOL_CACHES else _below(directory):
             if path.name[0] != "." and time.time() - _changed_at(path) > DOWNLOADS_KEPT_S:
                 yield path, "no build has used it for 30 days"
 

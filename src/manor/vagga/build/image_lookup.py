@@ -10,7 +10,7 @@ from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.store import SHORT, Image, Store
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.project.loader import Project
-from manor.vagga.warm_start.runner import hold
+from manor.vagga.warm_start.runner import lock_in_use
 
 
 class Images:
@@ -63,9 +63,9 @@ class Images:
                 return None
             made_from[other] = image.meta().identity
         try:
-            image = self.store.find(name, key_with(self.maps(name), self.versions.version(name), made_from))
+            image = self.store.find(name, image_key(self.maps(name), self.versions.version(name), made_from))
             if image is not None:
-                self._held.append(hold(str(image.last_use)))
+                self._held.append(lock_in_use(str(image.last_use)))
             return image
         except (UnknownVersion, FileNotFoundError):
             return None
@@ -92,6 +92,6 @@ class Images:
         return image
 
 
-def key_with(maps: Maps, version: str, made_from: dict[str, str]) -> str:
+def image_key(maps: Maps, version: str, made_from: dict[str, str]) -> str:
     """Under this name `.versions/` leads to the image that fits."""
     return digest([version, made_from, maps.texts])[:32]

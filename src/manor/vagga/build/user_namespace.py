@@ -21,13 +21,13 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.container.launch import write_maps
 from manor.kernel import mounts, namespaces, process
-from manor.vagga.errors import Failed, PreparationError, told
+from manor.vagga.errors import PreparationError, WorkerFailed, describe_os_error
 from manor.vagga.id_ranges import Maps
 
 MESSAGE_BYTES_MAX: Final = 1 << 17
 DEFECT: Final = 120
 
-Ask = Callable[[Any], Any]
+CallParent = Callable[[Any], Any]
 
 
 class _Message(msgspec.Struct, omit_defaults=True):
@@ -42,7 +42,9 @@ class _Message(msgspec.Struct, omit_defaults=True):
 _MESSAGES: Final = msgspec.json.Decoder(_Message)
 
 
-def on_stage(maps: Maps, work: Callable[[Ask], Any], answer: Ask = lambda question: None) -> Any:
+def run_in_user_namespace(
+    maps: Maps, work: Callable[[CallParent], Any], answer: CallParent = lambda question: None
+) -> Any:
     """Call `work` on a stage; what it returns (plain data), or raises.
 
     Args:
@@ -65,14 +67,14 @@ def on_stage(maps: Maps, work: Callable[[Ask], Any], answer: Ask = lambda questi
             except (FileNotFoundError, PermissionError) as error:
                 raise PreparationError(f"`{error.filename}` cannot be run; install the package `uidmap`") from error
             except OSError as error:
-                raise PreparationError(f"cannot map ids: {told(error)}") from error
+                raise PreparationError(f"cannot map ids: {describe_os_error(error)}") from error
             _send(ours, _Message())
             while (first := _receive(ours)) is not None and first.is_question:
                 _send(ours, _outcome(lambda question=first.value: answer(question)))  # type: ignore[misc]
         if first is None:
             raise PreparationError("a process that worked on the image was killed")
         if first.failure is not None:
-            raise Failed(first.failure, first.exit_status)
+            raise WorkerFailed(first.failure, first.exit_status)
         return first.value
     finally:
         ours.close()
@@ -97,7 +99,7 @@ def in_child(work: Callable[[], int]) -> None:
         os._exit(status)
 
 
-def _perform(line: socket.socket, caller: int, work: Callable[[Ask], Any]) -> int:
+def _perform(line: socket.socket, caller: int, work: Callable[[CallParent], Any]) -> int:
     try:
         namespaces.unshare(namespaces.NEWUSER | namespaces.NEWNS)
     except OSError as error:
@@ -122,7 +124,7 @@ def _perform(line: socket.socket, caller: int, work: Callable[[Ask], Any]) -> in
         if answer is None:
             raise PreparationError("vagga is gone")
         if answer.failure is not None:
-            raise Failed(answer.failure, answer.exit_status)
+            raise WorkerFailed(answer.failure, answer.exit_status)
         return answer.value
 
     _send(line, _outcome(lambda: work(ask)))
@@ -135,7 +137,7 @@ def _outcome(work: Callable[[], Any]) -> _Message:
     except ManorError as error:
         return _Message(failure=str(error)[: MESSAGE_BYTES_MAX // 8], exit_status=error.exit_status)
     except OSError as error:
-        return _Message(failure=told(error))
+        return _Message(failure=describe_os_error(error))
     except Exception as error:
         if os.environ.get("MANOR_LOG") in ("debug", "trace"):
             traceback.print_exc()

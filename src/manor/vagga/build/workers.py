@@ -17,7 +17,7 @@ from manor.config.errors import ManorError
 from manor.kernel import process
 from manor.vagga.build.progress import Progress
 from manor.vagga.build.user_namespace import in_child
-from manor.vagga.errors import Failed, tidy_end, told
+from manor.vagga.errors import WorkerFailed, cleanup_on_signal, describe_os_error
 
 BLOCK_BYTES: Final = 65536
 
@@ -42,7 +42,7 @@ class _Worker:
     rest: bytes = b""
 
 
-@tidy_end()
+@cleanup_on_signal()
 def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jobs: int) -> dict[str, str | None]:
     """Call `work` for each name, after those that it needs.
 
@@ -72,7 +72,7 @@ def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jo
                 os.kill(worker.pid, signal.SIGKILL)
             os.waitpid(worker.pid, 0)
     if failures:
-        raise Failed("\nvagga: ".join(str(failure.failure) for failure in failures), failures[0].exit_status)
+        raise WorkerFailed("\nvagga: ".join(str(failure.failure) for failure in failures), failures[0].exit_status)
     return done
 
 
@@ -107,7 +107,7 @@ def _outcome(name: str, work: Callable[[str], str | None]) -> _Result:
     except ManorError as error:
         return _Result(failure=str(error)[: BLOCK_BYTES // 4], exit_status=error.exit_status)
     except OSError as error:
-        return _Result(failure=told(error))
+        return _Result(failure=describe_os_error(error))
 
 
 def _relay(workers: Sequence[_Worker], progress: Progress) -> _Worker:

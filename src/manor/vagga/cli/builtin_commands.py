@@ -69,7 +69,7 @@ def _build(session: Session, chosen: argparse.Namespace) -> int:
     images = session.images
     for name in chosen.names:
         images.check_name(name)
-    from manor.vagga.build.build_order import HowToBuild, build
+    from manor.vagga.build.build_order import BuildOptions, build
 
     if chosen.explain:
         from manor.vagga.build.explain import explain
@@ -82,7 +82,7 @@ def _build(session: Session, chosen: argparse.Namespace) -> int:
         else:
             print("\n".join(map(str, found)))
         return 29 if any(one.rebuild for one in found) else 0
-    how = HowToBuild(
+    how = BuildOptions(
         force=chosen.force,
         refresh_before=time.time() if chosen.refresh else 0.0,
         jobs=chosen.jobs,
@@ -126,7 +126,7 @@ def _run(session: Session, chosen: argparse.Namespace) -> int:
         require(images, needed_images(command, project.containers[chosen.name].volumes), session.check)
     plan = Planner(images, "_run", command, lower).plan(chosen.words)
     apply_flags(plan, session.flags)
-    runner.hand_over([plan], (), project.inner)
+    runner.exec_runner([plan], (), project.inner)
     return 0
 
 
@@ -252,9 +252,9 @@ def _required(session: Session, name: str) -> Image:
 
 
 def _doctor(session: Session, chosen: argparse.Namespace) -> int:
-    from manor.vagga.cli.doctor import examine
+    from manor.vagga.cli.doctor import run_checks
 
-    return examine(as_json=chosen.json)
+    return run_checks(as_json=chosen.json)
 
 
 def _new(session: Session, chosen: argparse.Namespace) -> int:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from manor.vagga.build.build_order import require
 from manor.vagga.build.garbage_collection import remove_paths
 from manor.vagga.errors import ConfigurationError, PreparationError, UsageError
-from manor.vagga.image_store.store import turn
+from manor.vagga.image_store.store import exclusive_lock
 from manor.vagga.project.config import AnyCommand, Command, Supervise
 from manor.vagga.project.volumes import Persistent
 from manor.vagga.run.arguments import Call, parse_arguments
@@ -51,8 +51,8 @@ def run_commands(session: Session, words: Sequence[str], began_ns: int, built_in
     last = calls[-1]
     plans = [plan_for(session, call) for call in calls if isinstance(call.command, Command)]
     if all(isinstance(call.command, Command) for call in calls):
-        _keep(session, words, plans, calls, began_ns)
-        runner.hand_over(plans, last.words, session.project.inner)
+        _cache_plans(session, words, plans, calls, began_ns)
+        runner.exec_runner(plans, last.words, session.project.inner)
     return _run_here(session, calls)
 
 
@@ -66,7 +66,7 @@ def _run_here(session: Session, calls: Sequence[Call]) -> int:
             status = run_one(session, plan_for(session, call), call.words)
         if status != 0:
             break
-    return runner.end_as(status)
+    return runner.propagate_sigint(status)
 
 
 def find_command(session: Session, word: str, built_in: Collection[str]) -> str:
@@ -161,7 +161,7 @@ def _initialise(session: Session, name: str, volumes: dict[str, Persistent]) -> 
     assert isinstance(command, Command)
     with contextlib.ExitStack() as turns:
         for called in sorted(volumes):
-            turns.enter_context(turn(store.volumes / f".{called}.lock", f"initialises the volume `{called}`"))
+            turns.enter_context(exclusive_lock(store.volumes / f".{called}.lock", f"initialises the volume `{called}`"))
         left = [volume for volume in volumes.values() if not (store.volumes / volume.name).exists()]
         if not left:
             return
@@ -179,7 +179,7 @@ def _initialise(session: Session, name: str, volumes: dict[str, Persistent]) -> 
             os.rename(place, store.volumes / volume.name)
 
 
-def _keep(
+def _cache_plans(
     session: Session, words: Sequence[str], plans: list[CommandPlan], calls: Sequence[Call], began_ns: int
 ) -> None:
     """For the next call of the same."""
@@ -190,4 +190,4 @@ def _keep(
     files = {**project.watched, **session.images.versions.files.watched}
     links = [str(session.images.store.links / name) for name in names]
     exact = calls[-1].command.options is not None
-    plan_cache.keep(words, str(project.root), plans, files.items(), links, exact=exact, began_ns=began_ns)
+    plan_cache.save(words, str(project.root), plans, files.items(), links, exact=exact, began_ns=began_ns)

@@ -17,8 +17,8 @@ from manor.container.plan import Plan
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
 from manor.vagga.build.garbage_collection import ALL_IDS
-from manor.vagga.build.user_namespace import on_stage
-from manor.vagga.errors import PreparationError, tidy_end, told
+from manor.vagga.build.user_namespace import run_in_user_namespace
+from manor.vagga.errors import PreparationError, cleanup_on_signal, describe_os_error
 from manor.vagga.id_ranges import maps_for
 from manor.vagga.image_store.store import locked
 from manor.vagga.steps.bases import DEBIAN_KEYRING
@@ -32,10 +32,10 @@ class Finding(msgspec.Struct, frozen=True):
     remedy: str = ""
 
 
-@tidy_end()
-def examine(*, as_json: bool) -> int:
+@cleanup_on_signal()
+def run_checks(*, as_json: bool) -> int:
     """Print what was found; 0, or 121 if something is missing."""
-    findings = [_tried(what, check) for what, check in CHECKS.items()]
+    findings = [_run_check(what, check) for what, check in CHECKS.items()]
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(findings)).decode())
     else:
@@ -46,13 +46,13 @@ def examine(*, as_json: bool) -> int:
     return 0 if all(finding.works for finding in findings) else 121
 
 
-def _tried(what: str, check: Callable[[], None]) -> Finding:
+def _run_check(what: str, check: Callable[[], None]) -> Finding:
     try:
         check()
     except (ManorError, LaunchFailed) as error:
         return Finding(what, False, str(error))
     except OSError as error:
-        return Finding(what, False, told(error))
+        return Finding(what, False, describe_os_error(error))
     return Finding(what, True)
 
 
@@ -83,7 +83,7 @@ def _overlays() -> None:
 
     place = Path(tempfile.mkdtemp(prefix=".vagga-doctor-", dir=_here()))
     try:
-        on_stage(maps_for(ALL_IDS, ALL_IDS), work)
+        run_in_user_namespace(maps_for(ALL_IDS, ALL_IDS), work)
     except ManorError as error:
         raise PreparationError(f"{error}; set `storage-dir` to a directory on a local file system") from None
     finally:
@@ -117,7 +117,7 @@ CHECKS: Final[dict[str, Callable[[], None]]] = {
     "manor-init": _program(INIT, "manor"),
     "newuidmap and newgidmap": _id_helpers,
     "subordinate ids": lambda: (maps_for(ALL_IDS, ALL_IDS), None)[1],
-    "user namespaces": lambda: on_stage(maps_for(("0",), ("0",)), lambda _: None),
+    "user namespaces": lambda: run_in_user_namespace(maps_for(("0",), ("0",)), lambda _: None),
     "overlays in this directory": _overlays,
     "locks in this directory": _locks,
     "a container": _container,

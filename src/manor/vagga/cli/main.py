@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from manor import VERSION
 from manor.config.errors import ConfigError, ManorError
-from manor.vagga.errors import Terminated, be_quiet, told
+from manor.vagga.errors import Terminated, be_quiet, describe_os_error
 from manor.vagga.session import HELP, USAGE, Session, parse_flags
 from manor.vagga.warm_start.runner import hold_streams
 
@@ -45,7 +45,7 @@ def main(words: Sequence[str]) -> int:
         _drop_output()
         return 128 + signal.SIGPIPE
     except OSError as error:
-        print(f"vagga: {told(error)}", file=sys.stderr)
+        print(f"vagga: {describe_os_error(error)}", file=sys.stderr)
         _drop_output()
         return 121
     except Exception as error:

@@ -29,7 +29,7 @@ from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.store import LAST_USE, Image, Store, replace_link
-from manor.vagga.warm_start.runner import hold
+from manor.vagga.warm_start.runner import lock_in_use
 
 NAME_DIGITS: Final = 24
 SYNCED: Final = "synced"
@@ -108,7 +108,7 @@ def get_layer(store: Store, name: str, *, use: bool = False) -> Layer | None:
     directory = store.own(store.layers / name)
     try:
         if use:
-            hold(str(directory / LAST_USE))
+            lock_in_use(str(directory / LAST_USE))
         meta = msgspec.json.decode((directory / "meta.json").read_bytes(), type=LayerMeta)
         if meta.boot != process.boot_id() and not (directory / SYNCED).exists():
             return None
@@ -123,7 +123,7 @@ def commit_layer(
 ) -> Layer:  # fmt: skip
     """Digest what a step has left in `unfinished/diff` and give the layer its name; an equal one that is there wins."""
     remove_tree(unfinished / "work")
-    entries = settle(unfinished / "diff", state.epoch_or_default)
+    entries = normalize_layer(unfinished / "diff", state.epoch_or_default)
     text = "".join(entry.line(path) for path, entry in entries.items())
     identity = hashlib.sha256(f"{below}\n{text}".encode()).hexdigest()
     # Equal files in the same place are one identity; but ids outside, and what the step hands on, may still differ.
@@ -152,21 +152,21 @@ def mark_synced(layers: Iterable[Layer]) -> None:
         (layer.directory / SYNCED).touch()
 
 
-def settle(top: Path, epoch: int) -> dict[str, Entry]:
+def normalize_layer(top: Path, epoch: int) -> dict[str, Entry]:
     """Take off what overlayfs notes for itself (but not what hides things), and times later than the epoch."""
     found: dict[str, Entry] = {}
     for directory, names, files in os.walk(top, topdown=False):
         inner = os.path.relpath(directory, top)
         for name in (*files, *names):
             path = name if inner == "." else f"{inner}/{name}"
-            if (entry := _settle_one(f"{directory}/{name}", epoch)) is not None:
+            if (entry := _normalize_entry(f"{directory}/{name}", epoch)) is not None:
                 found[path] = entry
-    top_entry = _settle_one(str(top), epoch)
+    top_entry = _normalize_entry(str(top), epoch)
     assert top_entry is not None
     return {".": top_entry, **{path: found[path] for path in sorted(found, key=os.fsencode)}}
 
 
-def _settle_one(path: str, epoch: int) -> Entry | None:
+def _normalize_entry(path: str, epoch: int) -> Entry | None:
     status = os.lstat(path)
     kind = _KINDS.get(stat.S_IFMT(status.st_mode))
     if kind == "w":  # what the overlay put there for a removed file
@@ -287,7 +287,7 @@ def flatten(merged: Merged, into: Path) -> None:
                 _copy(sources.find(diff, path), target, copied)
         for diff, path, target in reversed(directories):
             source = sources.find(diff, path)
-            _copy_look(source, target, os.lstat(source))
+            _copy_metadata(source, target, os.lstat(source))
 
 
 class _Sources:
@@ -354,10 +354,10 @@ def copy_one(source: str, target: str, status: os.stat_result) -> None:
         os.mkfifo(target)
     else:
         shutil.copyfile(source, target, follow_symlinks=False)  # reflinks where the file system can
-    _copy_look(source, target, status)
+    _copy_metadata(source, target, status)
 
 
-def _copy_look(source: str, target: str, status: os.stat_result) -> None:
+def _copy_metadata(source: str, target: str, status: os.stat_result) -> None:
     os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
     if not stat.S_ISLNK(status.st_mode):
         os.chmod(target, stat.S_IMODE(status.st_mode))

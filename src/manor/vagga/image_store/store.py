@@ -304,7 +304,7 @@ def is_in_use(directory: Path) -> bool:
         return True
 
 
-def out_of_sight(path: Path) -> Path:
+def rename_for_deletion(path: Path) -> Path:
     """Where to delete an image, layer or view: under a name that nobody looks for, so that it is whole or gone.
 
     BlockingIOError: somebody uses it.
@@ -318,7 +318,7 @@ def out_of_sight(path: Path) -> Path:
 
 
 @contextlib.contextmanager
-def turn(path: Path, what: str) -> Iterator[None]:
+def exclusive_lock(path: Path, what: str) -> Iterator[None]:
     """An exclusive lock; says once what it waits for."""
     import sys
 

@@ -42,14 +42,14 @@ def unpack(
         keep_owners: else all belongs to root.
         whiteouts: it is a layer of an OCI image.
     """
-    unpacking = _Unpacking(root, path, subdir=subdir, keep_owners=keep_owners, whiteouts=whiteouts)
+    unpacking = _Extractor(root, path, subdir=subdir, keep_owners=keep_owners, whiteouts=whiteouts)
     with open(archive, "rb") as file:
         try:
             for member, content in _members(file):
                 inner = _inner_name(member.name, subdir)
                 if inner is not None:
                     unpacking.put(member, inner, content)
-        except _damages() as error:
+        except _corruption_errors() as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # of the file system
             raise PreparationError(f"{archive.name} is no whole archive: {error}; fetch it again") from error
@@ -59,7 +59,7 @@ def unpack(
     return unpacking.newest
 
 
-class _Unpacking:
+class _Extractor:
     def __init__(self, root: Path, path: str, *, subdir: str, keep_owners: bool, whiteouts: bool) -> None:
         self.newest = 0
         self.count = 0
@@ -78,7 +78,7 @@ class _Unpacking:
         """One entry; `name` is relative to the destination, empty for that itself."""
         self.count += 1
         if not name:
-            self._look(member, ".", self._top)
+            self._set_metadata(member, ".", self._top)
             return
         above, _, last = name.rpartition("/")
         if not self._whiteouts and any(above == link or above.startswith(f"{link}/") for link in self._links):
@@ -93,25 +93,25 @@ class _Unpacking:
         if member.isdir():
             self._directories.append((name, int(member.mtime)))
             directory = self._directory(name, last, parent)
-            self._look(member, ".", directory)
+            self._set_metadata(member, ".", directory)
             os.close(directory)
         elif member.isreg():
-            self._make_way(parent, last)
+            self._remove_existing(parent, last)
             fd = os.open(last, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=parent)
             with open(fd, "wb") as file:
                 shutil.copyfileobj(cast("IO[bytes]", content), file, 1 << 20)
-            self._look(member, last, parent)
+            self._set_metadata(member, last, parent)
         elif member.issym():
-            self._make_way(parent, last)
+            self._remove_existing(parent, last)
             os.symlink(member.linkname, last, dir_fd=parent)
             self._links.add(name)
-            self._look(member, last, parent)
+            self._set_metadata(member, last, parent)
         elif member.islnk():
             self._link(member, last, parent)
         elif member.isfifo():
-            self._make_way(parent, last)
+            self._remove_existing(parent, last)
             os.mkfifo(last, 0o600, dir_fd=parent)
-            self._look(member, last, parent)
+            self._set_metadata(member, last, parent)
         elif name.partition("/")[0] != "dev":
             warn(f"the device `{name}` of an archive is left out")
 
@@ -135,11 +135,11 @@ class _Unpacking:
         """One that is there, perhaps behind a link as /lib is, or a new one."""
         with contextlib.suppress(OSError):
             return rooted_paths.open_inside(self._root, f"{self._path}/{name}", os.O_PATH | os.O_DIRECTORY)
-        self._make_way(parent, last)
+        self._remove_existing(parent, last)
         os.mkdir(last, 0o700, dir_fd=parent)
         return rooted_paths.open_beneath_no_symlinks(parent, last, os.O_PATH | os.O_DIRECTORY)
 
-    def _make_way(self, parent: int, name: str) -> None:
+    def _remove_existing(self, parent: int, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             is_directory = stat.S_ISDIR(os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode)
             if is_directory and not self._whiteouts:
@@ -148,7 +148,7 @@ class _Unpacking:
 
     def _link(self, member: tarfile.TarInfo, last: str, parent: int) -> None:
         target = _inner_name(member.linkname, self._subdir)
-        self._make_way(parent, last)
+        self._remove_existing(parent, last)
         try:
             with rooted_paths.open_parent_inside(self._root, f"{self._path}/{target}") as (directory, name):
                 os.link(name, last, src_dir_fd=directory, dst_dir_fd=parent, follow_symlinks=False)
@@ -164,7 +164,7 @@ class _Unpacking:
         for name in names:
             remove_tree(name, dir_fd=parent)
 
-    def _look(self, member: tarfile.TarInfo, name: str, parent: int) -> None:
+    def _set_metadata(self, member: tarfile.TarInfo, name: str, parent: int) -> None:
         """Owner, mode, attributes, time."""
         owner = (member.uid, member.gid) if self._keep_owners else (0, 0)
         try:
@@ -184,7 +184,7 @@ class _Unpacking:
         self.newest = max(self.newest, seconds)
 
 
-def _damages() -> tuple[type[Exception], ...]:
+def _corruption_errors() -> tuple[type[Exception], ...]:
     """What the ways of packing raise: each has its own."""
     known = (tarfile.TarError, zipfile.BadZipFile, EOFError, lzma.LZMAError, zlib.error, RuntimeError, OSError)
     zstandard = sys.modules.get("zstandard")

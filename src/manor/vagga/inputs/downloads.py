@@ -21,7 +21,7 @@ from typing import Final
 
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, is_quiet
-from manor.vagga.image_store.store import Store, in_cache, refuse_link, turn
+from manor.vagga.image_store.store import Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.settings import Settings, expanded
 
@@ -39,7 +39,7 @@ def url_problem(url: str) -> str | None:
     return f"`{url}` cannot be fetched; write https://…, `./FILE` of the project, or `/volumes/NAME/…`"
 
 
-def url_counts(url: str, sha256: str | None, files: ProjectFiles) -> str:
+def url_cache_input(url: str, sha256: str | None, files: ProjectFiles) -> str:
     """What of a source makes a difference: its sum; the content of a file of the project; else where it is."""
     if sha256 is not None:
         return f"sha256 {sha256}"
@@ -83,7 +83,7 @@ class Fetcher:
         final = in_cache(self._cache, os.path.dirname(name)) / os.path.basename(name)
         refuse_link(final)
         lock = final.with_name(f".{final.name}.lock")  # its time is that of fetching
-        with turn(lock, f"fetches {final.name[:12]}"):
+        with exclusive_lock(lock, f"fetches {final.name[:12]}"):
             if not final.exists() or (lock.stat().st_mtime < self.refresh_before and not fixed):
                 with Store.unfinished(final.parent) as place:
                     make(place / "new")

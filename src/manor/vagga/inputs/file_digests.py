@@ -32,7 +32,7 @@ TEXT_BYTES_MAX: Final = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SelectedFile:
     """One selected file, link or directory.
 
     Attributes:
@@ -59,18 +59,18 @@ class ProjectFiles:
         self._digests = DigestCache()
         self._texts: dict[str, str] = {}
 
-    def select(self, path: str, selection: Selection) -> list[Found]:
+    def select(self, path: str, selection: Selection) -> list[SelectedFile]:
         """What is selected below a path of the project, in the byte order of the paths; the path itself first.
 
         Raises UnknownVersion when it does not exist (yet), ConfigurationError when a link leads out of the project.
         """
         place = self._real(path)
-        top = Found("", place, self._looked_at(place))
+        top = SelectedFile("", place, self._watched_stat(place))
         if not stat.S_ISDIR(top.stat.st_mode):
             return [top]
         return [top, *sorted(self._walk(place, "", selection), key=lambda found: os.fsencode(found.path))]
 
-    def _walk(self, directory: str, prefix: str, selection: Selection) -> Iterator[Found]:
+    def _walk(self, directory: str, prefix: str, selection: Selection) -> Iterator[SelectedFile]:
         with os.scandir(self.root / directory) as entries:
             for entry in entries:
                 path, place = prefix + entry.name, os.path.normpath(f"{directory}/{entry.name}")
@@ -84,10 +84,10 @@ class ProjectFiles:
                 self._remember(place, status)
                 below = list(self._walk(place, path + "/", selection)) if enters else []
                 if below or selection.takes(path, is_directory=is_directory):
-                    yield Found(path, place, status)
+                    yield SelectedFile(path, place, status)
                     yield from below
 
-    def content(self, found: Found) -> str:
+    def content(self, found: SelectedFile) -> str:
         """The digest of a file's content, or the target of a link."""
         shown = self.root / found.place
         target = os.readlink(shown) if found.kind == stat.S_IFLNK else ""
@@ -117,12 +117,12 @@ class ProjectFiles:
         """Keep what was learnt about contents for the next call."""
         self._digests.save()
 
-    def behind_links(self, path: str) -> Found:
+    def behind_links(self, path: str) -> SelectedFile:
         """A single file or directory; a link stands for what it leads to. Raises as `select`."""
         path = os.path.normpath(path)
-        self._looked_at(self._real(path))  # the link may lead elsewhere one day
+        self._watched_stat(self._real(path))  # the link may lead elsewhere one day
         place = self._real(path, follow=True)
-        return Found("", place, self._looked_at(place))
+        return SelectedFile("", place, self._watched_stat(place))
 
     def _real(self, path: str, *, follow: bool = False) -> str:
         """The path without the links on its way; follow: and at its end."""
@@ -147,7 +147,7 @@ class ProjectFiles:
             os.close(descriptor)
         return os.path.normpath(os.path.join(os.path.relpath(directory, self.root), last))
 
-    def _looked_at(self, place: str) -> os.stat_result:
+    def _watched_stat(self, place: str) -> os.stat_result:
         try:
             status = os.lstat(self.root / place)
         except (FileNotFoundError, NotADirectoryError) as error:
@@ -162,7 +162,7 @@ class ProjectFiles:
         )  # fmt: skip
 
 
-class _Known(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class _CachedDigest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     size: int
     mtime_ns: int
     ctime_ns: int
@@ -179,15 +179,15 @@ class DigestCache:
     def __init__(self) -> None:
         place = cache_directory()
         self._file = Path(place, "digests") if place else None
-        self._known: dict[str, _Known] | None = None
-        self._learnt: dict[str, _Known] = {}
+        self._known: dict[str, _CachedDigest] | None = None
+        self._added: dict[str, _CachedDigest] = {}
 
     def digest(self, status: os.stat_result, opened: Callable[[], int]) -> str:
         """SHA-256 of a regular file's content. Args: its lstat; what opens it."""
         if self._known is None:
             self._known = self._read()
         name = f"{status.st_dev:x}:{status.st_ino:x}"
-        known = self._known.get(name) or self._learnt.get(name)
+        known = self._known.get(name) or self._added.get(name)
         if known is not None and (known.size, known.mtime_ns, known.ctime_ns) == _times(status):
             return known.digest
         began_ns = time.time_ns()
@@ -195,24 +195,24 @@ class DigestCache:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
             seen = os.fstat(file.fileno())
         if _times(seen) == _times(status) and max(_times(seen)[1:]) + SETTLED_NS <= began_ns:
-            self._learnt[name] = _Known(*_times(seen), digest)
+            self._added[name] = _CachedDigest(*_times(seen), digest)
         return digest
 
     def save(self) -> None:
-        if not self._learnt or self._file is None:
+        if not self._added or self._file is None:
             return
-        merged = {**self._read(), **self._learnt}
+        merged = {**self._read(), **self._added}
         for old in list(merged)[: max(0, len(merged) - ENTRIES_MAX)]:
             del merged[old]
         try:
             write_whole(self._file, msgspec.msgpack.encode(merged), mode=0o600)
         except OSError:
             return  # the next run reads the files again
-        self._known, self._learnt = merged, {}
+        self._known, self._added = merged, {}
 
-    def _read(self) -> dict[str, _Known]:
+    def _read(self) -> dict[str, _CachedDigest]:
         try:
-            return msgspec.msgpack.decode(self._file.read_bytes(), type=dict[str, _Known]) if self._file else {}
+            return msgspec.msgpack.decode(self._file.read_bytes(), type=dict[str, _CachedDigest]) if self._file else {}
         except (OSError, msgspec.MsgspecError):
             return {}
 

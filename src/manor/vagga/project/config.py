@@ -191,7 +191,7 @@ def reference_problems(
                 yield from _init_problems(("commands", name, "volumes", place), volume, commands, containers)
     reported: set[str] = set()
     for name in containers:
-        circle = _circle(name, containers)
+        circle = _find_cycle(name, containers)
         if circle and not reported & set(circle):
             reported |= set(circle)
             way = " -> ".join([*circle, circle[0]])
@@ -214,7 +214,7 @@ def _init_problems(
         )
 
 
-def _circle(start: str, containers: Mapping[str, Container]) -> list[str] | None:
+def _find_cycle(start: str, containers: Mapping[str, Container]) -> list[str] | None:
     """The first circle that leads back to `start`, beginning with it."""
     trail: list[str] = []
     done: set[str] = set()

@@ -90,6 +90,6 @@ def run_one(session: Session, plan: CommandPlan, words: Sequence[str] = ()) -> i
     try:
         return runner.run(plan, words, session.project.inner)
     except (LaunchFailed, OSError) as error:
-        raise SetupError(runner.explained(error, [plan])) from error
+        raise SetupError(runner.explain_launch_error(error, [plan])) from error
     finally:
-        runner.forget_signals()
+        runner.unblock_signals()

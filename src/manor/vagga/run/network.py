@@ -27,7 +27,7 @@ from manor.container.launch import INIT, Surroundings
 from manor.container.plan import Plan
 from manor.kernel import namespaces, netlink
 from manor.kernel.files import remove_tree
-from manor.vagga.build.user_namespace import Ask, on_stage
+from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.errors import PreparationError
 from manor.vagga.id_ranges import Maps
 from manor.vagga.project.config import BRIDGE, NETWORK, Command
@@ -57,7 +57,7 @@ exit "$status"
 Pairs = set[tuple[str, str]]
 
 
-class WrongQuestion(ValueError):
+class NetworkUsageError(ValueError):
     """Wrong usage of `vagga _network`."""
 
 
@@ -74,9 +74,9 @@ def connections(nodes: Sequence[str], words: Sequence[str]) -> Pairs:
         clusters = [[name for name in nodes if name not in names]]
     elif action == "disjoint" and clusters:
         if sorted(itertools.chain(*clusters)) != sorted(nodes):
-            raise WrongQuestion("`disjoint` names each node exactly once; use `split` for anything else")
+            raise NetworkUsageError("`disjoint` names each node exactly once; use `split` for anything else")
     elif not (action == "split" and clusters):
-        raise WrongQuestion(
+        raise NetworkUsageError(
             "usage: vagga _network fullmesh | isolate NODE… | disjoint A B -- C D … | split A B -- B C … | status"
         )
     return {(a, b) for cluster in clusters for a in cluster for b in cluster if a != b}
@@ -143,7 +143,7 @@ class Network:
                     self._apply(connections(nodes, words))
                 said = [f"{a}: {' '.join(b for b in nodes if (a, b) in self._allowed) or '-'}" for a in nodes]
                 status, said = 0, said if words == ["status"] else []
-            except WrongQuestion as error:
+            except NetworkUsageError as error:
                 status, said = 2, [f"vagga: {error}"]
             except LookupError as error:
                 status, said = 1, [f"vagga: {error.args[0]}"]
@@ -181,7 +181,7 @@ def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Net
     hosts = OWN_HOST + "".join(f"{node.ip} {node.hostname or name}\n" for name, node in nodes.items())
     directory = Path(tempfile.mkdtemp(prefix="vagga-network-"))
 
-    def hold(ask: Ask) -> Any:
+    def hold(ask: CallParent) -> Any:
         """On the stage: it holds the namespaces until the answer comes."""
         for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(ending, signal.SIG_IGN)
@@ -214,7 +214,7 @@ def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Net
             return run(network)
 
     try:
-        return int(on_stage(maps, hold, answer))
+        return int(run_in_user_namespace(maps, hold, answer))
     finally:
         remove_tree(directory)
         for listening, _, _ in ports:

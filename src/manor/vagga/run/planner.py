@@ -21,7 +21,7 @@ from manor.container.seccomp import NO_TYPING, filter_file
 from manor.kernel import rooted_paths
 from manor.vagga.build.cache_keys import digest
 from manor.vagga.build.image_lookup import Images
-from manor.vagga.build.user_namespace import on_stage
+from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import ConfigurationError, SetupError
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import LAST_USE, Image, in_cache
@@ -56,7 +56,7 @@ class Planner:
         self._writable = command.write_mode == "transient-overlay" or lower is not None
         self._label = command.container
         if lower is None:
-            image = _must_be_there(images, command.container)
+            image = _current_image(images, command.container)
             self._label, lower = image.directory.name, [image.root]
         self._roots = list(lower)
         self._overlays: list[tuple[str, str, list[Source]]] = []
@@ -79,7 +79,7 @@ class Planner:
             argv=list(words) if words else self._words(),
             filters=[self._filter()],
             user=(command.user_id, command.group_id, *command.supplementary_gids),
-            ids=self._further_ids(),
+            ids=self._nested_id_maps(),
             capabilities=USUAL_CAPABILITIES if command.user_id == 0 else 0,
             namespaces=("network",) if command.isolate_network else (),
             group="caller",
@@ -119,7 +119,7 @@ class Planner:
                 if not any(part.inside <= number < part.inside + part.count for part in ranges):
                     raise SetupError(f"the id {number} is not mapped in the container; add it to `{option}`")
 
-    def _further_ids(self) -> tuple[str, str] | None:
+    def _nested_id_maps(self) -> tuple[str, str] | None:
         """`external-user-id`: one more user namespace, in which the same user has another number."""
         if self._command.external_user_id is None:
             return None
@@ -143,11 +143,11 @@ class Planner:
         places |= {path: volume.mounts(path, self) for path, volume in self.volumes.items()}
         places = {path: self._store.guarded(mounts) for path, mounts in places.items()}
         ordered = dict(sorted(places.items(), key=lambda item: item[0].split("/")))
-        in_image = self._provide_places(ordered)
+        in_image = self._provide_mount_points(ordered)
         root = self._root_mount(in_image)
         return [root, *(mount for mounts in ordered.values() for mount in mounts)]
 
-    def _provide_places(self, places: dict[str, list[Mount]]) -> dict[str, bool]:
+    def _provide_mount_points(self, places: dict[str, list[Mount]]) -> dict[str, bool]:
         """Mount points that the image lacks -> are they directories? Those in other mounts are made here."""
         missing = {}
         for path, mounts in places.items():
@@ -156,7 +156,7 @@ class Planner:
             if above is None:
                 if path.startswith(("/dev/", "/proc/")):
                     continue  # these are made anew for each container
-                there = self._look(path)
+                there = self._is_directory_in_image(path)
                 if there is None:
                     missing[path] = is_directory
                 elif there != is_directory:
@@ -188,7 +188,7 @@ class Planner:
         kind, source, _, _, _ = mount
         return kind == "tmpfs" or (isinstance(source, tuple) and os.path.isdir(os.path.join(*source)))
 
-    def _look(self, path: str) -> bool | None:
+    def _is_directory_in_image(self, path: str) -> bool | None:
         """Is it a directory in the root? None: it is not there."""
         for root in self._roots:
             with contextlib.suppress(OSError):
@@ -197,7 +197,7 @@ class Planner:
 
     def _root_mount(self, missing: Mapping[str, bool]) -> Mount:
         """The image, read-only; with an overlay where places are missing or it is to be writable."""
-        lower = [self._points(missing), *self._roots] if missing else self._roots
+        lower = [self._mount_point_layer(missing), *self._roots] if missing else self._roots
         if not self._writable and len(lower) == 1:
             return "read-only", self._store.source(lower[0]), "/", 0, 0
         return "device", self._overlay(lower, writable=self._writable), "/", 0, 0
@@ -217,19 +217,19 @@ class Planner:
         self._overlays.append((str(place), options, [self._store.source(path) for path in directories]))
         return str(place), ""
 
-    def _points(self, missing: Mapping[str, bool]) -> Path:
+    def _mount_point_layer(self, missing: Mapping[str, bool]) -> Path:
         """A directory with these mount points, whose other directories look like those of the image."""
         name = f"points-{digest([list(map(str, self._roots)), self._maps.texts, dict(missing)])[:16]}"
         directory = self._store.layers / name
         if not directory.exists():
-            on_stage(self._maps, lambda _: self._make_points(directory, missing))
+            run_in_user_namespace(self._maps, lambda _: self._make_mount_point_layer(directory, missing))
         self._in_use.append(str(directory / LAST_USE))
         return directory / "diff"
 
-    def _make_points(self, directory: Path, missing: Mapping[str, bool]) -> None:
+    def _make_mount_point_layer(self, directory: Path, missing: Mapping[str, bool]) -> None:
         with self._store.unfinished(self._store.layers) as place:
             (place / "diff").mkdir()
-            _copy_look(self._roots[-1], place / "diff")
+            _copy_metadata(self._roots[-1], place / "diff")
             for path, is_directory in missing.items():
                 words = path.strip("/").split("/")
                 for length in range(1, len(words) + is_directory):
@@ -242,7 +242,7 @@ class Planner:
                     if not (place / "diff" / inner).exists():
                         (place / "diff" / inner).mkdir()
                         if there is not None and there.is_dir():
-                            _copy_look(there, place / "diff" / inner)
+                            _copy_metadata(there, place / "diff" / inner)
                 if not is_directory:
                     (place / "diff" / path.strip("/")).touch()
             with contextlib.suppress(OSError):  # somebody else has just made it
@@ -305,13 +305,13 @@ class Planner:
 
     def image(self, container: str) -> Source:
         """Another container's."""
-        image = _must_be_there(self._images, container)
+        image = _current_image(self._images, container)
         self._in_use.append(str(image.last_use))
         return self._store.source(image.root)
 
     def snapshot(self, container: str | None, path: str) -> Source:
         """A view of its own on a directory of an image."""
-        image = _must_be_there(self._images, container or self._command.container)
+        image = _current_image(self._images, container or self._command.container)
         self._in_use.append(str(image.last_use))
         try:
             fd = rooted_paths.open_inside(image.root, path, os.O_PATH | os.O_DIRECTORY)
@@ -378,7 +378,7 @@ def make_volume(images: Images, final: Path, volume: Persistent, maps: Maps) -> 
             with contextlib.suppress(OSError):  # somebody else has just made it
                 os.rename(made, final)
 
-    on_stage(maps, work)
+    run_in_user_namespace(maps, work)
 
 
 def parse_environ_file(text: str, file: str) -> dict[str, str]:
@@ -399,7 +399,7 @@ def parse_environ_file(text: str, file: str) -> dict[str, str]:
     return variables
 
 
-def _must_be_there(images: Images, name: str) -> Image:
+def _current_image(images: Images, name: str) -> Image:
     images.check_name(name)
     image = images.store.current(name)
     if image is None:
@@ -407,7 +407,7 @@ def _must_be_there(images: Images, name: str) -> Image:
     return image
 
 
-def _copy_look(source: Path, target: Path) -> None:
+def _copy_metadata(source: Path, target: Path) -> None:
     """Owner and mode."""
     status = source.stat()
     os.chown(target, status.st_uid, status.st_gid)

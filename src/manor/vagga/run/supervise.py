@@ -1,7 +1,7 @@
 """`!Supervise`: several processes that run together, and end together.
 
 Every child is a container of its own. We wait for their ends, for signals and for output with one poll; the rules of
-the three modes are in `Ending`, which does nothing itself.
+the three modes are in `ExitPolicy`, which does nothing itself.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NOT_STARTED: Final = 127
 
 
 @dataclass(slots=True)
-class Ending:
+class ExitPolicy:
     """When a group of processes ends, and with which status. Told of each end; `status` is set once all have to go."""
 
     mode: str
@@ -91,7 +91,7 @@ class _Group:
         self._network = network
         self._prefix = PREFIX in call.words
         self._children: dict[str, _Child] = {}
-        self._ending = Ending(command.mode, set(call.chosen))
+        self._ending = ExitPolicy(command.mode, set(call.chosen))
         self._kill_at: float | None = None
         self._ignored = runner.ignored_signals()
         self._woken, wakes = os.pipe()
@@ -135,7 +135,7 @@ class _Group:
             try:
                 self._start(name, plan)
             except (LaunchFailed, OSError) as error:
-                print(f"vagga: {name}: {runner.explained(error, [plan])}", file=sys.stderr, flush=True)
+                print(f"vagga: {name}: {runner.explain_launch_error(error, [plan])}", file=sys.stderr, flush=True)
                 self._ending.status = NOT_STARTED
                 break
         if self._ending.status is not None:
@@ -150,7 +150,7 @@ class _Group:
         container = runner.prepared(plan, (), self._session.project.inner, ())
         container["group"] = "caller" if interactive else "own"
         self._views += runner.make_views(plan, container)
-        self._held += [runner.hold(path) for path in plan["in_use"]]
+        self._held += [runner.lock_in_use(path) for path in plan["in_use"]]
         line, ours = os.pipe()
         output, said = os.pipe() if self._prefix else (None, None)
         passed = {} if plan["socket"] is None else {3: plan["socket"]}
@@ -194,15 +194,15 @@ class _Group:
                     os.read(self._woken, BLOCK_BYTES)
         self._collect()
         while self._signals:
-            self._obey(self._signals.pop(0))
+            self._handle_signal(self._signals.pop(0))
         if self._kill_at is not None and time.monotonic() >= self._kill_at and self._children:
             self._kill_at = None
-            self._tell(
+            self._report(
                 f"still running after {self._command.kill_unresponsive_after:g} s, killed: {', '.join(self._children)}"
             )
             self._end_all(signal.SIGKILL)
 
-    def _obey(self, number: int) -> None:
+    def _handle_signal(self, number: int) -> None:
         if number == signal.SIGCHLD:
             return
         if number == signal.SIGTSTP:
@@ -246,7 +246,7 @@ class _Group:
             self._ending.ended(child.name, code)
             if by_itself:
                 how = f"was ended by signal {code - 128}" if code > 128 else f"ended with {code}"
-                self._tell(f"`{child.name}` {how}")
+                self._report(f"`{child.name}` {how}")
                 if self._ending.status is not None and self._children:
                     self._end_all(signal.SIGTERM)
 
@@ -270,6 +270,6 @@ class _Group:
         sys.stdout.flush()
 
     @staticmethod
-    def _tell(text: str) -> None:
+    def _report(text: str) -> None:
         if not is_quiet():
             print(f"vagga: {text}", file=sys.stderr, flush=True)

@@ -18,16 +18,16 @@ from manor.vagga.image_store.build_state import Distribution
 from manor.vagga.image_store.layers import copy_one, walk_files
 from manor.vagga.image_store.store import locked, refuse_link
 from manor.vagga.inputs import archives
-from manor.vagga.inputs.downloads import Fetcher, url_counts
+from manor.vagga.inputs.downloads import Fetcher, url_cache_input
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.file_selection import parse_rules
 from manor.vagga.inputs.path_rules import InsidePath, normal
 from manor.vagga.settings import mirror_problem
 from manor.vagga.steps.packages import host_apt_options, prepare_apt
-from manor.vagga.steps.step import Counts, Problems, Step
+from manor.vagga.steps.step import CacheInputs, Problems, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 DEBIAN_KEYRING: Final = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 DEBIAN_NAMES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "armhf", "i686": "i386"}
@@ -53,7 +53,7 @@ class Debian(Step, frozen=True, kw_only=True):
         if self.mirror is not None and (problem := mirror_problem(self.mirror)):
             yield ("mirror",), problem
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         refuse_second_distribution(guest, "debian")
         settings = guest.settings
         mirror = self.mirror or settings.debian_mirror
@@ -79,7 +79,7 @@ class Debian(Step, frozen=True, kw_only=True):
         guest.state.epoch = int(epoch.read_text())
         prepare_apt(guest)
 
-    def _bootstrap(self, guest: Guest, tarball: Path, mirror: str | None) -> None:
+    def _bootstrap(self, guest: BuildRoot, tarball: Path, mirror: str | None) -> None:
         from email.utils import parsedate_to_datetime
 
         for path, package in (("/usr/bin/mmdebstrap", "mmdebstrap"), (DEBIAN_KEYRING, "debian-archive-keyring")):
@@ -100,7 +100,7 @@ class Debian(Step, frozen=True, kw_only=True):
         write_whole(tarball.with_suffix(".epoch"), str(int(parsedate_to_datetime(date).timestamp())).encode())
         os.replace(work / "base.tar", tarball)
 
-    def _sources(self, guest: Guest, mirror: str | None) -> list[str]:
+    def _sources(self, guest: BuildRoot, mirror: str | None) -> list[str]:
         """Lines of sources.list; none: mmdebstrap's own default, the official mirrors with updates and security."""
         if mirror is None:
             return []
@@ -135,7 +135,7 @@ class Ubuntu(Step, frozen=True):
         digest, file, release = max(found, key=lambda line: [int(part) for part in line[2].split(".")])
         return [str(fetcher.file(f"{place}/{file}", digest)), release]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         refuse_second_distribution(guest, "ubuntu")
         file, _ = guest.fetch()
         guest.state.epoch = archives.unpack(Path(file), guest.root, keep_owners=True)
@@ -162,7 +162,7 @@ class Alpine(Step, frozen=True):
                 return str(fetcher.file(f"{place}/{release['file']}", str(release["sha256"])))
         raise PreparationError(f"{place}/latest-releases.yaml names no `alpine-minirootfs`; check version and mirror")
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         refuse_second_distribution(guest, "alpine")
         guest.state.epoch = archives.unpack(Path(guest.fetch()), guest.root, keep_owners=True)
         guest.state.distribution = Distribution(name="alpine", release=self.version)
@@ -185,21 +185,21 @@ class Image(Step, frozen=True):
         elif not self.reference.startswith("docker:") and re.search(r":/|\.\.", self.reference):
             yield (), f"`{self.reference}` lies outside of the project; name a path in it"
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         """Of what lies in the project the content counts; an OCI layout's index names all the rest by digests."""
         transport, _, rest = self.reference.partition(":")
         if transport == "docker":
             return {"reference": self.reference}
         path, _, tag = rest.partition(":")
         return {
-            "content": url_counts(f"./{path}/index.json" if transport == "oci" else f"./{path}", None, files),
+            "content": url_cache_input(f"./{path}/index.json" if transport == "oci" else f"./{path}", None, files),
             "tag": tag,
         }
 
     def fetch(self, fetcher: Fetcher) -> Any:
         return str(fetcher.image(self.reference))
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         from manor.vagga.image_store.oci_layout import read_layout
 
         layout = read_layout(Path(guest.fetch()))
@@ -218,10 +218,10 @@ class Container(Step, frozen=True):
 
     container: str
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         return {}
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         return None
 
     @property
@@ -243,14 +243,14 @@ class Build(Step, frozen=True, kw_only=True):
         except ValueError as error:
             yield ("rules",), str(error)
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         return {"source": normal(self.source), "path": normal(self.path), "rules": self.rules}
 
     @property
     def needs_container(self) -> str:
         return self.container
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         image = guest.image_of(self.container)
         try:
             source = _place_in(image, self.source)
@@ -286,7 +286,7 @@ def _place_in(image: Path, path: str) -> Path:
     return place
 
 
-def refuse_second_distribution(guest: Guest, name: str) -> None:
+def refuse_second_distribution(guest: BuildRoot, name: str) -> None:
     there = guest.state.distribution
     if there is not None:
         raise PreparationError(f"there is {there.name} {there.release} already; a container has one distribution")

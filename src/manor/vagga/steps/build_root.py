@@ -31,8 +31,10 @@ from manor.vagga.settings import Settings, expanded
 from manor.vagga.warm_start.runner import PROXIES
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-OWN: Final = "/run/vagga"  # what is lent to the programs of a step lies here: a tmpfs, so nothing of it is left
-CERTIFICATES: Final = f"{OWN}/certificates.crt"
+TOOLS_DIRECTORY: Final = (
+    "/run/vagga"  # what is lent to the programs of a step lies here: a tmpfs, so nothing of it is left
+)
+CERTIFICATES: Final = f"{TOOLS_DIRECTORY}/certificates.crt"
 CERTIFICATE_VARIABLES: Final = (
     "CURL_CA_BUNDLE", "GIT_SSL_CAINFO", "NODE_EXTRA_CA_CERTS", "PIP_CERT", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE",
 )  # fmt: skip  # what the usual clients read
@@ -43,7 +45,7 @@ HOST_FILES: Final = ("/etc/resolv.conf", "/etc/hosts")
 BLOCK_BYTES: Final = 65536
 
 
-class Guest:
+class BuildRoot:
     """One step's view of the root that is being built.
 
     Args:
@@ -91,7 +93,7 @@ class Guest:
     def write(self, path: str, content: bytes, *, mode: int = 0o644) -> None:
         """A new file that belongs to root; a file or link there gives way, parents are made (0755)."""
         with self._parent(path) as (parent, name):
-            self._make_way(parent, name, path)
+            self._remove_existing(parent, name, path)
             fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode, dir_fd=parent)
             with open(fd, "wb") as file:
                 file.write(content)
@@ -136,9 +138,9 @@ class Guest:
             return self.root
         if directory:
             with contextlib.suppress(OSError):
-                return _seen_from_here(rooted_paths.open_inside(self.root, inner, os.O_PATH | os.O_DIRECTORY))
+                return _host_path(rooted_paths.open_inside(self.root, inner, os.O_PATH | os.O_DIRECTORY))
         with self._parent(path) as (parent, name):
-            self._make_way(parent, name, path)
+            self._remove_existing(parent, name, path)
             return Path(os.readlink(f"/proc/self/fd/{parent}")) / name
 
     def merge(
@@ -184,7 +186,7 @@ class Guest:
         return rooted_paths.open_parent_inside(self.root, inner)
 
     @staticmethod
-    def _make_way(parent: int, name: str, path: str) -> None:
+    def _remove_existing(parent: int, name: str, path: str) -> None:
         try:
             status = os.stat(name, dir_fd=parent, follow_symlinks=False)
         except FileNotFoundError:
@@ -318,7 +320,7 @@ class Guest:
             ("read-only", ("/sys", ""), "/sys", 0, 0),
             ("tmpfs", None, "/run", 0o755, 100 << 20),
             ("directory", None, "/run/shm", 0o1777, 0),
-            ("directory", None, OWN, 0o755, 0),
+            ("directory", None, TOOLS_DIRECTORY, 0o755, 0),
             *self._store.guarded([("writable", (str(self.files.root), ""), "/work", 0, 0)]),
         ]
         for path in HOST_FILES:
@@ -334,7 +336,7 @@ class Guest:
                 mounts.append(("read-only", (os.path.realpath(expanded(file)), ""), f"/run/secrets/{name}", 0, 0))
         lent = {**{path: (self.cache(name), True) for path, name in self.state.caches.items()}, **self._lent}
         for path, (host, writable) in lent.items():
-            if not path.startswith(f"{OWN}/"):
+            if not path.startswith(f"{TOOLS_DIRECTORY}/"):
                 self.make_directory(path)
             mounts.append(("writable" if writable else "read-only", self._store.source(host), path, 0, 0))
         return mounts
@@ -371,7 +373,7 @@ def _check(words: Sequence[str], status: int, last: Sequence[str]) -> None:
     raise StepFailed(f"`{_shown(words)}` {ending}{tail}")
 
 
-def _seen_from_here(fd: int) -> Path:
+def _host_path(fd: int) -> Path:
     try:
         return Path(os.readlink(f"/proc/self/fd/{fd}"))
     finally:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Pattern
 from manor.vagga.errors import PreparationError
-from manor.vagga.inputs.file_digests import BLOCK_BYTES, Found, ProjectFiles
+from manor.vagga.inputs.file_digests import BLOCK_BYTES, ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import InsidePath, ProjectPath, below_work, normal
 from manor.vagga.steps.shell import Id
-from manor.vagga.steps.step import Counts, Problems, Selecting, Step, content_fields
+from manor.vagga.steps.step import CacheInputs, FileSelectingStep, Problems, Step, content_fields
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 CacheName = Annotated[str, Pattern("[A-Za-z0-9_][A-Za-z0-9._-]*", "write letters, digits, `.`, `-` and `_`")]
 
@@ -25,7 +25,7 @@ class InputChanged(PreparationError):
     """A file was changed while it was copied: the step counts anew and is done again."""
 
 
-class Copy(Selecting, frozen=True, kw_only=True):
+class Copy(FileSelectingStep, frozen=True, kw_only=True):
     """Files of the project. Directories are merged, files replaced, links copied as they are."""
 
     source: InsidePath
@@ -39,25 +39,25 @@ class Copy(Selecting, frozen=True, kw_only=True):
             yield ("source",), f"`{self.source}` is not below `/work`; `!Build` copies from other images"
         yield from super().__problems__()
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         found = self._found(files)
         contents = [None if one.kind == stat.S_IFDIR else files.content(one) for one in found]
         return {"path": normal(self.path), "files": list(map(self._fields, found, contents))}
 
-    def _found(self, files: ProjectFiles) -> list[Found]:
+    def _found(self, files: ProjectFiles) -> list[SelectedFile]:
         return files.select(below_work(self.source) or ".", self.selection)
 
-    def _fields(self, found: Found, content: str | None) -> list[Any]:
+    def _fields(self, found: SelectedFile, content: str | None) -> list[Any]:
         return [found.path, self._mode(found), self.owner_uid, self.owner_gid, content]
 
-    def _mode(self, found: Found) -> int:
+    def _mode(self, found: SelectedFile) -> int:
         if found.kind == stat.S_IFLNK:
             return 0o777
         if self.preserve_permissions:
             return stat.S_IMODE(found.stat.st_mode)
         return 0o755 if found.kind == stat.S_IFDIR or found.stat.st_mode & 0o100 else 0o644
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         found = self._found(guest.files)
         top = guest.place(self.path, directory=found[0].kind == stat.S_IFDIR)
         copied = []
@@ -76,7 +76,7 @@ class Copy(Selecting, frozen=True, kw_only=True):
         return f"{self.source} to {self.path}"
 
 
-class Depends(Selecting, frozen=True, kw_only=True):
+class Depends(FileSelectingStep, frozen=True, kw_only=True):
     """Makes nothing; lets the image depend on files that other steps use."""
 
     content: ClassVar[str] = "path"
@@ -85,10 +85,10 @@ class Depends(Selecting, frozen=True, kw_only=True):
 
     path: ProjectPath
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         return {"files": content_fields(files, files.select(self.path, self.selection))}
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         return None
 
     @property
@@ -103,7 +103,7 @@ class Text(Step, frozen=True):
 
     files: dict[InsidePath, str | None]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         for path, text in self.files.items():
             guest.write(path, (text or "").encode())
 
@@ -113,14 +113,14 @@ class _Directory(Step, frozen=True):
 
     path: InsidePath
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         return {"path": normal(self.path)}
 
 
 class EnsureDir(_Directory, frozen=True):
     """A directory, now and at the end of the build; an existing one is left alone."""
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.make_directory(self.path)
         guest.state.ensured.append(normal(self.path))
 
@@ -128,7 +128,7 @@ class EnsureDir(_Directory, frozen=True):
 class EmptyDir(_Directory, frozen=True):
     """Empties a directory now, at the end, and in containers built on this one."""
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.refuse_mount_point(self.path)
         guest.empty_directory(self.path)
         guest.state.emptied.append(normal(self.path))
@@ -137,7 +137,7 @@ class EmptyDir(_Directory, frozen=True):
 class Remove(_Directory, frozen=True):
     """Deletes a file or tree now, at the end, and in containers built on this one."""
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.refuse_mount_point(self.path)
         guest.remove(self.path)
         guest.state.removed.append(normal(self.path))
@@ -151,11 +151,11 @@ class CacheDirs(Step, frozen=True):
 
     directories: dict[InsidePath, CacheName]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.state.caches |= {normal(path): f"shared/{name}" for path, name in self.directories.items()}
 
 
-def _lay(found: Found, place: Path, files: ProjectFiles) -> str | None:
+def _lay(found: SelectedFile, place: Path, files: ProjectFiles) -> str | None:
     """Put one entry into its place; what it is made of, as it was read."""
     if found.kind == stat.S_IFDIR:
         if place.is_symlink() or not place.is_dir():

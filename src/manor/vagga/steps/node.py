@@ -17,10 +17,10 @@ from manor.vagga.errors import UnknownVersion
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.path_rules import ProjectPath
 from manor.vagga.steps.packages import install_packages
-from manor.vagga.steps.step import Counts, Step
+from manor.vagga.steps.step import CacheInputs, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 CACHE: Final = "/run/vagga/npm"
 MODULES: Final = "/usr/lib/node_modules"
@@ -36,7 +36,7 @@ class NpmConfig(Step, frozen=True, kw_only=True):
     npm_exe: str = "npm"
     install_node: bool = True
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.state.tools["npm"] = {"npm_exe": self.npm_exe, "install_node": self.install_node}
 
 
@@ -47,7 +47,7 @@ class NpmInstall(Step, frozen=True):
 
     packages: Annotated[tuple[str, ...], Length(1)]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         npm = _prepare(guest, self.packages)
         guest.run([*npm, "install", "--global", "--prefix=/usr", *QUIETLY, "--", *self.packages])
 
@@ -58,7 +58,7 @@ class NpmDependencies(Step, frozen=True, kw_only=True):
     file: ProjectPath = "package.json"
     dev: bool = True
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         return {"package": files.text(self.file), "lock": self._lock(files), "dev": self.dev}
 
     def _lock(self, files: ProjectFiles) -> str | None:
@@ -67,7 +67,7 @@ class NpmDependencies(Step, frozen=True, kw_only=True):
         except UnknownVersion:
             return None
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         """In a directory of its own, from where the modules go to their place."""
         package, lock = guest.counted["package"], guest.counted["lock"]
         npm = _prepare(guest, [package])
@@ -86,7 +86,7 @@ class NpmDependencies(Step, frozen=True, kw_only=True):
         guest.remove("/tmp/npm")
 
 
-def _prepare(guest: Guest, specs: Sequence[str]) -> list[str]:
+def _prepare(guest: BuildRoot, specs: Sequence[str]) -> list[str]:
     """Node, and npm with what it needs for these; how it is called."""
     config = guest.state.tools.get("npm", {})
     program = config.get("npm_exe", "npm")

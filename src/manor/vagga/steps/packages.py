@@ -22,12 +22,12 @@ from manor.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, StepFailed
 from manor.vagga.image_store.build_state import Distribution
 from manor.vagga.image_store.store import locked
-from manor.vagga.inputs.downloads import Fetcher, url_counts, url_problem
+from manor.vagga.inputs.downloads import Fetcher, url_cache_input, url_problem
 from manor.vagga.inputs.file_digests import ProjectFiles
-from manor.vagga.steps.step import Counts, Problems, Step
+from manor.vagga.steps.step import CacheInputs, Problems, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 LISTS: Final = "/var/lib/apt/lists"
 ARCHIVES: Final = "/var/cache/apt/archives"
@@ -67,7 +67,7 @@ class Repo(Step, frozen=True, kw_only=True):
         elif any(re.search(r"[\s#]", text) for text in (self.repository or "", self.url or "", *self.components)):
             yield (), "a source of packages holds no blanks and no `#`; take them out"
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         there = distribution(guest)
         suite, _, component = (self.repository or "").rpartition("/")
         if there.name == "alpine":
@@ -95,13 +95,13 @@ class AptTrust(Step, frozen=True, kw_only=True):
         if problem := url_problem(self.url):
             yield ("url",), problem
 
-    def counts(self, files: ProjectFiles) -> Counts:
-        return {"key": url_counts(self.url, self.sha256, files)}
+    def counts(self, files: ProjectFiles) -> CacheInputs:
+        return {"key": url_cache_input(self.url, self.sha256, files)}
 
     def fetch(self, fetcher: Fetcher) -> Any:
         return str(fetcher.file(self.url, self.sha256))
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         content = Path(guest.fetch()).read_bytes()
         ending = "asc" if content.startswith(b"-----BEGIN") else "gpg"
         guest.write(f"/etc/apt/trusted.gpg.d/vagga-{hashlib.sha256(content).hexdigest()[:8]}.{ending}", content)
@@ -114,7 +114,7 @@ class Install(Step, frozen=True):
 
     packages: tuple[str, ...]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         install_packages(guest, self.packages)
 
 
@@ -125,18 +125,18 @@ class BuildDeps(Step, frozen=True):
 
     packages: tuple[str, ...]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         install_packages(guest, (), for_build=self.packages)
 
 
-def distribution(guest: Guest) -> Distribution:
+def distribution(guest: BuildRoot) -> Distribution:
     """Which system the root is; after `!Image`, `!Tar` and the like as /etc/os-release says."""
     if guest.state.distribution is None:
         guest.state.distribution = _found_distribution(guest)
     return guest.state.distribution
 
 
-def install_packages(guest: Guest, packages: Sequence[str], *, for_build: Sequence[str] = ()) -> None:
+def install_packages(guest: BuildRoot, packages: Sequence[str], *, for_build: Sequence[str] = ()) -> None:
     """Packages that stay, and others that only the build needs."""
     words = [*packages, *for_build]
     for word in words:
@@ -152,7 +152,7 @@ def install_packages(guest: Guest, packages: Sequence[str], *, for_build: Sequen
     state.build_dependencies = sorted({*state.build_dependencies, *map(_name, for_build)} - set(state.requested))
 
 
-def finish_packages(guest: Guest, beside: Path) -> None:
+def finish_packages(guest: BuildRoot, beside: Path) -> None:
     """At the end of the build: what only the build needed goes; then lists, logs and caches."""
     state = guest.state
     if state.distribution is None:
@@ -177,7 +177,7 @@ def finish_packages(guest: Guest, beside: Path) -> None:
         guest.empty_directory(path)
 
 
-def prepare_apt(guest: Guest) -> None:
+def prepare_apt(guest: BuildRoot) -> None:
     """Also for what a project's own scripts install."""
     guest.write("/usr/sbin/policy-rc.d", POLICY, mode=0o755)
     guest.write("/etc/dpkg/dpkg.cfg.d/vagga", b"force-unsafe-io\n")
@@ -197,7 +197,7 @@ def host_apt_options() -> list[str]:
 class _Apt:
     """apt-get in one step."""
 
-    def __init__(self, guest: Guest) -> None:
+    def __init__(self, guest: BuildRoot) -> None:
         self._guest = guest
         self._archives = guest.cache("apt/archives")
         sources = hashlib.sha256()
@@ -249,9 +249,9 @@ class _Apt:
         ]
         (self._own / "apt.conf").write_text("\n".join([*options, ""]))
         self._guest.lend(self._own / "apt.conf", HOST_OPTIONS)
-        self._guest.at_success.append(self._give_back)
+        self._guest.at_success.append(self._update_cache)
 
-    def _give_back(self) -> None:
+    def _update_cache(self) -> None:
         """New packages one by one: a name says the content. Lists as a whole, since they belong together."""
         for package in (self._own / "archives").glob("*.deb"):
             with contextlib.suppress(FileExistsError):
@@ -266,13 +266,13 @@ class _Apt:
                 remove_tree(old)
 
 
-def _clean(guest: Guest) -> None:
+def _clean(guest: BuildRoot) -> None:
     """Logs and caches differ from build to build, and nobody needs them."""
     for path in CLEANED:
         guest.remove(path)
 
 
-def _found_distribution(guest: Guest) -> Distribution:
+def _found_distribution(guest: BuildRoot) -> Distribution:
     values: dict[str, str] = {}
     with contextlib.suppress(OSError):
         text = rooted_paths.read_inside(guest.root, "/etc/os-release", 1 << 16).decode(errors="replace")

@@ -17,10 +17,10 @@ from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.file_selection import parse_rules
 from manor.vagga.inputs.path_rules import ProjectPath
 from manor.vagga.steps.packages import install_packages
-from manor.vagga.steps.step import Counts, Step, content_fields
+from manor.vagga.steps.step import CacheInputs, Step, content_fields
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 UV: Final = "/run/vagga/uv"
 UV_CACHE: Final = "/run/vagga/uv-cache"
@@ -44,7 +44,7 @@ class PipConfig(Step, frozen=True, kw_only=True):
     allow_pre_releases: bool = False
     python_exe: str | None = None
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.state.tools["pip"] = {name: getattr(self, name) for name in self.__struct_fields__}
 
 
@@ -55,10 +55,10 @@ class Py3Install(Step, frozen=True):
 
     requirements: Annotated[tuple[str, ...], Length(1)]
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         return {"requirements": self.requirements, "local": _local(self.requirements, files)}
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         _install(guest, self.requirements)
 
 
@@ -69,11 +69,11 @@ class Py3Requirements(Step, frozen=True):
 
     file: ProjectPath = "requirements.txt"
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         lines = expanded_lines(self.file, files)
         return {"lines": lines, "local": _local(lines, files)}
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         _install(guest, guest.counted["lines"])
 
 
@@ -108,7 +108,7 @@ def _local(requirements: Sequence[str], files: ProjectFiles) -> list[Any]:
     return found
 
 
-def _install(guest: Guest, requirements: Sequence[str]) -> None:
+def _install(guest: BuildRoot, requirements: Sequence[str]) -> None:
     """At first without a compiler, which most packages do not need and which costs more than all of them."""
     config = PipConfig(**guest.state.tools.get("pip", {}))
     needed = [program for sign, program in (("git+", "git"), ("hg+", "mercurial")) if sign in "\n".join(requirements)]
@@ -136,20 +136,20 @@ def _install(guest: Guest, requirements: Sequence[str]) -> None:
         guest.state.pythons.append(python)
 
 
-def _by_uv(guest: Guest, config: PipConfig, python: str) -> None:
+def _by_uv(guest: BuildRoot, config: PipConfig, python: str) -> None:
     options = ["--no-deps"] * (not config.dependencies) + ["--prerelease=allow"] * config.allow_pre_releases
     indexes = _indexes(guest, config, uv=True)
     _uv(guest, python, [*options, "--compile-bytecode", "--reinstall", *indexes, "-r", REQUIREMENTS])
 
 
-def _uv(guest: Guest, python: str, words: Sequence[str]) -> None:
+def _uv(guest: BuildRoot, python: str, words: Sequence[str]) -> None:
     guest.run(
         [UV, "pip", "install", "--python", python, "--break-system-packages", "--no-progress", *words],
         environ={"UV_CACHE_DIR": UV_CACHE, "UV_LINK_MODE": "copy", "UV_NO_CONFIG": "1", "UV_PYTHON_DOWNLOADS": "never"},
     )
 
 
-def _by_pip(guest: Guest, config: PipConfig, python: str) -> None:
+def _by_pip(guest: BuildRoot, config: PipConfig, python: str) -> None:
     """The newest pip that admits this interpreter, brought by uv."""
     if not (guest.root / PIP.lstrip("/") / "pip").is_dir():
         _uv(guest, python, ["--target", PIP, *_indexes(guest, config, uv=True), "pip", "setuptools", "wheel"])
@@ -163,7 +163,7 @@ def _by_pip(guest: Guest, config: PipConfig, python: str) -> None:
     )  # fmt: skip
 
 
-def _indexes(guest: Guest, config: PipConfig, *, uv: bool) -> list[str]:
+def _indexes(guest: BuildRoot, config: PipConfig, *, uv: bool) -> list[str]:
     """The first index is the main one; with uv as with pip all are asked for the best version."""
     urls = config.index_urls or ((guest.settings.pypi_index,) if guest.settings.pypi_index else ())
     options = [word for url in urls[:1] for word in ("--index-url", url)]
@@ -172,7 +172,7 @@ def _indexes(guest: Guest, config: PipConfig, *, uv: bool) -> list[str]:
     return [*options, "--index-strategy=unsafe-best-match"] if uv and len(urls) > 1 else options
 
 
-def _located(guest: Guest, python: str) -> str:
+def _located(guest: BuildRoot, python: str) -> str:
     """The interpreter with its directory: uv takes a bare `python3` for a wish to have some Python 3."""
     for directory in guest.environment()["PATH"].split(":") if "/" not in python else ():
         try:

@@ -9,7 +9,7 @@ from manor.vagga.inputs.path_rules import InsidePath
 from manor.vagga.steps.step import Problems, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 Id = Annotated[int, Range(0, 2**32 - 2)]
 
@@ -21,7 +21,7 @@ class Sh(Step, frozen=True):
 
     script: str
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.run(["/bin/sh", "-exc", self.script])
 
 
@@ -32,7 +32,7 @@ class Cmd(Step, frozen=True):
 
     command: Annotated[tuple[str, ...], Length(1)]
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.run(self.command)
 
 
@@ -46,7 +46,7 @@ class RunAs(Step, frozen=True, kw_only=True):
     work_dir: InsidePath = "/work"
     isolate_network: bool = False
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.run(
             ["/bin/sh", "-exc", self.script],
             user=(self.user_id, self.group_id, *self.supplementary_gids),
@@ -68,5 +68,5 @@ class Env(Step, frozen=True):
             if not name or "=" in name:
                 yield ("variables", name), f"`{name}` is no name of a variable; it must not be empty or hold `=`"
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         guest.state.environ |= self.variables

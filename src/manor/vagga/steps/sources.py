@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from manor.config.units import Mode, Pattern, Range
 from manor.vagga.image_store.layers import walk_files
 from manor.vagga.inputs import archives
-from manor.vagga.inputs.downloads import Fetcher, url_counts, url_problem
+from manor.vagga.inputs.downloads import Fetcher, url_cache_input, url_problem
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.path_rules import InsidePath, normal
-from manor.vagga.steps.step import Counts, Problems, Step
+from manor.vagga.steps.step import CacheInputs, Problems, Step
 
 if TYPE_CHECKING:
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
 Sum = Annotated[str, Pattern("[0-9a-f]{8,64}", "give 8 to 64 small hex digits of the SHA-256")]
 
@@ -35,8 +35,8 @@ class _Fetched(Step, frozen=True, kw_only=True):
         if problem := url_problem(self.url):
             yield ("url",), problem
 
-    def counts(self, files: ProjectFiles) -> Counts:
-        return {**super().counts(files), "url": url_counts(self.url, self.sha256, files), "sha256": None}
+    def counts(self, files: ProjectFiles) -> CacheInputs:
+        return {**super().counts(files), "url": url_cache_input(self.url, self.sha256, files), "sha256": None}
 
     def fetch(self, fetcher: Fetcher) -> Any:
         return str(fetcher.file(self.url, self.sha256))
@@ -48,7 +48,7 @@ class Download(_Fetched, frozen=True, kw_only=True):
     path: InsidePath
     mode: Annotated[Mode, Range(0, 0o7777)] = 0o644
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         place = guest.place(self.path, directory=False)
         shutil.copyfile(guest.fetch(), place)
         place.chmod(self.mode)
@@ -60,7 +60,7 @@ class Tar(_Fetched, frozen=True, kw_only=True):
     path: InsidePath = "/"
     subdir: str = ""
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         is_base = guest.state.epoch is None and normal(self.path) == "/"
         newest = archives.unpack(
             Path(guest.fetch()), guest.root, self.path, subdir=self.subdir, keep_owners=is_base and guest.is_empty
@@ -90,7 +90,7 @@ class Git(Step, frozen=True, kw_only=True):
     def fetch(self, fetcher: Fetcher) -> Any:
         return str(fetcher.git(self.url, self.revision, submodules=self.submodules))
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         tree = Path(guest.fetch())
         guest.merge(tree, self.path, walk_files(tree), _put)
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 import msgspec
 
 from manor.vagga.errors import warn
-from manor.vagga.inputs.file_digests import Found, ProjectFiles
+from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.file_selection import Selection, parse_rules
 
 if TYPE_CHECKING:
     from manor.vagga.inputs.downloads import Fetcher
-    from manor.vagga.steps.build_root import Guest
+    from manor.vagga.steps.build_root import BuildRoot
 
-Counts: TypeAlias = dict[str, Any]
+CacheInputs: TypeAlias = dict[str, Any]
 Problems: TypeAlias = Iterator[tuple[tuple[str | int, ...], str]]
 
 
@@ -30,7 +30,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     layer: ClassVar[bool] = True
     remote: ClassVar[bool] = False  # `--refresh` does it again
 
-    def counts(self, files: ProjectFiles) -> Counts:
+    def counts(self, files: ProjectFiles) -> CacheInputs:
         """Everything that changes the result, nothing else: plain data. UnknownVersion: not known before the build."""
         return {name: msgspec.to_builtins(getattr(self, name)) for name in self.__struct_fields__}
 
@@ -38,7 +38,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         """What has to be done outside of the stage, with the user's rights; plain data."""
         raise NotImplementedError
 
-    def build(self, guest: Guest) -> None:
+    def build(self, guest: BuildRoot) -> None:
         """Do it. Runs on the stage."""
         raise NotImplementedError
 
@@ -71,7 +71,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return line if len(line) <= 70 else line[:69] + "…"
 
 
-class Selecting(Step, frozen=True, kw_only=True):
+class FileSelectingStep(Step, frozen=True, kw_only=True):
     """A step that chooses files by rules."""
 
     rules: tuple[str, ...] = ()
@@ -91,7 +91,7 @@ class Selecting(Step, frozen=True, kw_only=True):
         return parse_rules(self.rules, with_defaults=not self.no_default_rules)
 
 
-def content_fields(files: ProjectFiles, found: list[Found]) -> list[list[Any]]:
+def content_fields(files: ProjectFiles, found: list[SelectedFile]) -> list[list[Any]]:
     """Name, execute bit, and content or target of each."""
     return [
         [one.path] if one.kind == stat.S_IFDIR else [one.path, bool(one.stat.st_mode & 0o100), files.content(one)]

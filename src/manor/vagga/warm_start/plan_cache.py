@@ -55,7 +55,7 @@ def find(words: Sequence[str]) -> tuple[list[CommandPlan], str, Files] | None:
             continue
         if len(words) > 1 and name == _names(root, words[:1])[0] and not plans[-1]["takes_words"]:
             continue
-        if caller == caller_now(root) and all(map(_leads_there, links)):
+        if caller == caller_now(root) and all(map(_link_unchanged, links)):
             return plans, here[len(root) :].lstrip("/"), files
     return None
 
@@ -65,7 +65,7 @@ def unchanged(files: Files) -> bool:
     return all(state(path) == known for path, known in files)
 
 
-def keep(
+def save(
     words: Sequence[str],
     root: str,
     plans: Sequence[CommandPlan],
@@ -145,7 +145,7 @@ def state(path: str) -> State:
     return status.st_ino, status.st_size, status.st_mode, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _leads_there(entry: tuple[str, str]) -> bool:
+def _link_unchanged(entry: tuple[str, str]) -> bool:
     try:
         return os.readlink(entry[0]) == entry[1]
     except OSError:

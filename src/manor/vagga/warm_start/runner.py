@@ -13,7 +13,7 @@ import marshal
 import os
 import sys
 
-if __name__ == "__main__":  # started by `hand_over`, without any path but Python's own
+if __name__ == "__main__":  # started by `exec_runner`, without any path but Python's own
     sys.path.insert(0, os.path.abspath(__file__).rpartition("/manor/vagga/")[0])
 
 from manor.container.launch import Container, LaunchFailed, Surroundings, end_holders, launch, open_source
@@ -68,16 +68,16 @@ def run_all(
         except (LaunchFailed, OSError) as error:
             if number == 1:
                 raise
-            print(f"vagga: {explained(error, [plan])}", file=sys.stderr)
+            print(f"vagga: {explain_launch_error(error, [plan])}", file=sys.stderr)
             status = 124
         if status != 0:
             break
-    return end_as(status)
+    return propagate_sigint(status)
 
 
-def hand_over(plans: Sequence[CommandPlan], words: Sequence[str], inner: str) -> None:
+def exec_runner(plans: Sequence[CommandPlan], words: Sequence[str], inner: str) -> None:
     """Become a small process that runs these plans. Descriptors that they name must be inheritable."""
-    held = [hold(path) for plan in plans for path in plan["in_use"]]  # nobody removes an image just now
+    held = [lock_in_use(path) for plan in plans for path in plan["in_use"]]  # nobody removes an image just now
     for fd in held:
         os.set_inheritable(fd, True)
     fd = os.memfd_create("plans", 0)
@@ -103,9 +103,9 @@ def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[],
     ignored = ignored_signals()
     _signal.signal(_signal.SIGCHLD, _signal.SIG_DFL)  # a caller may ignore it, and then nobody gets a status
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
-    if ended_by := _end_wanted(ignored):
+    if ended_by := _pending_termination(ignored):
         return 128 + ended_by
-    held = [hold(path) for path in plan["in_use"]]
+    held = [lock_in_use(path) for path in plan["in_use"]]
     container = prepared(plan, words, inner, closed)
     terminal = _shared_terminal()
     if terminal is not None:
@@ -114,14 +114,14 @@ def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[],
     reading, line = os.pipe()
     passed = {} if plan["socket"] is None else {3: plan["socket"]}
     around = Surroundings(passed=passed, line=reading, ids=plan["ids"], ignored=ignored, adopts=False)
-    around.allowed = lambda: holds() and not _end_wanted(ignored)
+    around.allowed = lambda: holds() and not _pending_termination(ignored)
     try:
         started = launch(container, [None if fd in closed else fd for fd in (0, 1, 2)], around)
         os.close(reading)
         status = _wait(started, terminal)
         end_holders(line) if status > 255 else None
     except LaunchFailed:
-        if ended_by := _end_wanted(ignored):
+        if ended_by := _pending_termination(ignored):
             return 128 + ended_by
         raise
     finally:
@@ -196,7 +196,7 @@ def ignored_signals() -> list[int]:
     return [int(number) for number in numbers if _signal.getsignal(number) == _signal.SIG_IGN]
 
 
-def hold(path: str) -> int:
+def lock_in_use(path: str) -> int:
     """A shared lock that says: in use; and the time of its last use. FileNotFoundError: somebody has removed it."""
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
     fcntl.flock(fd, fcntl.LOCK_SH)
@@ -242,7 +242,7 @@ def remove_view(path: str, fd: int) -> None:
     os.close(fd)
 
 
-def end_as(status: int) -> int:
+def propagate_sigint(status: int) -> int:
     """If INT has ended the command, end by it, too: loops and scripts around us end as without a container."""
     if status == 128 + _signal.SIGINT:
         _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
@@ -251,12 +251,12 @@ def end_as(status: int) -> int:
     return status
 
 
-def forget_signals() -> None:
+def unblock_signals() -> None:
     """Undo what `run` has done to ours, after a failed start."""
     _signal.pthread_sigmask(_signal.SIG_UNBLOCK, _signal.valid_signals())
 
 
-def explained(error: Exception, plans: Sequence[CommandPlan]) -> str:
+def explain_launch_error(error: Exception, plans: Sequence[CommandPlan]) -> str:
     """Why a command does not start, in one line that says what would be right."""
     if isinstance(error, OSError):
         return f"{error.filename or 'the container'}: {error.strerror}; it is needed to start the command"
@@ -272,7 +272,7 @@ def explained(error: Exception, plans: Sequence[CommandPlan]) -> str:
     return f"the container cannot be started: {text}"
 
 
-def _end_wanted(ignored: Sequence[int]) -> int:
+def _pending_termination(ignored: Sequence[int]) -> int:
     """The number of a signal that has come to end us before there is anything to pass it on to; else 0."""
     return next((int(number) for number in _signal.sigpending() if number in _ENDS and number not in ignored), 0)
 
@@ -319,7 +319,7 @@ def _send(started: Container, number: int) -> None:
         pass
 
 
-def _handed_over(fd: int) -> int:
+def _main(fd: int) -> int:
     with open(fd, "rb") as file:
         plans, words, inner, held = marshal.load(file)
     for inherited in held:
@@ -327,9 +327,9 @@ def _handed_over(fd: int) -> int:
     try:
         return run_all(plans, words, inner)
     except (LaunchFailed, OSError) as error:
-        print(f"vagga: {explained(error, plans)}", file=sys.stderr)
+        print(f"vagga: {explain_launch_error(error, plans)}", file=sys.stderr)
         return 124
 
 
 if __name__ == "__main__":
-    sys.exit(_handed_over(int(sys.argv[1])))
+    sys.exit(_main(int(sys.argv[1])))
