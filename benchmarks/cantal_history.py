@@ -1,7 +1,6 @@
-"""What the history takes: 10,000 series over one chunk of ticks, sealed.
+"""Compressed size of one chunk of 10,000 series, compared with plain zstd at the same level.
 
-Beside it the same compressor at the same level over the same samples as they lie in memory, tick after tick. Seven in
-ten columns never change, as on a machine that does its ordinary work; the rest is what changes there.
+70% of the series are constant, as on a typical machine.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""How long questions about an hour take: an agent and a Prometheus that hold the same samples.
+"""Query latency over an hour of data, compared with a Prometheus that holds the same samples.
 
-A thousand counters, a sample every two seconds. Prometheus gets them by `promtool`, the agent finds them in its storage
-directory. Both are asked over HTTP, in turn.
+1,000 counters have a sample every two seconds. Prometheus is backfilled with `promtool`, and the agent loads its
+storage directory. Both are queried over HTTP, alternately.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""What an agent costs that watches 1,000 processes and 10,000 published numbers.
+"""CPU and memory of an agent that monitors 1,000 processes and 10,000 application series.
 
-The crowd lives in a pid namespace with a /proc of its own, so that the agent sees it and nothing else. Three in ten of
-the numbers change between two ticks. Beside the agent stand one that has nothing to watch, and what people install
-otherwise: a node_exporter, and a Prometheus that asks it as often. Those two know neither processes nor programs.
+The workload runs in its own PID namespace, and 30% of the values change per tick. The baselines are an idle agent, and
+node_exporter plus Prometheus at the same interval, which collect neither process nor application metrics.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Thirty real agents on one machine, beside thirty of serf, with the defaults of both.
+"""Convergence and failure detection time of 30 real agents, compared with 30 serf agents, both with default settings.
 
-Both clusters run at the same time, and what every agent knows is read from its log. `All know all` counts from the
-moment all agents but the first are told the address of the first; a death from the SIGKILL. Our agents measure their
-machine only once a minute here: thirty of them on one machine are thirty times its work, and gossip is the question.
+Both clusters run at once, and state changes are read from their logs. Convergence is timed from the join, and detection
+from the SIGKILL. Our agents scan only once a minute, so that gossip dominates.
 """
 
 from __future__ import annotations

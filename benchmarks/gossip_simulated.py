@@ -1,7 +1,7 @@
-"""A thousand nodes of the real gossip core on a virtual clock: what each sends, and how soon all know of a death.
+"""Gossip traffic and failure detection time with 1,000 simulated nodes.
 
-No peer can be asked the same question in a minute on one machine, so the traffic stands beside the budget that cantal
-has for it. Packet sizes are those of the real codec, sealed, taken from every fiftieth packet.
+No peer can be simulated at this size, so traffic is compared with cantal's budget. Packet sizes come from encoding and
+encrypting every 50th packet.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Real agents for tests: started on free ports with their own identity, asked over HTTP, always taken down."""
+"""Run real agents in tests, each with a free port and its own machine id."""
 
 from __future__ import annotations
 

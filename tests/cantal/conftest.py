@@ -1,4 +1,4 @@
-"""What tests of cantal share."""
+"""Fixtures for cantal's tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same target, scraped by an agent and by a real Prometheus, and the same questions to both."""
+"""An agent and a real Prometheus scrape the same target and must return the same results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Several real agents on one machine find, watch and forget each other."""
+"""Real agents: joining, failure detection and member removal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The small parts of the agent: addresses, identity, stored peers, configuration, the service manager."""
+"""Unit tests of addresses, machine id, saved peers and configuration."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from manor.cantal.addresses import BadAddress
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.messages import Direction, Entry, News, Packet, Record, Report, State, rank_of
 from manor.cantal.gossip.settings import DEFAULTS
-from manor.cantal.gossip.suspicion import Claims, Link
+from manor.cantal.gossip.suspicion import Link, MemberStates
 from manor.cantal.gossip.transport import open_socket
 from manor.cantal.membership import Membership
 from manor.trust.keys import ClusterKeys, PurposeKeys
@@ -39,23 +39,23 @@ def test_what_may_be_written_for_a_peer(text: str, expected: tuple[str, int]) ->
 
 @pytest.mark.parametrize("text", ["", ":5", "a b:5", "1.2.3.4:0", "1.2.3.4:65536", "1.2.3.4:x", "[fd00::1", "[x]:5"])
 def test_what_may_not(text: str) -> None:
-    with pytest.raises(BadAddress, match=r"would be right|no IPv6"):
+    with pytest.raises(BadAddress, match=r"expected|no IPv6"):
         addresses.parse_target(text, 22682)
 
 
 def test_addresses_of_this_machine_include_loopback() -> None:
-    assert ipaddress.ip_address("127.0.0.1") in addresses.of_interfaces()
+    assert ipaddress.ip_address("127.0.0.1") in addresses.interface_addresses()
 
 
 def test_what_is_announced() -> None:
     found = [*map(ipaddress.ip_address, ("127.0.0.1", "10.0.0.1", "169.254.1.1", "::1", "fd00::1", "fe80::1"))]
     any4, any6 = ipaddress.ip_address("0.0.0.0"), ipaddress.ip_address("::")
-    assert addresses.announced(any4, 5, found) == ("10.0.0.1:5",)
-    assert addresses.announced(any6, 5, found) == ("10.0.0.1:5", "[fd00::1]:5")
-    assert addresses.announced(any4, 5, found[:1]) == ("127.0.0.1:5",)
-    assert addresses.announced(found[1], 5, found) == ("10.0.0.1:5",)
+    assert addresses.advertised_addresses(any4, 5, found) == ("10.0.0.1:5",)
+    assert addresses.advertised_addresses(any6, 5, found) == ("10.0.0.1:5", "[fd00::1]:5")
+    assert addresses.advertised_addresses(any4, 5, found[:1]) == ("127.0.0.1:5",)
+    assert addresses.advertised_addresses(found[1], 5, found) == ("10.0.0.1:5",)
     many = [ipaddress.ip_address(f"10.0.1.{number}") for number in range(1, 100)]
-    assert len(addresses.announced(any4, 5, many)) == 16
+    assert len(addresses.advertised_addresses(any4, 5, many)) == 16
 
 
 def test_ipv4_in_ipv6_clothes_loses_them() -> None:
@@ -111,13 +111,13 @@ def _membership(keys: PurposeKeys | None = None) -> Membership:
 def test_the_list_of_peers_is_made_in_one_go_however_many_links_are_bad(monkeypatch: pytest.MonkeyPatch) -> None:
     """Verwalter asks each second, and gossip waits meanwhile: 300 members with 8 bad links each took 20 s."""
     looks: list[float] = []
-    links = Claims.links
+    links = MemberStates.links
 
-    def noted(self: Claims, now: float) -> list[Link]:
+    def noted(self: MemberStates, now: float) -> list[Link]:
         looks.append(now)
         return links(self, now)
 
-    monkeypatch.setattr(Claims, "links", noted)
+    monkeypatch.setattr(MemberStates, "links", noted)
 
     async def shown() -> dict[str, Any]:
         one, now = _membership(), asyncio.get_running_loop().time()
@@ -173,13 +173,13 @@ def test_agent_yaml_is_read_with_either_spelling(tmp_path: Path) -> None:
         ("gossip: {probe-deadline: 1s}\n", "agent.yaml:1:26: not longer than probe-timeout-max"),
         ("gossip: {suspicion-max: 1s}\n", "agent.yaml:1:25: shorter than suspicion-min"),
         ("gosip: {}\n", "agent.yaml:1:1: unknown"),
-        ("scan: {ignore-mounts: ['(']}\n", "agent.yaml:1:23: `(` is no pattern"),
+        ("scan: {ignore-mounts: ['(']}\n", "agent.yaml:1:23: `(` is not a valid RE2"),
         ("series: {max: 5}\n", "agent.yaml:1:15: 5 is below the minimum 1000"),
     ],
 )
 def test_a_bad_agent_yaml_is_placed_and_the_old_one_kept(tmp_path: Path, text: str, expected: str) -> None:
     (tmp_path / "agent.yaml").write_text(text)
-    before = agent_config.Directory(agent_config.AgentConfig(hide_cmdline=True))
+    before = agent_config.ConfigDirectory(agent_config.AgentConfig(hide_cmdline=True))
     read = agent_config.read_directory(tmp_path, before)
     assert expected in read.problems[0]
     assert read.agent == before.agent

@@ -1,4 +1,4 @@
-"""How an agent begins and ends: flags, sockets, exit statuses, configuration."""
+"""Agent startup and shutdown: flags, sockets, exit statuses and configuration."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def _refused(*flags: str) -> str:
 
 @pytest.mark.case("cantal-02")
 def test_a_bad_value_is_one_line_and_exit_status_two(tmp_path: Path) -> None:
-    assert "`localhost` is no IP address" in _refused("--host", "localhost")
-    assert "`xyz` is no machine id" in _refused("--override-machine-id", "xyz")
+    assert "`localhost` is not an IP address" in _refused("--host", "localhost")
+    assert "`xyz` is not a machine id" in _refused("--override-machine-id", "xyz")
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -74,8 +74,8 @@ def test_a_bad_value_is_one_line_and_exit_status_two(tmp_path: Path) -> None:
         (("--interval", "199"), "200 to 60000"),
         (("--keep-history", "30s"), "1 minute to 24 hours"),
         (("--keep-history", "soon"), "length"),
-        (("--cluster-name", "a b"), "is no name"),
-        (("--join", "a:b:c"), "no usable port"),
+        (("--cluster-name", "a b"), "not a valid name"),
+        (("--join", "a:b:c"), "invalid port"),
         (("--frobnicate",), "unrecognized arguments"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Who may ask an agent, and who may change something."""
+"""Authentication and authorisation of the agent's API."""
 
 from __future__ import annotations
 

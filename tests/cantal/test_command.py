@@ -1,4 +1,4 @@
-"""`cantal`: what it prints, and how it ends."""
+"""Output and exit statuses of the `cantal` command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.cantal.cli_client import named, table
+from manor.cantal.cli_client import format_series, table
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.trust.tokens import make_token
 from tests.cantal.agent_runner import (
@@ -44,7 +44,7 @@ def test_no_name_can_write_to_the_terminal() -> None:
     """Every program of every node may call itself as it likes."""
     name = "\x1b]0;owned\x07"
     assert table(["NAME"], [[name]]) == "NAME\n\\x1b]0;owned\\x07"
-    assert named({"__name__": "x", "command": name}) == 'x{command="\\x1b]0;owned\\x07"}'
+    assert format_series({"__name__": "x", "command": name}) == 'x{command="\\x1b]0;owned\\x07"}'
 
 
 def _run(agent: Agent | str, *arguments: str, status: int = 0) -> tuple[str, str]:
@@ -74,7 +74,7 @@ def test_a_query_is_a_table(agents: list[Agent]) -> None:
 def test_a_range_is_a_line_with_a_sparkline(agents: list[Agent]) -> None:
     output, _ = _run(agents[0], "query", "node_load1", "--range", "10s", "--step", "1s")
     head, *rows = output.splitlines()
-    assert head.split() == ["SERIES", "LEAST", "MOST", "NOW"]
+    assert head.split() == ["SERIES", "MIN", "MAX", "NOW"]
     assert len(rows) == 3
     assert all(any(bar in row for bar in "▁▂▃▄▅▆▇█") for row in rows)
 
@@ -134,7 +134,7 @@ def test_peers_and_join(agents: list[Agent]) -> None:
     assert _run(agents[0], *patiently) == ("", "")
     assert json.loads(_run(agents[0], *patiently, "--json")[0])["state"] == "alive"
     _, error = _run(agents[0], "join", "--wait", "500ms", f"127.0.0.1:{free_port()}", status=1)
-    assert "has not answered" in error
+    assert "did not respond" in error
     _, error = _run(agents[0], "peers", "--forget", "nobody", status=1)
     assert "nobody" in error
 

@@ -1,4 +1,4 @@
-"""Programs that know Prometheus ask an agent, and notice no difference."""
+"""Compatibility with Prometheus API clients."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""cantal: what is going on, here and everywhere? Measures every 2 seconds, keeps an hour, finds peers by gossip.
+"""cantal: decentralised monitoring. Each agent collects metrics every 2 seconds, stores an hour of them, discovers its
+peers by gossip and serves PromQL for the whole cluster.
 
-This room never knows what is done with what it measured. Read `agent.py` first; `client.py` (publish) and
-`query_client.py` (ask) are the modules guests may import.
+Start with `agent.py`. `query_client.py` is the supported Python API, and the only module other tools import.
 """

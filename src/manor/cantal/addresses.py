@@ -1,7 +1,7 @@
-"""Network addresses as text: `1.2.3.4:22682`, `[fd00::1]:22682`; this machine's, and those somebody gave.
+"""Parse and format network addresses (`1.2.3.4:22682`, `[fd00::1]:22682`) and list this machine's.
 
-The interfaces are asked by one netlink dump, written out here: the library for it takes longer to import than the
-agent to start.
+Interfaces are read with a hand-built netlink dump, because importing a netlink library takes longer than starting the
+agent.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from manor.ports import CANTAL_PORT
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-ADDRESSES_MAX: Final = 16  # of one member
-PORT: Final = CANTAL_PORT  # where agents are, if nobody says otherwise
+ADDRESSES_MAX: Final = 16  # per member
+PORT: Final = CANTAL_PORT  # default agent port
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 
@@ -34,7 +34,7 @@ _REPLIES_MAX: Final = 256
 
 
 class BadAddress(ManorError):
-    """`1.2.3.4:99999`: no port; 1 to 65535 would be right"""
+    """A peer address is malformed or cannot be resolved."""
 
 
 def ip(text: str) -> IpAddress:
@@ -42,7 +42,7 @@ def ip(text: str) -> IpAddress:
 
 
 def join(host: str, port: int) -> str:
-    """An address as it is written everywhere; IPv4 addresses in IPv6 clothes lose them."""
+    """Format `IP:PORT` canonically. IPv4-mapped IPv6 addresses become plain IPv4."""
     address = ipaddress.ip_address(host.partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None)
     address = mapped if mapped is not None else address
@@ -56,11 +56,7 @@ def split(address: str) -> tuple[str, int]:
 
 
 def parse_target(text: str, default_port: int) -> tuple[str, int]:
-    """What somebody may write for a peer: `IP:PORT`, `[IPv6]:PORT`, `NAME:PORT`, or without the port.
-
-    Raises:
-        BadAddress: nothing of these.
-    """
+    """Parse a peer address: `IP:PORT`, `[IPv6]:PORT` or `NAME:PORT`, with an optional port. Raises BadAddress."""
     try:
         return str(ipaddress.ip_address(text)), default_port
     except ValueError:
@@ -69,17 +65,17 @@ def parse_target(text: str, default_port: int) -> tuple[str, int]:
         host, bracket, rest = text[1:].partition("]")
         port_text = rest[1:] if rest.startswith(":") else None
         if not bracket or (rest and port_text is None):
-            raise BadAddress(f"`{text}` is no address; `[IPv6]:PORT` would be right")
+            raise BadAddress(f"`{text}` is not a valid address; expected `[IPv6]:PORT`")
         _require_ip(host, text)
     else:
         host, colon, rest = text.partition(":")
         port_text = rest if colon else None
         if not _HOST_NAME.fullmatch(host):
-            raise BadAddress(f"`{text}` is no address; `IP:PORT`, `[IPv6]:PORT` or `NAME:PORT` would be right")
+            raise BadAddress(f"`{text}` is not a valid address; expected `IP:PORT`, `[IPv6]:PORT` or `NAME:PORT`")
     if port_text is None:
         return host, default_port
     if not (port_text.isascii() and port_text.isdigit() and 0 < int(port_text) < 65_536):
-        raise BadAddress(f"`{text}` has no usable port; 1 to 65535 would be right")
+        raise BadAddress(f"`{text}` has an invalid port; expected 1 to 65535")
     return host, int(port_text)
 
 
@@ -90,7 +86,7 @@ def _require_ip(host: str, text: str) -> None:
         raise BadAddress(f"`{text}` has no IPv6 address between the brackets") from None
 
 
-def announced(host: IpAddress, port: int, interfaces: Iterable[IpAddress]) -> tuple[str, ...]:
+def advertised_addresses(host: IpAddress, port: int, interfaces: Iterable[IpAddress]) -> tuple[str, ...]:
     """The addresses a node bound to `host` can be reached at: that one, or those of all interfaces for a wildcard."""
     if not host.is_unspecified:
         return (join(str(host), port),)
@@ -100,12 +96,8 @@ def announced(host: IpAddress, port: int, interfaces: Iterable[IpAddress]) -> tu
     return tuple(dict.fromkeys(join(str(address), port) for address in wanted))[:ADDRESSES_MAX]
 
 
-def of_interfaces() -> list[IpAddress]:
-    """All addresses of this machine, in the kernel's order.
-
-    Raises:
-        OSError: the kernel does not tell.
-    """
+def interface_addresses() -> list[IpAddress]:
+    """List this machine's addresses in kernel order. Raises OSError."""
     found: list[IpAddress] = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 0) as netlink:
         netlink.settimeout(2.0)
@@ -125,7 +117,7 @@ def _read_reply(reply: bytes, found: list[IpAddress]) -> bool:
             return True
         if kind == _RTM_NEWADDR:
             attributes = dict(_attributes(reply[at + 24 : at + length]))
-            packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)  # of a point-to-point link the own end
+            packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)  # IFA_LOCAL: our end of a tunnel
             if packed is not None:
                 found.append(ipaddress.ip_address(packed))
         at += length + 3 & ~3

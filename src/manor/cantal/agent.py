@@ -1,4 +1,4 @@
-"""cantal-agent: measure this machine, keep an hour of it, answer for the whole cluster. Start reading here."""
+"""Entry point of `cantal-agent`: parse the command line and run the agent."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ LEVELS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    from manor.cantal import agent_config  # asking for help needs none of this
+    from manor.cantal import agent_config  # deferred to keep --help fast
 
     if options.check_config:
         problems = agent_config.read_directory(options.config_dir).problems
@@ -65,30 +65,35 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     """Raises SystemExit: 0 for --help and --version, 2 for a bad flag, with one line on standard error."""
     parser = _Parser(
         prog="cantal-agent",
-        description="Measure this machine every two seconds, keep an hour of it, answer PromQL for the whole cluster.",
+        description="Collect this machine's metrics, store recent history and serve PromQL for the whole cluster.",
         add_help=False,
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("-p", "--port", type=_whole(1, 65_535), default=PORT, help="port of HTTP (TCP) and gossip (UDP) (22682)")
-    add("-h", "--host", type=_ip, default=_ip("127.0.0.1"), metavar="IP", help="address of both; an IP literal")
+    add("-p", "--port", type=_whole(1, 65_535), default=PORT, help="HTTP (TCP) and gossip (UDP) port (default: 22682)")
+    add("-h", "--host", type=_ip, default=_ip("127.0.0.1"), metavar="IP", help="address to listen on (127.0.0.1)")
     add("--bind-localhost", action="store_true", help="listen for HTTP on 127.0.0.1 and ::1 too")
-    add("-n", "--node-name", type=_name(253), metavar="NAME", help="value of label `instance` (the host name)")
-    add("-i", "--interval", type=_whole(200, 60_000), default=2_000, metavar="MS", help="between two readings (2000)")
-    add("--keep-history", type=_history, default=3_600_000, metavar="DURATION", help="span kept (1 hour)")
-    add("--cluster-name", type=_name(64), metavar="NAME", help="turns gossip on")
-    add("--join", type=_target, action="append", default=[], metavar="ADDRESS", help="an agent to get to know")
-    add("--advertise", type=_ip, action="append", default=[], metavar="IP", help="address others are told instead")
-    add("-d", "--storage-dir", type=Path, metavar="DIR", help="history, peers and identity survive restarts there")
-    add("-c", "--config-dir", type=Path, default=Path("/etc/cantal"), metavar="DIR", help="(/etc/cantal)")
-    add("--cluster-key-file", type=Path, metavar="FILE", help=f"({CLUSTER_KEY_FILE} if it is there)")
-    add("--api-token-file", type=Path, metavar="FILE", help=f"who may ask ({TOKENS_FILE} if it is there)")
+    add("-n", "--node-name", type=_name(253), metavar="NAME", help="the `instance` label (default: the host name)")
+    add("-i", "--interval", type=_whole(200, 60_000), default=2_000, metavar="MS", help="scan interval (default: 2000)")
+    add("--keep-history", type=_history, default=3_600_000, metavar="DURATION", help="retention (default: 1h)")
+    add("--cluster-name", type=_name(64), metavar="NAME", help="enable gossip with agents of this cluster")
+    add("--join", type=_target, action="append", default=[], metavar="ADDRESS", help="seed agent to join; repeatable")
+    add("--advertise", type=_ip, action="append", default=[], metavar="IP", help="address to announce to peers")
+    add("-d", "--storage-dir", type=Path, metavar="DIR", help="persist history, peers and machine id here")
+    add("-c", "--config-dir", type=Path, default=Path("/etc/cantal"), metavar="DIR", help="configuration (/etc/cantal)")
+    add(
+        "--cluster-key-file",
+        type=Path,
+        metavar="FILE",
+        help=f"key that authenticates nodes (default: {CLUSTER_KEY_FILE}, if it exists)",
+    )
+    add("--api-token-file", type=Path, metavar="FILE", help=f"API tokens (default: {TOKENS_FILE}, if it exists)")
     add("--hide-cmdline", action="store_true", help="show process names in place of command lines")
-    add("--override-machine-id", type=_machine_id, metavar="HEX", help="identity, for several agents on a machine")
-    add("--proc-root", type=Path, default=Path("/proc"), metavar="DIR")
-    add("--sys-root", type=Path, default=Path("/sys"), metavar="DIR")
-    add("--check-config", action="store_true", help="print every problem of the configuration, start nothing")
-    add("--log-level", choices=LEVELS, help="(MANOR_LOG, else info)")
+    add("--override-machine-id", type=_machine_id, metavar="HEX", help="use instead of /etc/machine-id")
+    add("--proc-root", type=Path, default=Path("/proc"), metavar="DIR", help="procfs mount point (default: /proc)")
+    add("--sys-root", type=Path, default=Path("/sys"), metavar="DIR", help="sysfs mount point (default: /sys)")
+    add("--check-config", action="store_true", help="validate the configuration and exit")
+    add("--log-level", choices=LEVELS, help="log verbosity (default: $MANOR_LOG, or info)")
     add("--version", action="version", version=VERSION)
     add("--help", action="help", help="show this and exit")
     options = parser.parse_args(argv)
@@ -100,7 +105,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> Any:
-        """One line, without the usage: it has thirty."""
+        """Print a one-line error without the long usage text."""
         self.exit(2, f"{self.prog}: {message}\n")
 
 
@@ -123,7 +128,7 @@ def _whole(low: int, high: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if text.isascii() and text.isdigit() and low <= int(text) <= high:
             return int(text)
-        return int(_fail(f"`{text}` is not possible; {low} to {high} would be right"))
+        return int(_fail(f"`{text}` is invalid; expected an integer from {low} to {high}"))
 
     return parse
 
@@ -132,14 +137,14 @@ def _ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     try:
         return ipaddress.ip_address(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"`{text}` is no IP address; one such as 192.168.1.2 would be right") from None
+        raise argparse.ArgumentTypeError(f"`{text}` is not an IP address, such as 192.168.1.2") from None
 
 
 def _name(longest: int) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if NAME.fullmatch(text) and len(text) <= longest:
             return text
-        return str(_fail(f"`{text}` is no name; 1 to {longest} characters of A-Z a-z 0-9 . _ - would be right"))
+        return str(_fail(f"`{text}` is not a valid name; use 1 to {longest} characters of A-Z a-z 0-9 . _ -"))
 
     return parse
 
@@ -154,7 +159,7 @@ def _history(text: str) -> int:
 
 def _machine_id(text: str) -> bytes:
     found = parse_machine_id(text)
-    return found if found is not None else bytes(_fail(f"`{text}` is no machine id; 32 hex digits would be right"))
+    return found if found is not None else bytes(_fail(f"`{text}` is not a machine id; use 32 hex digits"))
 
 
 def _target(text: str) -> str:

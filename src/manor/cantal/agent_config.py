@@ -1,4 +1,4 @@
-"""The configuration directory. A bad file is left out with its problems, and the agent runs on."""
+"""Load the configuration directory. An invalid file is reported and skipped; the agent keeps running."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from manor.cantal.collector import ScanOptions
-from manor.cantal.gossip.settings import GossipNumbers
+from manor.cantal.gossip.settings import GossipSettings
 from manor.cantal.integrations.runner import KINDS
-from manor.cantal.promql.syntax import BadQuery, compiled
+from manor.cantal.promql.syntax import BadQuery, compile_regex
 from manor.cantal.store.store import SERIES_MAX
 from manor.config.dialect import CANTAL
 from manor.config.errors import ConfigError
@@ -27,9 +27,9 @@ SILENT_SUFFIXES: Final = ("~", ".bak")
 def _pattern_problem(patterns: tuple[str, ...]) -> str | None:
     for pattern in patterns:
         try:
-            compiled(pattern)
+            compile_regex(pattern)
         except BadQuery:
-            return f"`{pattern}` is no pattern of RE2, which match the whole name; `veth.*` would be right"
+            return f"`{pattern}` is not a valid RE2 regular expression, such as `veth.*`"
     return None
 
 
@@ -64,29 +64,29 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     scan: ScanConfig = ScanConfig()
     series: SeriesConfig = SeriesConfig()
     query: QueryConfig = QueryConfig()
-    gossip: GossipNumbers = GossipNumbers()
+    gossip: GossipSettings = GossipSettings()
     http: HttpConfig = HttpConfig()
     hide_cmdline: bool = False
 
     def scan_options(self) -> ScanOptions:
-        """What the collector is told of all this."""
+        """Return the settings that the collector needs."""
         scan = self.scan
         return ScanOptions(
             scan.processes, scan.containers, scan.ignore_interfaces, scan.ignore_mounts, Path(scan.textfile_directory)
         )
 
 
-class Directory(msgspec.Struct, frozen=True):
-    """What a configuration directory holds."""
+class ConfigDirectory(msgspec.Struct, frozen=True):
+    """The parsed contents of the configuration directory."""
 
     agent: AgentConfig = AgentConfig()
-    exchange: dict[str, Any] = {}  # by the names of their files
+    exchange: dict[str, Any] = {}  # integration configs by file name
     problems: tuple[str, ...] = ()  # one line each, with file, line and column
 
 
-def read_directory(path: Path, previous: Directory | None = None) -> Directory:
-    """Read all files; of a bad one the previous content counts."""
-    previous = previous or Directory()
+def read_directory(path: Path, previous: ConfigDirectory | None = None) -> ConfigDirectory:
+    """Load all files. An invalid file keeps its `previous` contents."""
+    previous = previous or ConfigDirectory()
     agent, exchange = AgentConfig(), dict[str, Any]()
     problems: list[str] = []
     for file in _files(path):
@@ -97,21 +97,21 @@ def read_directory(path: Path, previous: Directory | None = None) -> Directory:
             elif kind is not None:
                 exchange[file.name] = load_file(file, kind, CANTAL).value
             else:
-                log.warning("config.unknown_file file=%s: no name of a configuration file", file)
+                log.warning("config.unknown_file file=%s: unrecognised file name, ignored", file)
         except ConfigError as error:
             problems += str(error).splitlines()
             if file.name == "agent.yaml":
                 agent = previous.agent
             elif file.name in previous.exchange:
                 exchange[file.name] = previous.exchange[file.name]
-    return Directory(agent, exchange, tuple(problems))
+    return ConfigDirectory(agent, exchange, tuple(problems))
 
 
 def _files(path: Path) -> Iterable[Path]:
     try:
         entries = sorted(path.iterdir())
     except OSError as error:
-        log.warning("config.no_directory path=%s reason=%s: going on with the defaults", path, error.strerror)
+        log.warning("config.no_directory path=%s reason=%s: using the defaults", path, error.strerror)
         return []
     return [
         one

@@ -1,4 +1,4 @@
-"""The running agent: what it is made of, in which order the parts start and stop, and what ends it."""
+"""The agent process: wires the components together and handles startup, reload (SIGHUP) and shutdown."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from typing import Any, Final
 
 from manor import VERSION
 from manor.cantal import addresses, agent_config
-from manor.cantal.api import OwnApi
+from manor.cantal.api import AgentApi
 from manor.cantal.collector import Collector, CollectorOptions, Sample
 from manor.cantal.fanout.cluster import Cluster, Identity
 from manor.cantal.fanout.node import Worker
 from manor.cantal.gossip.transport import open_socket
-from manor.cantal.integrations.runner import Exchange
+from manor.cantal.integrations.runner import Integrations
 from manor.cantal.machine_id import read_machine_id
 from manor.cantal.membership import Membership
 from manor.cantal.prometheus_api import PrometheusApi
@@ -37,19 +37,19 @@ from manor.trust.tokens import TOKENS_FILE, Tokens
 
 log = logging.getLogger(__name__)
 
-BIND_WITHIN_S: Final = 5.0  # an address that does not exist yet may come
+BIND_WITHIN_S: Final = 5.0  # the address may not be configured yet at boot
 BIND_AGAIN_S: Final = 0.2
 STOP_WITHIN_S: Final = 4.5
 BODY_BYTES_MAX: Final = 1 << 20
 WATCH_EVERY_S: Final = 1.0
-AT_START: Final = ("gossip", "scan", "series")  # parts of agent.yaml that a hangup does not change
+AT_START: Final = ("gossip", "scan", "series")  # sections of agent.yaml that need a restart
 
 EXIT_USAGE: Final = 2
 EXIT_NETWORK: Final = 83
 
 
 class CannotStart(ManorError):
-    """cannot bind 0.0.0.0:22682: address in use"""
+    """Startup failed, for example because the port is in use."""
 
     exit_status = EXIT_USAGE
 
@@ -88,10 +88,10 @@ class AgentProcess:
         self._tasks: list[asyncio.Task[Any]] = []
         self._end: asyncio.Future[int]
 
-    # -- life ----------------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     async def run(self) -> int:
-        """Until a signal or the death of a part. Raises CannotStart: an address cannot be bound."""
+        """Run until a signal arrives or a component crashes. Raises CannotStart if an address cannot be bound."""
         loop = asyncio.get_running_loop()
         self._end = loop.create_future()
         self._warn_if_open()
@@ -107,7 +107,7 @@ class AgentProcess:
             keys=self._peer_keys,
             processes=self._processes,
         )
-        self._exchange = Exchange(self._collector.store, self._options.interval)
+        self._exchange = Integrations(self._collector.store, self._options.interval)
         self._service = self._make_service()
         try:
             await self._bind()
@@ -183,9 +183,9 @@ class AgentProcess:
         if self._options.host.is_loopback or self._keys is not None:
             return
         if self._tokens is None:
-            log.warning("agent.open host=%s: everybody who reaches it may ask and change", self._options.host)
+            log.warning("agent.open host=%s: the API is exposed without authentication", self._options.host)
         elif self._options.cluster_name is not None:
-            log.warning("agent.no_key: with tokens but without a cluster key nodes cannot ask each other")
+            log.warning("agent.no_key: with tokens but without a cluster key nodes cannot query each other")
 
     # -- HTTP ----------------------------------------------------------------------------------------------------------
 
@@ -200,7 +200,7 @@ class AgentProcess:
             open_to_loopback=True,
             manners=FORGIVING,
         )
-        OwnApi(
+        AgentApi(
             self._collector,
             self._cluster,
             membership=lambda: self._membership,
@@ -229,7 +229,7 @@ class AgentProcess:
     # -- sockets -------------------------------------------------------------------------------------------------------
 
     async def _bind(self) -> None:
-        """HTTP and, with a cluster name, gossip; an address that does not exist yet is waited for."""
+        """Bind HTTP and, in a cluster, gossip. Retries while the address is unavailable."""
         options = self._options
         hosts = [options.host]
         if options.bind_localhost:
@@ -284,24 +284,25 @@ class AgentProcess:
         if options.advertise:
             return tuple(addresses.join(str(ip), options.port) for ip in options.advertise)
         try:
-            interfaces = addresses.of_interfaces()
+            interfaces = addresses.interface_addresses()
         except OSError as error:
             log.warning("gossip.no_interfaces reason=%s", error.strerror)
             interfaces = []
-        return addresses.announced(options.host, options.port, interfaces)
+        return addresses.advertised_addresses(options.host, options.port, interfaces)
 
     # -- SIGHUP --------------------------------------------------------------------------------------------------------
 
     def _reload(self) -> None:
-        """Each file for itself: a bad one keeps its old setting and does not keep the others from being read."""
+        """Reload configuration, keys and tokens independently. An invalid file keeps its previous settings."""
         self._directory = agent_config.read_directory(self._options.config_dir, self._directory)
         self._tell_problems()
         self._exchange.use(self._directory.exchange)
         agent = self._directory.agent
         if later := [name for name in AT_START if getattr(agent, name) != getattr(self._begun_with, name)]:
-            log.warning("agent.restart_needed for=%s: what agent.yaml says of it counts from then on", ",".join(later))
+            log.warning("agent.restart_needed for=%s: these settings apply after a restart", ",".join(later))
         self._service.allowed_hosts = frozenset(name.lower() for name in self._host_names())
-        for reload in (self._reload_keys, self._reload_tokens):
+        reloads: tuple[Callable[[], None], ...] = (self._reload_keys, self._reload_tokens)
+        for reload in reloads:
             try:
                 reload()
             except ManorError as error:
@@ -313,13 +314,13 @@ class AgentProcess:
             return
         self._keys = ClusterKeys.read(self._options.cluster_key_file)
         assert self._service.verifier is not None, "there has been a key from the start"
-        self._service.verifier.take_keys(self._keys.purpose("peer"))  # with the requests that it has seen
+        self._service.verifier.take_keys(self._keys.purpose("peer"))  # keeps its replay window
         if self._membership is not None:
             self._membership.set_keys(self._keys.purpose("gossip"))
 
     def _reload_tokens(self) -> None:
         if self._options.api_token_file is None and TOKENS_FILE.exists():
-            self._options.api_token_file = TOKENS_FILE  # it came after the start
+            self._options.api_token_file = TOKENS_FILE  # created after startup
         if self._options.api_token_file is not None:
             self._service.tokens = Tokens.read(self._options.api_token_file)
 
@@ -327,7 +328,7 @@ class AgentProcess:
         for problem in self._directory.problems:
             log.warning("config.problem %s", problem)
 
-    # -- what is known -------------------------------------------------------------------------------------------------
+    # -- status and self-monitoring ------------------------------------------------------------------------------------
 
     def _processes(self) -> dict[str, Any]:
         scanner = self._collector.scanner
@@ -380,7 +381,7 @@ class AgentProcess:
         }
 
     def _own_samples(self) -> Iterable[Sample]:
-        """Called in the scan thread, which only reads."""
+        """Yield the agent's own metrics. Runs in the scan thread, so it must not modify state."""
         job = {"job": "cantal"}
         for result, count in sorted(self._worker.counts.items()):
             yield labels_of("cantal_queries_total", job, result=result), float(count)
@@ -416,6 +417,3 @@ def _boot_time_s() -> float:
 def _resident_bytes() -> int:
     with open("/proc/self/statm", encoding="ascii") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-__all__ = ["AgentProcess", "Callable"]

@@ -1,4 +1,4 @@
-"""The agent's own HTTP resources: `/v1/...` and `/metrics`. Prometheus's are in `prometheus_api.py`."""
+"""The agent's native HTTP API: `/v1/...` and `/metrics`. See `prometheus_api.py` for `/api/v1/...`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from manor import VERSION
 from manor.cantal import exposition
 from manor.cantal.addresses import BadAddress
 from manor.cantal.collector import Collector
-from manor.cantal.compression import Damaged
+from manor.cantal.compression import CorruptData
 from manor.cantal.fanout.cluster import Cluster
-from manor.cantal.fanout.messages import CONTENT_TYPE, PATH, QUESTION_BYTES_MAX, Question, decode_question, encode
+from manor.cantal.fanout.messages import CONTENT_TYPE, PATH, QUESTION_BYTES_MAX, NodeRequest, decode_request, encode
 from manor.cantal.membership import Membership, NoSuchMember
-from manor.cantal.promql.diagnostics import OutOfTime
-from manor.cantal.promql.engine import Answer, Evaluation, Steps
-from manor.cantal.promql.syntax import NAME, BadQuery, Matcher, Matching, Selector, parse
+from manor.cantal.promql.diagnostics import QueryTimeout
+from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
+from manor.cantal.promql.syntax import BadQuery, Matcher, Matching, Selector, parse
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -32,8 +32,8 @@ PROCESSES_WITHIN_S: Final = 5.0
 OF_PROCESSES: Final = Matcher("job", Matching.UNEQUAL, "process")
 
 
-class OwnApi:
-    """What a node says of itself and its cluster."""
+class AgentApi:
+    """Handlers for status, health checks, membership and node-to-node requests."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class OwnApi:
     def health(self, _: Request) -> dict[str, Any]:
         age_ms, interval_ms = self._collector.scan_age_ms(), self._collector.options.interval_ms
         if age_ms > 3 * interval_ms + 5_000:
-            text = f"the last scan ended {age_ms / 1000:.0f} s ago; one every {interval_ms / 1000:g} s would be right"
+            text = f"the last scan ended {age_ms / 1000:.0f} s ago; expected one every {interval_ms / 1000:g} s"
             raise HttpProblem(503, text)
         return {"ok": True}
 
@@ -82,10 +82,10 @@ class OwnApi:
         membership = self._in_cluster()
         body = request.json()
         if not isinstance(body, dict) or not isinstance(body.get("address"), str):
-            raise HttpProblem(400, 'the body has no `address`; `{"address": "IP:PORT"}` would be right')
+            raise HttpProblem(400, 'the body has no `address`; expected `{"address": "IP:PORT"}`')
         wait_ms = body.get("wait", 0)
         if not isinstance(wait_ms, int) or isinstance(wait_ms, bool) or not 0 <= wait_ms <= WAIT_MS_MAX:
-            raise HttpProblem(400, f"`wait` is no possible time; milliseconds from 0 to {WAIT_MS_MAX} would be right")
+            raise HttpProblem(400, f"invalid `wait`; expected 0 to {WAIT_MS_MAX} milliseconds")
         try:
             found = await membership.join(body["address"], wait_ms / 1000)
         except BadAddress as error:
@@ -99,7 +99,7 @@ class OwnApi:
         try:
             member = bytes.fromhex(request.parameters["id"])
         except ValueError as error:
-            raise HttpProblem(400, "this is no id; 32 hex digits would be right") from error
+            raise HttpProblem(400, "invalid machine id; expected 32 hex digits") from error
         try:
             membership.remove(member)
         except ValueError as error:
@@ -113,32 +113,32 @@ class OwnApi:
         return membership
 
     async def node_query(self, request: Request) -> Response:
-        """Another node asks; with a cluster key only who has it, and only that node can read the answer."""
+        """Serve another node's request. With a cluster key it must be signed, and the response is encrypted."""
         keys, nonce = self._keys(), b""
         if keys is not None:
             if request.identity is None or request.identity.role != "node":
-                raise HttpProblem(401, "nodes ask with a signed request; both need the same cluster key")
+                raise HttpProblem(401, "node requests must be signed; both nodes need the same cluster key")
             nonce = bytes.fromhex(request.headers["Authorization"].split(":")[1])
         try:
-            question = decode_question(request.body)
-        except Damaged as error:
+            question = decode_request(request.body)
+        except CorruptData as error:
             raise HttpProblem(400, str(error)) from error
         if question.version != 1:
-            raise HttpProblem(400, f"questions of version {question.version} are unknown to cantal {VERSION}")
+            raise HttpProblem(400, f"request version {question.version} is not supported by cantal {VERSION}")
         try:
             answer = await self._cluster.answer(question)
-        except OutOfTime as error:
+        except QueryTimeout as error:
             raise HttpProblem(503, str(error)) from error
         body = await asyncio.to_thread(lambda: encode(answer) if keys is None else keys.seal(nonce, encode(answer)))
         return Response(body=body, content_type=CONTENT_TYPE, headers={"Content-Encoding": "identity"})
 
     async def processes(self, request: Request) -> Response:
-        """Of this node, or of another one by its name."""
+        """List the processes of this node, or of the node named by `?node=`."""
         name, own = request.query.get("node"), self._status()["name"]
         if name in (None, own):
             found = await asyncio.to_thread(self._processes)
         else:
-            question = Question(kind="processes")
+            question = NodeRequest(kind="processes")
             answers, missing = await self._cluster.collect(question, lambda one: one == name, PROCESSES_WITHIN_S)
             if missing:
                 raise HttpProblem(503, f"{name}: {missing[0].reason}")
@@ -150,7 +150,7 @@ class OwnApi:
     # -- /metrics ------------------------------------------------------------------------------------------------------
 
     def metrics(self, request: Request) -> Response:
-        """The newest value of every series of this node that is still measured."""
+        """Expose the latest value of each of this node's live series."""
         openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
         wanted = [text for name, text in parse_qsl(request.query_string) if name == "match[]"]
         try:
@@ -160,7 +160,7 @@ class OwnApi:
         found: dict[Any, float] = {}
         for selector in selectors:
             if not isinstance(selector, Selector) or selector.range_ms is not None:
-                raise HttpProblem(400, "`match[]` is no series selector")
+                raise HttpProblem(400, "`match[]` is not a series selector")
             found |= _newest(self._collector, selector)
         meanings = dict(self._collector.store.table.meanings)
         body = exposition.write(found.items(), meanings, openmetrics=openmetrics)
@@ -169,10 +169,7 @@ class OwnApi:
 
 def _newest(collector: Collector, selector: Selector) -> dict[Any, float]:
     now = int(time.time() * 1000)
-    answer: Answer = Evaluation(collector.store.view(), Steps(now, now), subquery_step_ms=1000).answer(selector)
+    answer: QueryResult = Evaluation(collector.store.view(), Steps(now, now), subquery_step_ms=1000).answer(selector)
     vector: Any = answer.value
     pairs: Iterable[tuple[Any, float]] = zip(vector.labels, vector.values[:, 0].tolist(), strict=True)
     return {tuple(pair for pair in labels if pair[0] != "instance"): value for labels, value in pairs}
-
-
-__all__ = ["NAME", "OwnApi"]

@@ -1,4 +1,4 @@
-"""Whom the commands ask, and how they show what was said."""
+"""HTTP client and output formatting for the `cantal` command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BARS: Final = "▁▂▃▄▅▆▇█"
 
 
 class Agent:
-    """Whom a command asks. Warnings of answers go to standard error."""
+    """The agent that a command talks to. Query warnings are printed to standard error."""
 
     def __init__(self, options: argparse.Namespace, reach: Callable[[str], Client] | None = None) -> None:
         file: Path | None = options.token_file
@@ -58,13 +58,13 @@ class Agent:
             return replace(self._client, signer=signer).send(method, path, body)
 
     def has_shown(self, document: Any) -> bool:
-        """Writes the document if answers are wanted as they came."""
+        """Print the raw document and return True if `--json` was given."""
         if self._as_json:
             print(json.dumps(document))
         return self._as_json
 
     def prometheus(self, path: str, arguments: Sequence[tuple[str, str]]) -> Any:
-        """`data` of an answer; None if it was asked for as it came, which is then written."""
+        """Call the Prometheus API and return `data`. With `--json`, print the response and return None."""
         form = urlencode(arguments).encode()
         answer = self._client.ask("POST", f"/api/v1/{path}", form, headers=FORM)
         if "error" in answer.problem:
@@ -78,11 +78,11 @@ class Agent:
         return document["data"]
 
 
-# -- how things are shown ----------------------------------------------------------------------------------------------
+# -- output formatting -------------------------------------------------------------------------------------------------
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Columns as wide as they need to be, the last one as long as it is."""
+    """Format rows as aligned columns."""
     lines = [list(map(visible, line)) for line in (head, *rows)]
     widths = [max(len(line[i]) for line in lines) for i in range(len(head))]
     return "\n".join(
@@ -90,7 +90,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     )
 
 
-def named(labels: Mapping[str, str]) -> str:
+def format_series(labels: Mapping[str, str]) -> str:
     """`up{instance="alpha",job="node"}`"""
     pairs = ",".join(f'{name}="{visible(text)}"' for name, text in labels.items() if name != "__name__")
     return labels.get("__name__", "") + (f"{{{pairs}}}" if pairs or "__name__" not in labels else "")

@@ -1,7 +1,7 @@
-"""The clocks of a machine, and when to measure: the only place of the collector that knows real time.
+"""Clocks and the scan schedule.
 
-Ticks are multiples of the interval of the wall clock, whatever somebody does to that clock; their times are strictly
-increasing. The clock since boot tells whether the wall clock was set: their difference then jumps.
+Scans (ticks) are due at multiples of the interval on the wall clock, and their timestamps strictly increase. A wall
+clock step is detected as a jump in its offset from the boot clock.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from typing import Final, Protocol
 
 
 class Clocks(Protocol):
-    """What a collector asks. A test has its own."""
+    """The collector's time source; replaced in tests."""
 
     def wall_ms(self) -> int: ...
 
     def boot_ms(self) -> int:
-        """Since boot, suspended time too; nobody can set it."""
+        """Monotonic time since boot, including suspend."""
         ...
 
     def wait(self, until: threading.Event, ms: int) -> bool:
-        """True if the event came."""
+        """Wait for the event; return False on timeout."""
         ...
 
 
 class RealClocks:
-    """This machine's."""
+    """The system clocks."""
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
@@ -38,12 +38,12 @@ class RealClocks:
         return until.wait(ms / 1000)
 
 
-DRIFT_MS: Final = 250  # between two looks; more is no drift but a step (adjtimex slews by half a ms a second)
+DRIFT_MS: Final = 250  # a larger change between checks is a step (adjtimex slews 0.5 ms per second)
 WAITED_OUT_MS: Final = 10_000  # after a step back of at most this, ticks wait until the time has caught up
 
 
 class TickClock:
-    """The rhythm of one collector. Times in ms."""
+    """Schedules a collector's ticks. Times are in ms."""
 
     def __init__(self, interval_ms: int, last_tick: int = 0) -> None:
         self.interval_ms = interval_ms
@@ -54,9 +54,9 @@ class TickClock:
         self._first = 0  # the tick to begin with, once it is chosen
 
     def observe(self, wall: int, boot: int) -> int:
-        """Look at both clocks. The step by which all stored ticks are to be moved now; mostly 0.
+        """Detect a wall clock step and return the amount by which to shift stored timestamps, usually 0.
 
-        A small step back is waited out, a small one forward leaves a gap: no tick is moved for them.
+        Small steps shift nothing: a backward one delays the next tick, a forward one leaves a gap.
         """
         difference = wall - boot
         step = 0 if self._difference is None else difference - self._difference
@@ -69,7 +69,7 @@ class TickClock:
         return step
 
     def due(self, wall: int) -> int:
-        """When the next pass starts (a multiple of the interval): now, if it is at most `wall`."""
+        """Return when the next scan is due: a multiple of the interval, possibly already past."""
         earliest = (self.last_tick // self.interval_ms + 1) * self.interval_ms
         if not self._begun:
             self._first = self._first or -(-wall // self.interval_ms) * self.interval_ms
@@ -77,7 +77,7 @@ class TickClock:
         return max(earliest, wall // self.interval_ms * self.interval_ms)
 
     def started(self, tick: int) -> None:
-        """A pass starts for this tick."""
+        """Record the start of a scan."""
         if self._begun:
             self.skipped += max(0, (tick - self.last_tick) // self.interval_ms - 1)
         self._begun = True

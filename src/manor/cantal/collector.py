@@ -1,4 +1,4 @@
-"""The collector: one thread that measures at every tick, and the store it fills.
+"""The collector: a thread that scans all metric sources at every tick and appends to the store.
 
 All methods may be called from any thread. A second thread, `storage`, seals full chunks and writes them to disk.
 """
@@ -20,20 +20,20 @@ import re2
 from manor import VERSION
 from manor.cantal.clocks import Clocks, RealClocks, TickClock
 from manor.cantal.promql.arrays import Labels
-from manor.cantal.sources.app_metrics import Limits, Programs
+from manor.cantal.sources.app_metrics import AppMetrics, Limits
 from manor.cantal.sources.containers import Containers
 from manor.cantal.sources.hardware import Hardware
 from manor.cantal.sources.machine import MACHINE, net_dev_source
 from manor.cantal.sources.processes import Processes
-from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, Feed, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, SeriesWriter, SourceReader, Tick
 from manor.cantal.store.directory import StorageDirectory
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import SERIES_MAX, Store
 from manor.kernel import process
 
-SAVED_EVERY_MS: Final = 60_000  # so much may be lost by `kill -9` at most
-SAVED_EVERY_TICKS: Final = 30  # the same at the usual interval; with a shorter one less is lost
-LOOKED_AT_CLOCKS_EVERY_MS: Final = 1_000  # while waiting for a tick that a step of the clock has made far away
+SAVED_EVERY_MS: Final = 60_000  # bounds data loss on `kill -9`
+SAVED_EVERY_TICKS: Final = 30  # saves more often when the interval is short
+LOOKED_AT_CLOCKS_EVERY_MS: Final = 1_000  # a clock step may have moved the next tick far away
 STOPPED_WITHIN_S: Final = 4.0
 FAULTS_LOGGED_EVERY: Final = 1_800  # once an hour at the usual interval
 EXIT_STORAGE_DIED: Final = 81
@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ScanOptions:
-    """`scan.*` of agent.yaml; whoever reads that file has checked the ranges."""
+    """The validated `scan.*` settings of agent.yaml."""
 
     processes: int = 200
     containers: int = 500
@@ -56,7 +56,7 @@ class ScanOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectorOptions:
-    """Paths, rhythm, and what to look at."""
+    """Collector settings."""
 
     node_name: str = "node"
     interval_ms: int = 2_000
@@ -65,31 +65,31 @@ class CollectorOptions:
     proc_root: Path = Path("/proc")
     sys_root: Path = Path("/sys")
     program_limits: Limits = field(default_factory=Limits)
-    storage_dir: Path | None = None  # made, locked and used if given
+    storage_dir: Path | None = None  # created and locked if given
     scan: ScanOptions = field(default_factory=ScanOptions)
 
 
 class Scanner:
-    """All sources of one machine: one pass asks each. Blocking; lives in the scan thread."""
+    """Reads all metric sources of the machine. Blocking; runs in the scan thread."""
 
     def __init__(self, options: CollectorOptions) -> None:
         scan = options.scan
         proc, fds = options.proc_root, Descriptors()
         interfaces, mounts = _any_of(scan.ignore_interfaces), _any_of(scan.ignore_mounts)
         rows = (*MACHINE, net_dev_source(interfaces))
-        self.machine = [Feed(row, os.fspath(proc), fds, {"job": "node"}, i) for i, row in enumerate(rows)]
+        self.machine = [SourceReader(row, os.fspath(proc), fds, {"job": "node"}, i) for i, row in enumerate(rows)]
         self.hardware = Hardware(
             proc, options.sys_root, scan.textfile_directory, ignored_interface=interfaces, ignored_mount=mounts
         )
         self.containers = Containers(proc, options.sys_root, fds, scan.containers)
         self.processes = Processes(proc, fds, scan.processes)
-        self.programs = Programs(proc, fds, options.program_limits)
+        self.programs = AppMetrics(proc, fds, options.program_limits)
         self.own: list[Callable[[], Iterable[Sample]]] = []
-        self.others: list[Callable[[Tick], None]] = []  # whoever else has samples
+        self.others: list[Callable[[Tick], None]] = []  # additional sources
         self.errors: Counter[str] = Counter()  # by source
         self.boot_time_s = 0.0
         self._proc = proc
-        self._own = Outlet()
+        self._own = SeriesWriter()
         self._own_columns = NO_COLUMNS
 
     def scan(self, tick: Tick) -> None:
@@ -105,7 +105,7 @@ class Scanner:
         self._guarded("own", lambda: self._scan_own(tick))
 
     def _guarded(self, name: str, scan: Callable[[], None]) -> None:
-        """A fault in one source must not cost the others their tick."""
+        """Run one source, logging its exceptions so that the other sources still run."""
         try:
             scan()
         except Exception:
@@ -132,7 +132,7 @@ class Scanner:
         self._own.put(tick, self._own_columns, np.array([value for _, value in found], np.float64))
 
     def _read_boot_time(self, tick: Tick) -> None:
-        """It moves only when the clock is set, and /proc/stat is long on large machines."""
+        """Refresh the boot time occasionally: it changes only on a clock step, and /proc/stat can be large."""
         if tick.number % 30 == 1:
             text = (self._proc / "stat").read_text()
             self.boot_time_s = next(float(line[6:]) for line in text.splitlines() if line.startswith("btime "))
@@ -177,10 +177,10 @@ class Collector:
         self._ticked = threading.Event()
         self._threads: tuple[threading.Thread, ...] = ()
 
-    # -- life ----------------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def start(self, on_death: Callable[[int, BaseException], None] = lambda _status, _error: None) -> None:
-        """Begin to measure, the first tick now. `on_death` hears the exit status when a thread dies unexpectedly."""
+        """Start the threads. `on_death` is called with an exit status if one of them crashes."""
         self._on_death = on_death
         self._threads = (
             threading.Thread(target=self._run, args=("scan", self._scan_forever, EXIT_SCAN_DIED), daemon=True),
@@ -190,7 +190,7 @@ class Collector:
             thread.start()
 
     def stop(self) -> None:
-        """End the threads and save what is to be saved. Returns within 5 s; calling twice is fine."""
+        """Stop the threads and flush history to disk. Idempotent; returns within 5 s."""
         if self._stopping.is_set():
             return
         self._stopping.set()
@@ -207,12 +207,12 @@ class Collector:
         return self._clocks.boot_ms() - self._last_completed
 
     def missing_permissions(self) -> list[str]:
-        """What cannot be seen without more rights; empty for root."""
+        """List what cannot be collected without root."""
         if os.geteuid() == 0:
             return []
         return [
-            "environments of other users' processes, so their numbers",
-            "what other users' processes read and write",
+            "environments of other users' processes, and so their application metrics",
+            "disk I/O of other users' processes",
         ]
 
     # -- the scan thread -----------------------------------------------------------------------------------------------
@@ -232,7 +232,7 @@ class Collector:
                 self._clocks.wait(self._stopping, min(wait_ms, LOOKED_AT_CLOCKS_EVERY_MS))
 
     def step(self) -> int:
-        """Measure if it is time to. Returns how long there is nothing to do, ms; 0 after a pass."""
+        """Scan if a tick is due. Returns the ms until the next tick, or 0 after a scan."""
         wall = self._clocks.wall_ms()
         moved = self.tick_clock.observe(wall, self._clocks.boot_ms())
         if moved:

@@ -1,4 +1,4 @@
-"""cantal: ask an agent about the cluster. Start reading here; `cantal top` has a file of its own."""
+"""Entry point of the `cantal` command. `cantal top` is in `top.py`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from manor import VERSION
-from manor.cantal.cli_client import DEFAULT_TOKEN_FILE, DEFAULT_URL, Agent, named, sparkline, table
+from manor.cantal.cli_client import DEFAULT_TOKEN_FILE, DEFAULT_URL, Agent, format_series, sparkline, table
 from manor.config.errors import ManorError
 from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection
 from manor.ports import CANTAL_PORT
 
-POINTS: Final = 60  # of a sparkline
+POINTS: Final = 60  # per sparkline
 
 
 def main(
@@ -52,13 +52,15 @@ def main(
 def _parser(*, names: bool) -> argparse.ArgumentParser:
     common = argparse.ArgumentParser(add_help=False)
     whom = common.add_mutually_exclusive_group()
-    whom.add_argument("--url", default=os.environ.get("CANTAL_URL"), help=f"of the agent ({DEFAULT_URL})")
+    whom.add_argument(
+        "--url", default=os.environ.get("CANTAL_URL"), help=f"agent to query (default: $CANTAL_URL, or {DEFAULT_URL})"
+    )
     if names:
-        text = "a cluster that `manor setup` keeps, or USER@HOST of a node, by `ssh`"
+        text = "connect over SSH to a cluster saved by `manor setup`, or to USER@HOST"
         whom.add_argument("--cluster", metavar="NAME", help=text)
-    common.add_argument("--token-file", type=Path, metavar="FILE", help=f"({DEFAULT_TOKEN_FILE} if it is there)")
-    common.add_argument("--json", action="store_true", help="the agent's answer as it came")
-    parser = argparse.ArgumentParser(prog="cantal", description="What is going on, here and everywhere?")
+    common.add_argument("--token-file", type=Path, metavar="FILE", help=f"API token (default: {DEFAULT_TOKEN_FILE})")
+    common.add_argument("--json", action="store_true", help="print the raw JSON response")
+    parser = argparse.ArgumentParser(prog="cantal", description="Query a cluster's metrics, alerts and members.")
     parser.add_argument("--version", action="version", version=VERSION)
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
 
@@ -67,23 +69,23 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
         added.set_defaults(run=run)
         return added
 
-    top = command("top", _top, "what uses the cluster now")
-    top.add_argument("--node", metavar="NAME", help="only this node")
-    top.add_argument("--processes", action="store_true", help="processes instead of containers")
-    top.add_argument("--once", action="store_true", help="one table and end")
+    top = command("top", _top, "show CPU and memory usage by container")
+    top.add_argument("--node", metavar="NAME", help="show only this node")
+    top.add_argument("--processes", action="store_true", help="show processes instead of containers")
+    top.add_argument("--once", action="store_true", help="print one table and exit")
     ask = command("query", query, "evaluate PromQL for the whole cluster")
-    ask.add_argument("promql")
-    ask.add_argument("--at", type=_moment, metavar="TIME", help="seconds since 1970, or how long ago: `5m`")
-    ask.add_argument("--range", type=parse_duration, metavar="DURATION", help="the last 10m, say, as sparklines")
-    ask.add_argument("--step", type=parse_duration, metavar="DURATION", help=f"(1/{POINTS} of the range)")
-    listed = command("series", series, "which series there are")
-    listed.add_argument("selectors", nargs="*", metavar="SELECTOR", help='such as `up` or `{job="node"}`')
-    known = command("peers", peers, "who belongs to the cluster")
-    known.add_argument("--forget", metavar="NAME", help="a dead or left node, everywhere")
-    known.add_argument("--leave", action="store_true", help="take the asked node out of the cluster")
-    told = command("join", join, "tell the agent of another one")
+    ask.add_argument("promql", help="the PromQL expression")
+    ask.add_argument("--at", type=_moment, metavar="TIME", help="evaluation time: Unix seconds, or an age like `5m`")
+    ask.add_argument("--range", type=parse_duration, metavar="DURATION", help="plot this period, such as `10m`")
+    ask.add_argument("--step", type=parse_duration, metavar="DURATION", help=f"resolution (default: range/{POINTS})")
+    listed = command("series", series, "list metrics, or the series that match selectors")
+    listed.add_argument("selectors", nargs="*", metavar="SELECTOR", help='series selector, like `{job="node"}`')
+    known = command("peers", peers, "list the cluster's members")
+    known.add_argument("--forget", metavar="NAME", help="remove a dead or left node from the cluster")
+    known.add_argument("--leave", action="store_true", help="make the queried node leave the cluster")
+    told = command("join", join, "join the cluster of another agent")
     told.add_argument("address", metavar="ADDRESS", help="HOST, HOST:PORT or [IPv6]:PORT")
-    told.add_argument("--wait", type=parse_duration, default=5.0, metavar="DURATION", help="for its answer (5s)")
+    told.add_argument("--wait", type=parse_duration, default=5.0, metavar="DURATION", help="time to wait (default: 5s)")
     return parser
 
 
@@ -112,7 +114,7 @@ def query(options: argparse.Namespace, agent: Agent) -> int:
         print(found[1])
     elif data["resultType"] == "matrix":
         for one in found:
-            print(f"{named(one['metric'])}\n" + "\n".join(f"  {at} {value}" for at, value in one["values"]))
+            print(f"{format_series(one['metric'])}\n" + "\n".join(f"  {at} {value}" for at, value in one["values"]))
     elif found:
         names = list(dict.fromkeys(name for one in found for name in one["metric"]))
         rows = [[*(one["metric"].get(name, "") for name in names), one["value"][1]] for one in found]
@@ -131,9 +133,13 @@ def _query_range(options: argparse.Namespace, agent: Agent) -> int:
     for one in data["result"]:
         values = [float(value) for _, value in one["values"]]
         rows.append(
-            [named(one["metric"]), sparkline(values), *(f"{v:.6g}" for v in (min(values), max(values), values[-1]))]
+            [
+                format_series(one["metric"]),
+                sparkline(values),
+                *(f"{v:.6g}" for v in (min(values), max(values), values[-1])),
+            ]
         )
-    print(table(["SERIES", "", "LEAST", "MOST", "NOW"], rows))
+    print(table(["SERIES", "", "MIN", "MAX", "NOW"], rows))
     return 0
 
 
@@ -141,7 +147,7 @@ def series(options: argparse.Namespace, agent: Agent) -> int:
     if options.selectors:
         data = agent.prometheus("series", [("match[]", text) for text in options.selectors])
         for one in data or ():
-            print(named(one))
+            print(format_series(one))
         return 0
     data = agent.prometheus("metadata", [])
     if data is None:
@@ -187,7 +193,7 @@ def join(options: argparse.Namespace, agent: Agent) -> int:
     answer = agent.send("POST", "/v1/join", {"address": options.address, "wait": round(options.wait * 1000)})
     if not agent.has_shown(answer) and answer.get("state") == "unanswered":
         raise ManorError(
-            f"{options.address} has not answered within {format_duration(options.wait)}; the agent goes on trying"
+            f"{options.address} did not respond within {format_duration(options.wait)}; the agent keeps retrying"
         )
     return 0
 

@@ -1,8 +1,8 @@
-"""Samples made small without loss: in memory, in files, and on their way to another node.
+"""Lossless sample compression, used in memory, on disk and between nodes.
 
-Most numbers are whole, or decimal fractions such as 12.34 seconds. A column in which all are becomes whole numbers and
-a power of ten; others stay the bits they are. Then the differences along time, with the sign in the lowest bit, so that
-small ones have few bytes; the bytes of equal weight side by side; zstd. An absent sample repeats the one before it.
+Most values are integers or short decimals. Such a column is scaled to integers by a power of ten; other columns keep
+their float bits. Values are then delta and zigzag encoded, split into byte planes and compressed with zstd. An absent
+sample repeats its predecessor.
 
     4, 4 bytes         ticks, columns, little endian
     1 byte             which planes follow: bit 0 for the least significant
@@ -31,27 +31,27 @@ UNPACKED_BYTES_MAX: Final = 256 << 20
 _HEAD = struct.Struct("<IIBI")
 
 
-class Damaged(ValueError):
-    """These bytes are not what they should be."""
+class CorruptData(ValueError):
+    """The data is truncated, malformed or too large."""
 
 
 def deflate(data: bytes) -> bytes:
-    """Copied, since the library's own answer keeps the memory that the longest one would have needed."""
+    """Compress with zstd. The result is copied because the library's buffer keeps its worst-case size."""
     return bytes(memoryview(zstandard.ZstdCompressor(level=LEVEL).compress(data)))
 
 
 def inflate(data: bytes, most: int = UNPACKED_BYTES_MAX) -> bytes:
-    """Raises Damaged, before it takes any memory if the frame says that it is too large."""
+    """Decompress. Raises CorruptData, without allocating, if the frame declares more than `most` bytes."""
     try:
-        if zstandard.get_frame_parameters(data).content_size > most:  # unknown is the largest number there is
-            raise Damaged(f"more than {most} bytes when unpacked")
+        if zstandard.get_frame_parameters(data).content_size > most:  # an unknown size is reported as the maximum
+            raise CorruptData(f"more than {most} bytes when unpacked")
         return zstandard.ZstdDecompressor().decompress(data)
     except zstandard.ZstdError as error:
-        raise Damaged(f"not zstd: {error}") from error
+        raise CorruptData(f"not zstd: {error}") from error
 
 
 def pack(values: Floats, present: Mask | None) -> bytes:
-    """Series x ticks, at least one of each; `present` None: all."""
+    """Compress a non-empty series x ticks matrix. `present` is None if no sample is absent."""
     columns, ticks = values.shape
     ended = values.view(np.uint64) == STALE_BITS
     known: Mask | None = (
@@ -82,7 +82,7 @@ def pack(values: Floats, present: Mask | None) -> bytes:
 def _whole(
     values: Floats,
 ) -> tuple[np.ndarray[tuple[int], np.dtype[np.uint8]], np.ndarray[tuple[int, int], np.dtype[np.int64]]]:
-    """Of each column the power of ten that makes it whole and gives back every bit, and the numbers it then has."""
+    """Return each column's lossless power-of-ten scale, and the scaled integers."""
     bits = np.ascontiguousarray(values).view(np.int64)
     powers, numbers = np.full(len(values), PLAIN, np.uint8), bits.copy()
     left = np.arange(len(values))
@@ -100,17 +100,16 @@ def _whole(
 
 
 def unpack(data: bytes, most: int = UNPACKED_BYTES_MAX) -> tuple[Floats, Mask | None]:
-    """The opposite of `pack`. Raises Damaged, before it takes the memory if the numbers are more than `most` bytes: a
-    few bytes can say that a million samples are all alike."""
+    """Reverse `pack`. Raises CorruptData, without allocating, if the values would exceed `most` bytes."""
     plain = inflate(data)
     try:
         ticks, columns, kept, ends_count = _HEAD.unpack_from(plain)
         if 8 * ticks * columns > most:
-            raise Damaged(f"more than {most} bytes of numbers")
+            raise CorruptData(f"more than {most} bytes of numbers")
         at = _HEAD.size
         ends = np.frombuffer(plain, "<i4", ends_count, at)
         if ends_count and not 0 <= ends.min() <= ends.max() < ticks * columns:
-            raise Damaged("an end where no sample is")
+            raise CorruptData("an end where no sample is")
         at += 4 * ends_count
         partial = plain[at]
         at += 1
@@ -132,9 +131,9 @@ def unpack(data: bytes, most: int = UNPACKED_BYTES_MAX) -> tuple[Floats, Mask | 
                 folded |= part.astype(np.uint64) << np.uint64(8 * plane)
                 at += part.size
     except (struct.error, ValueError, IndexError) as error:
-        raise Damaged(f"a block that is cut off or was changed: {error}") from error
+        raise CorruptData(f"a block that is cut off or was changed: {error}") from error
     if at != len(plain):
-        raise Damaged(f"a block of {len(plain)} bytes where {at} are expected")
+        raise CorruptData(f"a block of {len(plain)} bytes where {at} are expected")
     numbers[:, 1:] = (folded >> np.uint64(1)).view(np.int64) ^ -(folded & np.uint64(1)).view(np.int64)
     np.cumsum(numbers, axis=1, out=numbers)
     values = numbers.view(np.float64)

@@ -1,7 +1,4 @@
-"""Series as text, in the two formats Prometheus knows: read from others, written for others.
-
-Source: Prometheus's text format 0.0.4, OpenMetrics 1.0.
-"""
+"""Parse and write the Prometheus text exposition format 0.0.4 and OpenMetrics 1.0."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ import numpy as np
 
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import NAME
-from manor.cantal.store.series import Meaning
+from manor.cantal.store.series import Metadata
 
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -31,16 +28,16 @@ class Sample(NamedTuple):
 
 
 class BadExposition(ValueError):
-    """This text is in neither format."""
+    """The text is not valid exposition format."""
 
 
-def read(text: str, *, openmetrics: bool = False) -> tuple[dict[str, Meaning], list[Sample]]:
+def read(text: str, *, openmetrics: bool = False) -> tuple[dict[str, Metadata], list[Sample]]:
     """Families and samples; timestamps are ignored. Raises BadExposition."""
     from prometheus_client import parser  # 2 MB that most agents never need
     from prometheus_client.openmetrics import parser as openmetrics_parser
 
     families = (openmetrics_parser if openmetrics else parser).text_fd_to_metric_families
-    meanings: dict[str, Meaning] = {}
+    meanings: dict[str, Metadata] = {}
     samples: list[Sample] = []
     try:
         for family in families(io.StringIO(text)):
@@ -48,14 +45,14 @@ def read(text: str, *, openmetrics: bool = False) -> tuple[dict[str, Meaning], l
             name = family.name
             if kind == "counter" and any(sample.name == f"{name}_total" for sample in family.samples):
                 name += "_total"  # as the family was called in the text
-            meanings[name] = Meaning(kind, family.documentation)
+            meanings[name] = Metadata(kind, family.documentation)
             samples += [Sample(sample.name, sample.labels, float(sample.value)) for sample in family.samples]
     except Exception as error:  # the library raises whatever its own code stumbles over
         raise BadExposition(str(error) or type(error).__name__) from error
     return meanings, samples
 
 
-def family_of(name: str, meanings: Mapping[str, Meaning]) -> str:
+def family_of(name: str, meanings: Mapping[str, Metadata]) -> str:
     """The family a series belongs to: `x` for `x_bucket`, if `x` is a histogram."""
     if name not in meanings:
         for kind, suffixes in SUFFIXES.items():
@@ -66,18 +63,18 @@ def family_of(name: str, meanings: Mapping[str, Meaning]) -> str:
     return name
 
 
-def meaning_of(family: str, meanings: Mapping[str, Meaning]) -> Meaning:
-    """What a source said; else what the name says."""
+def metadata_of(family: str, meanings: Mapping[str, Metadata]) -> Metadata:
+    """Return a family's declared metadata, or infer its type from the name."""
     known = meanings.get(family)
     if known is not None:
         return known
     if family.startswith(UNTYPED):
-        return Meaning("untyped")
-    return Meaning("counter" if family.endswith("_total") else "gauge")
+        return Metadata("untyped")
+    return Metadata("counter" if family.endswith("_total") else "gauge")
 
 
-def write(series: Iterable[tuple[Labels, float]], meanings: Mapping[str, Meaning], *, openmetrics: bool) -> str:
-    """All series, those of a family together."""
+def write(series: Iterable[tuple[Labels, float]], meanings: Mapping[str, Metadata], *, openmetrics: bool) -> str:
+    """Format series as text, grouped by family."""
     families: dict[str, list[str]] = {}
     for labels, value in series:
         pairs = dict(labels)
@@ -85,16 +82,16 @@ def write(series: Iterable[tuple[Labels, float]], meanings: Mapping[str, Meaning
         family = family_of(name, meanings)
         shown = ",".join([f'{label}="{_escaped(text)}"' for label, text in pairs.items()])
         families.setdefault(family, []).append(
-            f"{name}{{{shown}}} {number(value)}" if shown else f"{name} {number(value)}"
+            f"{name}{{{shown}}} {format_float(value)}" if shown else f"{name} {format_float(value)}"
         )
     lines: list[str] = []
     for family, rows in sorted(families.items()):
-        lines += _head(family, meaning_of(family, meanings), openmetrics=openmetrics)
+        lines += _head(family, metadata_of(family, meanings), openmetrics=openmetrics)
         lines += rows
     return "\n".join([*lines, "# EOF\n" if openmetrics else ""])
 
 
-def _head(family: str, meaning: Meaning, *, openmetrics: bool) -> Iterator[str]:
+def _head(family: str, meaning: Metadata, *, openmetrics: bool) -> Iterator[str]:
     kind, name = meaning.type, family
     if openmetrics:
         kind = {"untyped": "unknown"}.get(kind, kind)
@@ -112,7 +109,7 @@ def _escaped(text: str) -> str:
     return text
 
 
-def number(value: float) -> str:
+def format_float(value: float) -> str:
     """Go's shortest form: `0.1`, `10000000000000000`, `1e+21`, `1e-07`, `NaN`, `+Inf`."""
     text = repr(float(value))
     if text.endswith(".0"):

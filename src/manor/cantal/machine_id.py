@@ -1,4 +1,4 @@
-"""Who this machine is: 16 bytes that no other machine has."""
+"""Read or generate the 16-byte machine id that identifies this node."""
 
 from __future__ import annotations
 

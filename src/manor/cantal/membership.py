@@ -1,6 +1,6 @@
-"""This agent's place in the cluster: gossip at work, peers remembered over restarts, the documents about them.
+"""Cluster membership: runs gossip, persists peers and builds the `/v1/peers` document.
 
-`peers.json` holds who was known, so that a restarted agent finds its cluster without being told again:
+`peers.json` lets a restarted agent rejoin without seed addresses:
 
     {"own": {"id": HEX, "incarnation": n}, "members": [{"id", "incarnation", "addresses", "hostname", "name", ...}]}
 """
@@ -27,9 +27,9 @@ from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.members import Directory, Members
 from manor.cantal.gossip.messages import AVAILABLE, STATE_MASK, Direction, Record, State
 from manor.cantal.gossip.observations import Observation
-from manor.cantal.gossip.settings import MEMBERS_MAX, TEXT_BYTES_MAX, GossipNumbers
+from manor.cantal.gossip.settings import MEMBERS_MAX, TEXT_BYTES_MAX, GossipSettings
 from manor.cantal.gossip.suspicion import Link
-from manor.cantal.gossip.transport import GossipShell
+from manor.cantal.gossip.transport import GossipTransport
 from manor.kernel.files import write_whole
 from manor.trust.keys import PurposeKeys
 
@@ -40,22 +40,22 @@ SAVE_EVERY_S: Final = 60.0
 JOIN_TRIES: Final = 10
 JOIN_AGAIN_S: Final = 3.0
 RESOLVE_WITHIN_S: Final = 5.0
-KEPT_S: Final = 0.5  # the document for readers who ask every second
+KEPT_S: Final = 0.5  # cache lifetime of the /v1/peers document
 FILE_BYTES_MAX: Final = 64 << 20
 
 _UNSEEN = Observation()
 
 
 class NoSuchMember(ValueError):
-    """no member has this id"""
+    """No member has this id."""
 
 
 class StillAvailable(ValueError):
-    """this member is alive; only a dead or left one can be forgotten"""
+    """The member is alive; only dead or left members can be removed."""
 
 
 class Membership:
-    """One agent's. All methods but `stored` belong to the event loop."""
+    """This agent's view of the cluster. Use it from the event loop."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Membership:
         node_name: str,
         port: int,
         own_addresses: Callable[[], tuple[str, ...]],
-        numbers: GossipNumbers,
+        numbers: GossipSettings,
         keys: PurposeKeys | None,
         file: Path | None,
         scan_age_ms: Callable[[], int],
@@ -97,7 +97,7 @@ class Membership:
         )
         records = records_of(stored)
         core.restore(records, dict.fromkeys(address for one in records for address in one.addresses), now)
-        self.shell = GossipShell(core, Codec(keys), sock, on_failure=on_failure)
+        self.shell = GossipTransport(core, Codec(keys), sock, on_failure=on_failure)
         self._own_addresses = own_addresses
         self._file = file
         self._port = port
@@ -109,10 +109,10 @@ class Membership:
     def core(self) -> Gossip:
         return self.shell.core
 
-    # -- life ----------------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     async def run(self, join: Sequence[str]) -> None:
-        """Until cancelled; then the peers are saved. Nobody is told: a quick restart goes unnoticed."""
+        """Run until cancelled, then save the peers. No leave is announced, so a quick restart goes unnoticed."""
 
         def tell_condition() -> None:
             self.core.scan_age_ms = self._scan_age_ms()
@@ -140,9 +140,7 @@ class Membership:
     async def _keep_peers(self) -> None:
         saved = b""
         while True:
-            await asyncio.sleep(
-                SAVE_EVERY_S / 2 if saved else 5.0
-            )  # the first ones soon: they are what a restart needs
+            await asyncio.sleep(SAVE_EVERY_S / 2 if saved else 5.0)  # save early the first time, in case of a restart
             content = snapshot(self.core)
             if content != saved and await asyncio.to_thread(self._save, content):
                 saved = content
@@ -160,11 +158,11 @@ class Membership:
     # -- joining, leaving ----------------------------------------------------------------------------------------------
 
     async def join(self, target: str, wait_s: float = 0) -> bytes | None:
-        """Introduce ourselves; the id of who answered within `wait_s`. Raises BadAddress."""
+        """Contact a seed; return its id if it replies within `wait_s`. Raises BadAddress."""
         return await self.shell.join(await self._resolved(target), wait_s)
 
     async def _join_patiently(self, target: str) -> None:
-        """Names that cannot be resolved yet may be soon."""
+        """Join, retrying while the name does not resolve."""
         for _ in range(JOIN_TRIES):
             try:
                 await self.join(target)
@@ -174,15 +172,13 @@ class Membership:
             await asyncio.sleep(JOIN_AGAIN_S)
 
     async def _resolved(self, text: str) -> list[str]:
-        """All addresses a text means that our socket can reach."""
+        """Resolve a peer address to those that our socket can reach."""
         host, port = addresses.parse_target(text, self._port)
         try:
             async with asyncio.timeout(RESOLVE_WITHIN_S):
                 found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
         except (OSError, UnicodeError, TimeoutError) as error:
-            raise addresses.BadAddress(
-                f"`{host}` cannot be resolved; an IP address or a known name would be right"
-            ) from error
+            raise addresses.BadAddress(f"`{host}` cannot be resolved; check the name or use an IP address") from error
         usable = [addresses.join(str(address[0]), port) for _, _, _, _, address in found]
         if self._is_ipv4:
             usable = [address for address in usable if not address.startswith("[")]
@@ -205,10 +201,10 @@ class Membership:
         self.shell.perform(core.remove(member, now))
         self._kept = None
 
-    # -- what is known -------------------------------------------------------------------------------------------------
+    # -- views ---------------------------------------------------------------------------------------------------------
 
     def members(self) -> list[Member]:
-        """Whom questions go to."""
+        """List the alive, suspect and dead peers."""
         table, now = self.core.members, asyncio.get_running_loop().time()
         found = []
         for slot in table:
@@ -217,13 +213,13 @@ class Membership:
                 continue
             record, seen = table.records[slot], self.core.observations.get(table.directory.ids[slot], _UNSEEN)
             told = record.addresses[0] if record.addresses and self.shell.codec.keys is not None else ""
-            address = seen.primary or told  # without a key anybody may tell us any address: only who answered counts
+            address = seen.primary or told  # without a cluster key, only verified addresses are trusted
             name = record.node_name or record.host_name
             found.append(Member(record.id.hex(), name, address, state.name.lower(), now - table.since[slot]))
         return found
 
     def document(self) -> tuple[bytes, str]:
-        """`/v1/peers`, and its ETag: over everything that does not change by itself."""
+        """Return `/v1/peers` and its ETag, which ignores constantly changing fields."""
         now = time.monotonic()
         if self._kept is None or now - self._kept[0] > KEPT_S:
             loop_now = asyncio.get_running_loop().time()
@@ -318,7 +314,7 @@ class Stored(msgspec.Struct, frozen=True):
 
 
 def snapshot(core: Gossip) -> bytes:
-    """The file's content for what is known now. Equal knowledge gives equal bytes."""
+    """Serialise the member table deterministically."""
     members = []
     for slot in core.members:
         record, rank = core.members.records[slot], core.members.ranks[slot]
@@ -331,7 +327,7 @@ def snapshot(core: Gossip) -> bytes:
 
 
 def read(path: Path) -> Stored:
-    """What was stored; nothing, with a warning, if it cannot be used."""
+    """Read `peers.json`. An unusable file is logged and treated as empty."""
     try:
         with path.open("rb") as file:
             return msgspec.json.decode(file.read(FILE_BYTES_MAX), type=Stored)
@@ -340,12 +336,12 @@ def read(path: Path) -> Stored:
     except OSError as error:
         log.warning("peers.unreadable file=%s reason=%s", path, error.strerror)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        log.warning("peers.damaged file=%s reason=%s: going on without it", path, error)
+        log.warning("peers.damaged file=%s reason=%s: ignoring it", path, error)
     return Stored()
 
 
 def records_of(stored: Stored) -> list[Record]:
-    """The stored members that make sense."""
+    """Return the valid saved members."""
     found = []
     for member in stored.members[:MEMBERS_MAX]:
         texts = (member.hostname, member.name, member.version)

@@ -1,7 +1,7 @@
-"""Prometheus's HTTP API, for the whole cluster: `/api/v1/...`. Source: its documentation, "HTTP API".
+"""The Prometheus HTTP API (`/api/v1/...`), served for the whole cluster.
 
-Each path works by GET and by POST with a form. Answers are made into text, and compressed, in worker threads: large
-ones take longer than gossip may wait.
+Every path accepts GET and form POST. Large responses are encoded and compressed in threads, so that they do not delay
+gossip.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ import msgspec
 import numpy as np
 
 from manor import VERSION
-from manor.cantal.exposition import number
-from manor.cantal.fanout.cluster import INSTANCE, Cluster, Outcome, told
-from manor.cantal.fanout.messages import AskedPart, Missing, Question
+from manor.cantal.exposition import format_float
+from manor.cantal.fanout.cluster import Cluster, ClusterResult, missing_nodes_warning
+from manor.cantal.fanout.messages import Missing, NodeRequest, QueryPart
 from manor.cantal.fanout.split import may_match
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Times, Vector
-from manor.cantal.promql.diagnostics import OutOfTime, QueryFailed
-from manor.cantal.promql.engine import Answer, Steps
-from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, kind, parse, written
+from manor.cantal.promql.diagnostics import QueryFailed, QueryTimeout
+from manor.cantal.promql.engine import QueryResult, Steps
+from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, kind, parse, to_promql
 from manor.config.units import parse_duration
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -47,8 +47,8 @@ _SECONDS = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?", re.I)
 Arguments = Mapping[str, Sequence[str]]
 
 
-class Wrong(Exception):
-    """An answer that is an error, in Prometheus's words."""
+class ApiError(Exception):
+    """An error response in Prometheus's format."""
 
     def __init__(self, text: str, kind: str = "bad_data", status: int = 400) -> None:
         super().__init__(text)
@@ -56,7 +56,7 @@ class Wrong(Exception):
 
 
 class PrometheusApi:
-    """The handlers. `now_ms` is the time of queries that name none."""
+    """The request handlers. `now_ms` gives the default evaluation time."""
 
     def __init__(self, cluster: Cluster, *, query_timeout_s: Callable[[], float], now_ms: Callable[[], int]) -> None:
         self._cluster = cluster
@@ -88,18 +88,18 @@ class PrometheusApi:
     async def query_range(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         start, end = _time(arguments, "start"), _time(arguments, "end")
         if end < start:
-            raise Wrong('invalid parameter "end": end timestamp must not be before start time')
+            raise ApiError('invalid parameter "end": end timestamp must not be before start time')
         step = _length(arguments, "step")
         if step <= 0:
             text = "zero or negative query resolution step widths are not accepted. Try a positive integer"
-            raise Wrong(f'invalid parameter "step": {text}')
+            raise ApiError(f'invalid parameter "step": {text}')
         if (end - start) / step > STEPS_MAX:
             text = "exceeded maximum resolution of 11,000 points per timeseries."
-            raise Wrong(f"{text} Try decreasing the query resolution (?step=XX)")
+            raise ApiError(f"{text} Try decreasing the query resolution (?step=XX)")
         expression = _expression(arguments)
         if kind(expression) in ("range vector", "string"):
             text = f'invalid expression type "{kind(expression)}" for range query, must be Scalar or instant Vector'
-            raise Wrong(f'invalid parameter "query": {text}')
+            raise ApiError(f'invalid parameter "query": {text}')
         return await self._ask(arguments, expression, Steps(start, end, step), instant=False)
 
     async def _ask(self, arguments: Arguments, expression: Expression, steps: Steps, *, instant: bool) -> bytes:
@@ -118,7 +118,7 @@ class PrometheusApi:
 
     async def series(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         if not arguments.get("match[]"):
-            raise Wrong("no match[] parameter provided")
+            raise ApiError("no match[] parameter provided")
         return await self._of_series(arguments, lambda found: [dict(labels) for labels in sorted(found)])
 
     async def labels(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
@@ -134,8 +134,8 @@ class PrometheusApi:
         """A list made of the labels of all series that match; in a thread, for they may be very many."""
         start, end = _time(arguments, "start", 0), _time(arguments, "end", FOR_EVER_MS)
         selectors = [_selector(text) for text in arguments.get("match[]", ())]
-        texts = [written(selector) for selector in selectors] or [""]
-        question = Question(kind="series", parts=tuple(AskedPart(text, start, end, 1) for text in texts))
+        texts = [to_promql(selector) for selector in selectors] or [""]
+        question = NodeRequest(kind="series", parts=tuple(QueryPart(text, start, end, 1) for text in texts))
 
         def allowed(name: str) -> bool:
             return not selectors or any(may_match(selector, name) for selector in selectors)
@@ -150,7 +150,7 @@ class PrometheusApi:
 
     async def metadata(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         answers, missing = await self._cluster.collect(
-            Question(kind="metadata"), lambda _: True, self._query_timeout_s()
+            NodeRequest(kind="metadata"), lambda _: True, self._query_timeout_s()
         )
         wanted = arguments.get("metric", ("",))[0]
         limit, per_metric = _limit(arguments), _limit(arguments, "limit_per_metric")
@@ -174,7 +174,7 @@ class PrometheusApi:
         return _success(found, warnings)
 
     def _warnings(self, missing: Sequence[Missing]) -> list[str]:
-        return [told(missing, self._size())] if missing else []
+        return [missing_nodes_warning(missing, self._size())] if missing else []
 
     async def targets(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         """Whatever is measured or scraped has the series `up`: that is all we know of targets."""
@@ -194,18 +194,18 @@ class PrometheusApi:
     # -- the rest ------------------------------------------------------------------------------------------------------
 
     async def build_info(self, _arguments: Arguments, _path: Mapping[str, str]) -> bytes:
-        """Whose API this is: clients switch features by the version."""
+        """Report a Prometheus version, which clients use for feature detection."""
         nothing = dict.fromkeys(("branch", "buildUser", "buildDate", "goVersion"), "")
         return _success({"version": "3.0.0", "revision": f"cantal-{VERSION}", **nothing})
 
     async def unknown(self, _arguments: Arguments, path: Mapping[str, str]) -> bytes:
-        raise Wrong(f"no such path: /api/v1/{path['path']}", "not_found", 404)
+        raise ApiError(f"no such path: /api/v1/{path['path']}", "not_found", 404)
 
 
 def _answering(
     handler: Callable[[Arguments, Mapping[str, str]], Awaitable[bytes]],
 ) -> Callable[[Request], Awaitable[Response]]:
-    """Errors in Prometheus's form; long answers compressed where the client can read that."""
+    """Wrap a handler with parameter parsing, error responses and gzip."""
 
     async def handle(request: Request) -> Response:
         status = 200
@@ -216,17 +216,17 @@ def _answering(
                 for name, value in parse_qsl(text, keep_blank_values=True):
                     arguments[name].append(value)
             body = await handler(arguments, request.parameters)
-        except Wrong as error:
+        except ApiError as error:
             status, body = error.status, _error(error.kind, error.text)
         except BadQuery as error:
             status, body = 400, _error("bad_data", f'invalid parameter "query": {error}')
-        except OutOfTime as error:
+        except QueryTimeout as error:
             status, body = 503, _error("timeout", str(error))
         except QueryFailed as error:
             status, body = 422, _error("execution", str(error))
         except Exception:
             log.exception("http.bug path=%s", request.path)
-            status, body = 500, _error("internal", "this is a bug of the agent; its log has the details")
+            status, body = 500, _error("internal", "internal error; see the agent's log")
         headers = {}
         if len(body) > COMPRESS_ABOVE_BYTES and "gzip" in request.headers.get("Accept-Encoding", ""):
             body = await asyncio.to_thread(gzip.compress, body, 1)
@@ -236,7 +236,7 @@ def _answering(
     return handle
 
 
-# -- what was asked ----------------------------------------------------------------------------------------------------
+# -- request parameters ------------------------------------------------------------------------------------------------
 
 
 def _expression(arguments: Arguments) -> Expression:
@@ -247,9 +247,9 @@ def _selector(text: str) -> Selector:
     try:
         found = parse(text)
     except BadQuery as error:
-        raise Wrong(f'invalid parameter "match[]": {error}') from error
+        raise ApiError(f'invalid parameter "match[]": {error}') from error
     if not isinstance(found, Selector) or found.range_ms is not None:
-        raise Wrong(f'invalid parameter "match[]": `{text}` is no series selector')
+        raise ApiError(f'invalid parameter "match[]": `{text}` is not a series selector')
     return found
 
 
@@ -266,7 +266,7 @@ def _time(arguments: Arguments, name: str, default: int | None = None) -> int:
             return round(moment.timestamp() * 1000)
     except (ValueError, OverflowError):
         pass
-    raise Wrong(f'invalid parameter "{name}": cannot parse "{text}" to a valid timestamp')
+    raise ApiError(f'invalid parameter "{name}": cannot parse "{text}" to a valid timestamp')
 
 
 def _length(arguments: Arguments, name: str) -> int:
@@ -278,13 +278,13 @@ def _length(arguments: Arguments, name: str) -> int:
             return round(seconds * 1000)
     except ValueError:
         pass
-    raise Wrong(f'invalid parameter "{name}": cannot parse "{text}" to a valid duration')
+    raise ApiError(f'invalid parameter "{name}": cannot parse "{text}" to a valid duration')
 
 
 def _limit(arguments: Arguments, name: str = "limit") -> int | None:
     text = arguments.get(name, ("0",))[0]
     if re.fullmatch("[0-9]{1,18}", text) is None:
-        raise Wrong(f'invalid parameter "{name}": limit must be non-negative')
+        raise ApiError(f'invalid parameter "{name}": limit must be non-negative')
     return int(text) or None
 
 
@@ -298,7 +298,7 @@ def _unescaped(name: str) -> str:
         return name
 
 
-# -- what is answered --------------------------------------------------------------------------------------------------
+# -- responses ---------------------------------------------------------------------------------------------------------
 
 
 def _error(type_: str, text: str) -> bytes:
@@ -314,9 +314,9 @@ def _success(data: Any, warnings: Sequence[str] = (), infos: Sequence[str] = ())
     return msgspec.json.encode(document)
 
 
-def _shown(outcome: Outcome, steps: Steps, instant: bool, limit: int | None, nodes: int) -> bytes:
+def _shown(outcome: ClusterResult, steps: Steps, instant: bool, limit: int | None, nodes: int) -> bytes:
     answer, missing = outcome.answer, outcome.missing
-    warnings = [*([told(missing, nodes)] if missing else []), *answer.notes.warnings]
+    warnings = [*([missing_nodes_warning(missing, nodes)] if missing else []), *answer.notes.warnings]
     type_, result, cut = _result(answer, steps, instant, limit)
     if cut:
         warnings.append("results truncated due to limit")
@@ -328,20 +328,20 @@ def _shown(outcome: Outcome, steps: Steps, instant: bool, limit: int | None, nod
     return msgspec.json.encode(document)
 
 
-def _result(answer: Answer, steps: Steps, instant: bool, limit: int | None) -> tuple[str, bytes, bool]:
+def _result(answer: QueryResult, steps: Steps, instant: bool, limit: int | None) -> tuple[str, bytes, bool]:
     """Type and JSON of the result, and whether the limit cut something."""
-    value, moment = answer.value, number(steps.start / 1000)
+    value, moment = answer.value, format_float(steps.start / 1000)
     if isinstance(value, str):
         return "string", f"[{moment},{msgspec.json.encode(value).decode()}]".encode(), False
     if isinstance(value, np.ndarray):
         if instant:
-            return "scalar", f'[{moment},"{number(value[0])}"]'.encode(), False
+            return "scalar", f'[{moment},"{format_float(value[0])}"]'.encode(), False
         value = Vector([()], value[None], np.ones((1, len(value)), bool), np.zeros(1, bool))
     rows: Iterable[tuple[Labels, str]]
     if isinstance(value, Vector):
         _check_size(len(value.labels), int(value.present.sum()))
         if instant:
-            numbers = numbers_of(value.values[:, 0])
+            numbers = format_floats(value.values[:, 0])
             rows = [
                 (labels, f'"value":[{moment},"{text}"]') for labels, text in zip(value.labels, numbers, strict=True)
             ]
@@ -370,27 +370,24 @@ def _check_size(series: int, values: int) -> None:
 
 def _points(times: Times, values: Floats, present: Mask | None) -> Iterable[str]:
     """Of each series `[time,"value"],[time,"value"]`. Strings are joined in compiled code."""
-    heads = [f'[{text},"' for text in numbers_of(times / 1000)]
+    heads = [f'[{text},"' for text in format_floats(times / 1000)]
     for row in range(len(values)):
         if present is None or present[row].all():
-            yield '"],'.join(map(add, heads, numbers_of(values[row]))) + '"]' if heads else ""
+            yield '"],'.join(map(add, heads, format_floats(values[row]))) + '"]' if heads else ""
         else:
             places = np.flatnonzero(present[row])
             chosen = [heads[place] for place in places.tolist()]
-            yield '"],'.join(map(add, chosen, numbers_of(values[row, places]))) + '"]' if chosen else ""
+            yield '"],'.join(map(add, chosen, format_floats(values[row, places]))) + '"]' if chosen else ""
 
 
-def numbers_of(values: Floats) -> list[str]:
-    """Each as `exposition.number` writes it; usual ones all at once."""
+def format_floats(values: Floats) -> list[str]:
+    """Each as `exposition.format_float` writes it; usual ones all at once."""
     sizes = np.abs(values)
     if (
         not values.size
         or not np.all(((sizes >= 1e-4) & (sizes < 1e15)) | (values == 0))
         or np.signbit(values[values == 0]).any()
     ):
-        return list(map(number, values.tolist()))
+        return list(map(format_float, values.tolist()))
     text = msgspec.json.encode(values.tolist()).decode()[1:-1]
     return (text + ",").replace(".0,", ",")[:-1].split(",")
-
-
-__all__ = ["INSTANCE", "PrometheusApi"]

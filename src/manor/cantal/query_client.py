@@ -1,4 +1,4 @@
-"""Ask a cantal agent. The one module of cantal that other programs may import; it is cheap to import.
+"""Python client for a cantal agent. This is cantal's supported API, and it is cheap to import.
 
     async with Client("http://127.0.0.1:22682") as cantal:
         for peer in (await cantal.peers()).peers:
@@ -8,8 +8,8 @@
             print(labels["instance"], cores)
         print(busy.warnings)  # such as: missing 1 of 5 nodes: beta (dead for 40 s)
 
-Programs without an event loop use `BlockingClient`, which has the same methods. Moments are seconds since 1970; in the
-records of peers they are milliseconds, as the agent says them.
+`BlockingClient` has the same methods for programs without an event loop. Timestamps are Unix seconds, except in peer
+records, where they are milliseconds.
 """
 
 from __future__ import annotations
@@ -38,27 +38,27 @@ Points: TypeAlias = list[tuple[float, float]]  # moment, value
 
 
 class CantalError(ManorError):
-    """Whatever went wrong with a question."""
+    """Base class of the client's errors."""
 
 
 class AgentUnreachable(CantalError):
-    """no agent at http://127.0.0.1:22682: connection refused"""
+    """The connection to the agent failed."""
 
     exit_status = 3
 
 
 class Timeout(AgentUnreachable):
-    """the agent at http://127.0.0.1:22682 did not answer within 10 s"""
+    """The agent did not respond in time."""
 
 
 class NotAuthorised(CantalError):
-    """this needs a token"""
+    """The token is missing or lacks the permission."""
 
     exit_status = 5
 
 
 class QueryRefused(CantalError):
-    """The agent said no. `type`: `bad_data`, `execution` or `timeout` of queries, as Prometheus has them; `refused`."""
+    """The agent rejected the request. `type` is Prometheus's `bad_data`, `execution` or `timeout`, or `refused`."""
 
     def __init__(self, type: str, text: str, status: int = 400) -> None:
         super().__init__(text)
@@ -75,10 +75,10 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     addresses: tuple[str, ...] = ()  # `IP:PORT`, the one in use first
     state: str = "alive"  # alive, suspect, dead, left, unconfirmed
-    available: bool = True  # whoever places work looks at this
+    available: bool = True  # use this for scheduling
     state_since: int = 0
     known_since: int = 0
-    last_heard: int | None = None  # by this one agent; in large clusters long ago: no sign of life
+    last_heard: int | None = None  # direct contact only, so not a liveness signal in large clusters
     roundtrip: float | None = None
     version: str = ""
     scan_age: int | None = None
@@ -87,7 +87,7 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PeersAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Everybody but the agent asked, whose id is `id`; `now` is its clock."""
+    """The agent's peers, its own `id` and its clock (`now`)."""
 
     peers: tuple[Peer, ...]
     now: int = 0
@@ -103,7 +103,7 @@ class Joined(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Missing(msgspec.Struct, frozen=True, kw_only=True):
-    """A node without whose data an answer is."""
+    """A node whose data is missing from a result."""
 
     id: str
     name: str
@@ -112,7 +112,7 @@ class Missing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Result(list[tuple[Labels, T]]):
-    """Series with their values; what was missing beside them."""
+    """A list of (labels, value) with the query's `warnings` and `missing` nodes."""
 
     def __init__(
         self, series: Sequence[tuple[Labels, T]], warnings: Sequence[str] = (), missing: Sequence[Missing] = ()
@@ -146,7 +146,7 @@ class Client:
             self._session = None
 
     async def peers(self) -> PeersAnswer:
-        """All members the agent knows. Asked every second this costs next to nothing while nobody comes or goes."""
+        """List the agent's peers. Cached by ETag, so it is cheap to poll."""
         known = {"If-None-Match": self._peers[0]} if self._peers is not None else {}
         status, headers, content = await self._exchange("GET", "/v1/peers", None, known)
         if status == 304 and self._peers is not None:
@@ -162,7 +162,7 @@ class Client:
         if data["resultType"] in ("scalar", "string"):
             return Result([({}, float(data["result"][1]))], warnings, missing)
         if data["resultType"] != "vector":
-            raise QueryRefused("bad_data", "this query has many values a series; `query_range` asks for those")
+            raise QueryRefused("bad_data", "this query returns a range vector; use `query_range`")
         return Result([(one["metric"], float(one["value"][1])) for one in data["result"]], warnings, missing)
 
     async def query_range(self, promql: str, start: float, end: float, step: float) -> Result[Points]:
@@ -173,7 +173,7 @@ class Client:
         return Result(series, warnings, missing)
 
     async def join(self, address: str, wait: float | None = None) -> Joined:
-        """Tell the agent of another; `wait` so many seconds for its answer."""
+        """Make the agent join a peer, and optionally `wait` that many seconds for a reply."""
         body = {"address": address} if wait is None else {"address": address, "wait": round(wait * 1000)}
         return _converted(await self.ask("POST", "/v1/join", body, wait or 0), Joined)
 
@@ -181,7 +181,7 @@ class Client:
         return _converted(await self.ask("GET", "/v1/status"), dict[str, Any])
 
     async def ask(self, method: str, path: str, body: Any = None, wait: float = 0) -> bytes:
-        """Any resource, as it came."""
+        """Send any request and return the raw response body."""
         data = None if body is None else msgspec.json.encode(body)
         _, _, content = await self._exchange(method, path, data, {"Content-Type": "application/json"}, wait)
         return content
@@ -196,7 +196,7 @@ class Client:
     async def _exchange(
         self, method: str, path: str, body: bytes | None, headers: Mapping[str, str], wait: float = 0
     ) -> tuple[int, Mapping[str, str], bytes]:
-        import aiohttp  # takes long to import, and many who import this module never ask
+        import aiohttp  # deferred: slow to import
 
         if self._session is None:
             self._session = aiohttp.ClientSession()
@@ -221,7 +221,7 @@ class Client:
 
 
 class BlockingClient:
-    """The same for programs without an event loop."""
+    """A synchronous `Client`."""
 
     def __init__(self, url: str = DEFAULT_URL, token: str | None = None, timeout: float = 10) -> None:
         self._client = Client(url, token, timeout)
@@ -262,7 +262,7 @@ def _converted(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CantalError(f"the agent's answer makes no sense: {error}") from error
+        raise CantalError(f"invalid response from the agent: {error}") from error
 
 
 async def _read(content: Any) -> bytes:

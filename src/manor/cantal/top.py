@@ -1,6 +1,6 @@
-"""`cantal top`: the containers or processes of the cluster, the largest first.
+"""`cantal top`: the cluster's containers or processes, sorted by resource usage.
 
-The numbers are PromQL answers, but for the processes of one node: there all are shown, also those without series.
+The data comes from PromQL, except with `--processes --node`, which reads that node's full process table.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ def run(options: argparse.Namespace, agent: Agent) -> int:
     history: dict[Key, deque[float]] = defaultdict(lambda: deque(maxlen=HISTORY))
     live = sys.stdout.isatty() and sys.stdin.isatty() and not options.once and not options.json
     sort, wanted = "cpu", ""
-    look: Callable[[], dict[Key, Row]] = partial(measured, options, agent)
+    look: Callable[[], dict[Key, Row]] = partial(fetch_rows, options, agent)
     if options.processes and options.node:
-        look = EveryProcess(options.node, agent)
+        look = NodeProcesses(options.node, agent)
     with _keys(live) as pressed:
         while True:
             rows = look()
@@ -87,7 +87,7 @@ def run(options: argparse.Namespace, agent: Agent) -> int:
                     break
 
 
-def measured(options: argparse.Namespace, agent: Agent) -> dict[Key, Row]:
+def fetch_rows(options: argparse.Namespace, agent: Agent) -> dict[Key, Row]:
     """All rows, by node and id."""
     rows: dict[Key, Row] = {}
     where = f'instance="{options.node}"' if options.node else 'instance!=""'
@@ -111,7 +111,7 @@ def measured(options: argparse.Namespace, agent: Agent) -> dict[Key, Row]:
     return rows
 
 
-class EveryProcess:
+class NodeProcesses:
     """The rows of one node, from its table of processes. CPU is counted between two looks."""
 
     def __init__(self, node: str, agent: Agent) -> None:

@@ -1,4 +1,4 @@
-"""Several nodes in one process: each with a store that a test fills, real HTTP between them, members told by hand."""
+"""An in-process cluster: prefilled stores, real HTTP between nodes, static membership."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from manor.cantal.api import OwnApi
+from manor.cantal.api import AgentApi
 from manor.cantal.collector import Collector, CollectorOptions
 from manor.cantal.fanout.cluster import Cluster, Identity, Member
 from manor.cantal.fanout.node import Worker
@@ -82,7 +82,7 @@ async def _start(name: str, store: Store, key: str | None, stack: contextlib.Asy
         return {"name": name, "id": identity.id}
 
     collector = Collector(CollectorOptions(node_name=name))
-    own = OwnApi(collector, cluster, membership=lambda: None, keys=lambda: keys, status=status, processes=dict)
+    own = AgentApi(collector, cluster, membership=lambda: None, keys=lambda: keys, status=status, processes=dict)
     own.mount(service)
     running = await start(service, "127.0.0.1", 0)
     stack.push_async_callback(running.close)

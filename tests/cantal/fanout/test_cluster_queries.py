@@ -1,4 +1,4 @@
-"""One question, all nodes: the answer is that of one engine that holds all series."""
+"""Distributed queries return the same results as one engine that holds all series."""
 
 from __future__ import annotations
 
@@ -16,9 +16,18 @@ import pytest
 from manor.cantal import api, prometheus_api
 from manor.cantal.compression import pack
 from manor.cantal.fanout import cluster as asking
-from manor.cantal.fanout.cluster import Member, Outcome
-from manor.cantal.fanout.messages import PATH, AskedPart, Missing, NodeAnswer, Opened, Question, Table, encode
-from manor.cantal.fanout.node import answer as answer_of
+from manor.cantal.fanout.cluster import ClusterResult, Member
+from manor.cantal.fanout.messages import (
+    PATH,
+    DecodedResponse,
+    Missing,
+    NodeRequest,
+    NodeResponse,
+    QueryPart,
+    Table,
+    encode,
+)
+from manor.cantal.fanout.node import execute_request as answer_of
 from manor.cantal.prometheus_api import PrometheusApi
 from manor.cantal.promql.arrays import Floats, Labels, Vector
 from manor.cantal.promql.diagnostics import QueryFailed
@@ -228,7 +237,7 @@ def test_a_strange_old_or_repeated_question_is_refused_and_a_good_one_shows_noth
     stores, _, end = made_up(["alpha", "beta"])
     keys = ClusterKeys.parse(KEY, "key").purpose("peer")
     strange = ClusterKeys.parse("cd" * 32, "key").purpose("peer")
-    body = encode(Question(kind="steps", parts=(AskedPart("x", end, end, 1),), now=int(time.time() * 1000)))
+    body = encode(NodeRequest(kind="steps", parts=(QueryPart("x", end, end, 1),), now=int(time.time() * 1000)))
 
     async def ask() -> None:
         async with cluster_of(stores, KEY) as nodes, aiohttp.ClientSession() as session:
@@ -323,23 +332,23 @@ def test_who_has_not_answered_is_not_asked() -> None:
 @pytest.mark.parametrize(
     "answer",
     [
-        NodeAnswer(),
-        NodeAnswer(parts=((),)),
-        NodeAnswer(parts=((Table(("a", "b"), ((0, 1),), b"", b"nonsense"),),)),
-        NodeAnswer(parts=((Table(("a", "b"), ((0, 1), (0,)), b"", pack(np.ones((2, 1)), None)),),)),
-        NodeAnswer(parts=((Table(("a", "b"), ((0, 9),), b"", pack(np.ones((1, 1)), None)),),)),
-        NodeAnswer(parts=((Table(("a", "b"), ((0, 1),), b"", pack(np.ones((1, 2)), None), (1,)),),)),
-        NodeAnswer(data=[5]),
-        NodeAnswer(error=("timeout", "it had too much to do")),
+        NodeResponse(),
+        NodeResponse(parts=((),)),
+        NodeResponse(parts=((Table(("a", "b"), ((0, 1),), b"", b"nonsense"),),)),
+        NodeResponse(parts=((Table(("a", "b"), ((0, 1), (0,)), b"", pack(np.ones((2, 1)), None)),),)),
+        NodeResponse(parts=((Table(("a", "b"), ((0, 9),), b"", pack(np.ones((1, 1)), None)),),)),
+        NodeResponse(parts=((Table(("a", "b"), ((0, 1),), b"", pack(np.ones((1, 2)), None), (1,)),),)),
+        NodeResponse(data=[5]),
+        NodeResponse(error=("timeout", "it had too much to do")),
     ],
 )
 @pytest.mark.parametrize("what", ["sum(x)", "x[10s]", "names", "metadata"])
 def test_a_node_that_answers_nonsense_costs_only_its_own_data(
-    monkeypatch: pytest.MonkeyPatch, answer: NodeAnswer, what: str
+    monkeypatch: pytest.MonkeyPatch, answer: NodeResponse, what: str
 ) -> None:
     stores, _, end = made_up(["alpha", "beta"])
 
-    async def nonsense(_: Question) -> NodeAnswer:
+    async def nonsense(_: NodeRequest) -> NodeResponse:
         return answer
 
     async def ask() -> bytes:
@@ -384,7 +393,7 @@ def test_a_node_that_has_no_time_says_so_and_is_no_bug(caplog: pytest.LogCapture
     async def ask() -> int:
         async with cluster_of(stores) as (node,), aiohttp.ClientSession() as session:
             node.cluster._worker._free = asyncio.Semaphore(0)  # others have all threads
-            late = encode(Question(kind="metadata", time_left=10))
+            late = encode(NodeRequest(kind="metadata", time_left=10))
             async with session.post(f"http://127.0.0.1:{node.running.port}{PATH}", data=late) as answer:
                 return answer.status
 
@@ -394,7 +403,7 @@ def test_a_node_that_has_no_time_says_so_and_is_no_bug(caplog: pytest.LogCapture
 
 @pytest.mark.parametrize("step", [0, 1])
 def test_a_node_is_not_asked_for_more_steps_than_a_person_may_ask_for(step: int) -> None:
-    question = Question(kind="steps", parts=(AskedPart("x", 0, 1 << 50, step),))
+    question = NodeRequest(kind="steps", parts=(QueryPart("x", 0, 1 << 50, step),))
     error = answer_of(filled([], np.zeros((0, 0)), []), question, dict, lambda: None).error
     assert error is not None
     assert error[0] == "execution"
@@ -407,7 +416,7 @@ def test_a_hasty_question_costs_nobody_else_a_node() -> None:
         async with cluster_of(stores) as nodes:
             cluster = nodes[0].cluster
             (member,) = cluster._members()
-            answer = await cluster._ask(Question(kind="metadata"), member, asyncio.get_running_loop().time())
+            answer = await cluster._ask(NodeRequest(kind="metadata"), member, asyncio.get_running_loop().time())
             assert isinstance(answer, Missing)
             assert (await _asked(nodes[0], "sum(x)", Steps(end, end))).missing == []
 
@@ -427,7 +436,9 @@ def test_of_many_nodes_few_are_asked_directly(monkeypatch: pytest.MonkeyPatch) -
     questions: list[tuple[asking.Cluster, str]] = []
     ask = asking.Cluster._ask
 
-    async def noted(self: asking.Cluster, question: Question, member: Member, deadline: float) -> Opened | Missing:
+    async def noted(
+        self: asking.Cluster, question: NodeRequest, member: Member, deadline: float
+    ) -> DecodedResponse | Missing:
         questions.append((self, member.name))
         return await ask(self, question, member, deadline)
 
@@ -456,7 +467,7 @@ def test_of_many_nodes_few_are_asked_directly(monkeypatch: pytest.MonkeyPatch) -
     asyncio.run(run())
 
 
-async def _fail(_: Question) -> NodeAnswer:
+async def _fail(_: NodeRequest) -> NodeResponse:
     raise RuntimeError("a relay that fails")
 
 
@@ -464,7 +475,7 @@ def _connections() -> int:
     return sum(descriptor.is_socket() for descriptor in Path("/proc/self/fd").iterdir())
 
 
-async def _asked(node: Node, query: str, steps: Steps) -> Outcome:
+async def _asked(node: Node, query: str, steps: Steps) -> ClusterResult:
     return await node.cluster.query(parse(query), steps, timeout_s=100)
 
 

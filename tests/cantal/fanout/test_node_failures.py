@@ -1,4 +1,4 @@
-"""Real agents of which one is frozen, cut off, late or overloaded."""
+"""Queries on real agents while one is frozen, partitioned, clock-skewed or overloaded."""
 
 from __future__ import annotations
 

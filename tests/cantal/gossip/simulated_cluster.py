@@ -1,4 +1,4 @@
-"""A whole cluster of gossip cores on one virtual clock: what the stories of test_gossip_*.py are told with."""
+"""A simulated cluster of gossip cores on a virtual clock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from manor.cantal.gossip.messages import (
     State,
     rank_of,
 )
-from manor.cantal.gossip.settings import DEFAULTS, GossipNumbers
+from manor.cantal.gossip.settings import DEFAULTS, GossipSettings
 from manor.simulation.network import Clock, Network, Weather
 
 EPOCH_MS = 1_700_000_000_000
@@ -116,7 +116,7 @@ class Node:
 class World:
     """Nodes by number. Equal seeds give equal logs."""
 
-    def __init__(self, seed: int, weather: Weather | None = None, numbers: GossipNumbers = DEFAULTS) -> None:
+    def __init__(self, seed: int, weather: Weather | None = None, numbers: GossipSettings = DEFAULTS) -> None:
         gc.disable()  # millions of small objects and no cycles: the collector would take half of the time
         self.rng = random.Random(seed)
         self.clock = Clock()

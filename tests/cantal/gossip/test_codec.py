@@ -1,4 +1,4 @@
-"""Packets survive the wire, fit into a datagram, and nothing else is taken for one."""
+"""The gossip codec: round trips, size limits and rejection of malformed packets."""
 
 from __future__ import annotations
 

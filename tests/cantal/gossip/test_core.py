@@ -1,4 +1,4 @@
-"""One node's rules, packet by packet."""
+"""Unit tests of the gossip state machine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manor.cantal.gossip import settings as bounds
-from manor.cantal.gossip.broadcast_queue import NewsQueue
+from manor.cantal.gossip.broadcast_queue import BroadcastQueue
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.messages import (
@@ -526,7 +526,7 @@ def test_new_addresses_are_told_with_a_new_incarnation() -> None:
 
 
 def test_news_are_told_so_often_and_the_outdated_not_at_all() -> None:
-    queue = NewsQueue()
+    queue = BroadcastQueue()
     queue.add(Update(_id(1), rank_of(1, State.ALIVE)), 0, 2)
     queue.add(Update(_id(2), rank_of(1, State.SUSPECT)), 1, 5)
     ranks = [rank_of(1, State.ALIVE), rank_of(2, State.ALIVE)]

@@ -1,4 +1,4 @@
-"""The fifteen scenarios gossip must survive, each a cluster on a virtual clock with a seeded network.
+"""Gossip failure scenarios, simulated on a virtual clock with a seeded network.
 
 Plain test runs use fewer nodes and minutes; `make simulate` plays them in full.
 """

@@ -1,4 +1,4 @@
-"""Numbers from scraped targets and StatsD, and to a remote-write receiver."""
+"""Scraping, StatsD and remote write."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import pytest
 
 from manor.cantal.integrations import remote_write
 from manor.cantal.integrations.remote_write import snappy
-from manor.cantal.integrations.runner import Exchange
+from manor.cantal.integrations.runner import Integrations
 from manor.cantal.integrations.scrape import ScrapeConfig
 from manor.cantal.integrations.scrape import Target as Scraped
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
@@ -142,7 +142,7 @@ def test_bad_lines_of_statsd(line: str) -> None:
 
 def test_a_changed_file_of_statsd_takes_its_port_over() -> None:
     async def changed() -> dict[Any, Any]:
-        port, exchange = free_port(), Exchange(filled([], np.zeros((0, 0)), []), 2000)
+        port, exchange = free_port(), Integrations(filled([], np.zeros((0, 0)), []), 2000)
         try:
             for expire in (60.0, 600.0):
                 exchange.use({"a.statsd.yaml": StatsdConfig(port=port, expire=expire)})

@@ -19,7 +19,7 @@ import numpy as np
 
 from manor.cantal.promql.arrays import STALE_BITS, Floats, Labels, Mask, Samples, Times, Vector
 from manor.cantal.promql.diagnostics import QueryFailed
-from manor.cantal.promql.engine import Answer, Evaluation, Steps
+from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
 from manor.cantal.promql.syntax import BadQuery, Expression, Matcher, Selector, Text, kind, parse, selectors
 from manor.config.units import parse_duration
 
@@ -260,7 +260,7 @@ def check(case: Case, memory: Memory) -> str | None:
     return check_notes(case, answer) or check_value(case, expression, answer)
 
 
-def check_notes(case: Case, answer: Answer) -> str | None:
+def check_notes(case: Case, answer: QueryResult) -> str | None:
     there = {"warn": list(answer.notes.warnings), "info": list(answer.notes.infos)}
     for what, message in case.notes.items():
         texts = there[what.removeprefix("no_")]
@@ -272,7 +272,7 @@ def check_notes(case: Case, answer: Answer) -> str | None:
     return None
 
 
-def check_value(case: Case, expression: Expression, answer: Answer) -> str | None:
+def check_value(case: Case, expression: Expression, answer: QueryResult) -> str | None:
     value = answer.value
     if isinstance(value, str):
         return None if value == case.text else f"text {value!r}"

@@ -1,4 +1,4 @@
-"""`make conformance` reads Prometheus's test files. Here a small one, so that the reader stays right."""
+"""The reader of Prometheus's PromQL test files, which `make conformance` uses."""
 
 from __future__ import annotations
 

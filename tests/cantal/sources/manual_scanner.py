@@ -1,4 +1,4 @@
-"""A scanner that a test drives by hand, on the real machine or on a made-up one."""
+"""A scanner that tests step manually, on the real /proc and /sys or on fixtures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs that use prometheus_client are found by themselves; what they leave lying about harms nobody."""
+"""Discovery of prometheus_client multiprocess files, including malformed and hostile ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Control groups of all three layouts on made-up trees: which are containers, and what is said of them."""
+"""Container discovery and metrics on cgroup v1, v2 and hybrid fixtures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The machine's own numbers: beside a real node_exporter, and from made-up files."""
+"""Machine metrics, from fixtures and compared with a real node_exporter."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from manor.cantal.exposition import family_of, meaning_of
+from manor.cantal.exposition import family_of, metadata_of
 from manor.cantal.sources.hardware import FileSystems
 from manor.cantal.sources.readers import SLOW
 from tests.cantal.agent_runner import free_port, wait_until
@@ -73,7 +73,7 @@ def test_names_labels_types_and_values_are_those_of_node_exporter() -> None:
     assert len(both) > 150
     table = scanned.store.table
     for name in both:
-        kind = meaning_of(family_of(name, table.meanings), table.meanings).type
+        kind = metadata_of(family_of(name, table.meanings), table.meanings).type
         assert {"untyped": "unknown"}.get(kind, kind) == types[name], name
         theirs = {labels for one, labels in before if one == name}
         # Newer ones tell the state that an administrator wants of an interface.

@@ -1,4 +1,4 @@
-"""Which processes there are, and which have series."""
+"""The process table and the choice of processes that get series."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What goes into the store comes out of it, whatever happened between."""
+"""The store: compression, retention and persistence."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manor.cantal.clocks import TickClock
-from manor.cantal.compression import Damaged, deflate, inflate, pack, unpack
+from manor.cantal.compression import CorruptData, deflate, inflate, pack, unpack
 from manor.cantal.promql.arrays import STALE_BITS, Floats, Mask
 from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import Matcher, Matching, parse
@@ -84,10 +84,10 @@ def test_packing_loses_nothing(rows: list[list[float]], absent: int) -> None:
 def test_a_small_frame_cannot_fill_the_memory() -> None:
     bomb = zstandard.ZstdCompressor().compress(bytes(300 << 20))
     assert len(bomb) < 50_000
-    with pytest.raises(Damaged, match="more than"):
+    with pytest.raises(CorruptData, match="more than"):
         inflate(bomb)
     for cut in (b"", bomb[:10], b"nonsense", pack(np.ones((2, 3)), None)[:-3]):
-        with pytest.raises(Damaged):
+        with pytest.raises(CorruptData):
             unpack(cut)
 
 
@@ -95,7 +95,7 @@ def test_a_small_frame_cannot_fill_the_memory() -> None:
 def test_what_a_block_says_of_itself_is_not_believed(ticks: int, ends: bytes, text: str) -> None:
     """Samples that are all alike take no room in it, but would in memory."""
     head = struct.pack("<IIBI", ticks, 1, 0, len(ends) // 4)
-    with pytest.raises(Damaged, match=text):
+    with pytest.raises(CorruptData, match=text):
         unpack(deflate(head + ends + b"\0\0" + bytes(8)))
 
 

@@ -1,5 +1,4 @@
-"""One question, all nodes: the parts of a query that each node can answer for itself go there, the rest is done here.
+"""Distributed queries: push subexpressions down to each node (scatter) and merge the results (gather).
 
-Read `cluster.py` first. `split.py` says which parts those are and how their answers become one, `node.py` answers for
-this node, `messages.py` is what travels between nodes. This room knows members by id, name and address only.
+Start with `cluster.py`. `split.py` is the query planner, `node.py` executes locally, `messages.py` is the wire format.
 """

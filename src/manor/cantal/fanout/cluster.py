@@ -1,12 +1,10 @@
-"""Queries about the whole cluster, from any node. Start reading here.
+"""Fan a query out to the cluster and merge the responses.
 
-Theory of operation. A query is walked once without data, which tells its parts that nodes can answer for themselves.
-Each available member whose name the query allows gets these in one request; this node answers its own. The answers are
-merged and the query is evaluated on them. Up to 64 members are asked directly; of more, one of each of ceil(sqrt(N))
-groups asks and merges the rest of its group.
+The query is first evaluated without data to find the subexpressions that nodes can compute locally. Each available
+member that may match receives them in one request, and the rest of the query runs on the merged results. Up to 64
+members are contacted directly. Larger clusters are split into ceil(sqrt(N)) groups, each with one relay.
 
-Who does not answer in time is missing, which the answer says, and is left out for some seconds. While nobody asks there
-are no connections between agents.
+A node that times out is reported as missing and skipped for a few seconds. Idle connections are closed.
 """
 
 from __future__ import annotations
@@ -24,27 +22,27 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
-from manor.cantal.compression import Damaged
+from manor.cantal.compression import CorruptData
 from manor.cantal.fanout import node
 from manor.cantal.fanout.messages import (
     ANSWER_BYTES_MAX,
     CONTENT_TYPE,
     PATH,
-    AskedPart,
+    DecodedResponse,
     Missing,
-    NodeAnswer,
-    Opened,
-    Question,
-    decode_answer,
+    NodeRequest,
+    NodeResponse,
+    QueryPart,
+    decode_response,
     encode,
-    opened,
     table_of,
+    unpack_response,
 )
-from manor.cantal.fanout.split import INSTANCE, Answers, Nowhere, Part, Plan, may_match, merge
+from manor.cantal.fanout.split import MergedResults, NoLocalData, Part, Plan, may_match, merge
 from manor.cantal.promql.arrays import Labels, Samples
-from manor.cantal.promql.diagnostics import Notes, OutOfTime, QueryFailed
-from manor.cantal.promql.engine import Answer, Evaluation, Steps
-from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse, pinned, written
+from manor.cantal.promql.diagnostics import Annotations, QueryFailed, QueryTimeout
+from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
+from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse, resolve_at_modifiers, to_promql
 from manor.cantal.store.store import Store
 from manor.trust.errors import BadSeal
 from manor.trust.keys import PurposeKeys
@@ -52,10 +50,10 @@ from manor.trust.requests import sign
 
 DIRECT_MAX: Final = 64
 ANSWER_WITHIN_S: Final = 3.0
-SHARE_OF_TIME: Final = 0.8  # of what is left, for the members asked
+SHARE_OF_TIME: Final = 0.8  # share of the remaining timeout given to members
 CONNECT_WITHIN_S: Final = 1.0
-LEFT_OUT_S: Final = 10.0  # who did not answer
-FAIR_S: Final = 1.5  # who had less time to answer is not left out: one hasty question must not cost all others a node
+LEFT_OUT_S: Final = 10.0  # how long a node is skipped after a timeout
+FAIR_S: Final = 1.5  # shorter timeouts do not cause skipping, which would affect other clients
 IDLE_S: Final = 60.0
 NAMED_MAX: Final = 20
 
@@ -87,15 +85,15 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """An answer, and whose data it lacks."""
+class ClusterResult:
+    """A query result and the nodes missing from it."""
 
-    answer: Answer
+    answer: QueryResult
     missing: list[Missing] = field(default_factory=list)
 
 
 class Cluster:
-    """Asks this node and all others."""
+    """Runs requests on this node and its peers."""
 
     def __init__(
         self,
@@ -126,16 +124,16 @@ class Cluster:
         """How many nodes there are, this one included."""
         return 1 + len(self._members())
 
-    # -- questions of people -------------------------------------------------------------------------------------------
+    # -- client requests -----------------------------------------------------------------------------------------------
 
     async def query(
         self, expression: Expression, steps: Steps, *, timeout_s: float, lookback: int | None = None
-    ) -> Outcome:
-        """Raises QueryFailed, OutOfTime, BadQuery."""
+    ) -> ClusterResult:
+        """Evaluate PromQL across the cluster. Raises QueryFailed, QueryTimeout or BadQuery."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         members, notes = self._asked(lambda name: may_match(expression, name))
-        expression = pinned(expression, steps.start, steps.end)
+        expression = resolve_at_modifiers(expression, steps.start, steps.end)
         if not members:
             answer = await self._worker.run(
                 lambda check: node.evaluate(
@@ -144,40 +142,42 @@ class Cluster:
                 ),
                 deadline,
             )  # fmt: skip
-            return Outcome(answer)
-        question = Question(kind="steps", lookback=lookback, subquery_step=self._identity.interval_ms)
+            return ClusterResult(answer)
+        question = NodeRequest(kind="steps", lookback=lookback, subquery_step=self._identity.interval_ms)
         if isinstance(expression, Selector) and expression.range_ms is not None:
             return await self._raw(expression, steps, question, members, notes, deadline)
         plan = Plan()
-        Evaluation(Nowhere(), steps, subquery_step_ms=self._identity.interval_ms, known=plan.known).answer(expression)
+        Evaluation(NoLocalData(), steps, subquery_step_ms=self._identity.interval_ms, known=plan.known).answer(
+            expression
+        )
         parts = list(plan.parts)
-        asked = tuple(AskedPart(written(part.expression), part.start, part.end, part.step) for part in parts)
+        asked = tuple(QueryPart(to_promql(part.expression), part.start, part.end, part.step) for part in parts)
         answers, missing = await self._gather(msgspec.structs.replace(question, parts=asked), members, deadline)
 
-        def finish(check: Callable[[], None]) -> Answer:
+        def finish(check: Callable[[], None]) -> QueryResult:
             merged = {
                 part: merge(part, [answer.vectors[place] for answer in answers]) for place, part in enumerate(parts)
             }
             evaluation = Evaluation(
-                Nowhere(), steps,
-                subquery_step_ms=self._identity.interval_ms, known=Answers(merged).known, check=check,
+                NoLocalData(), steps,
+                subquery_step_ms=self._identity.interval_ms, known=MergedResults(merged).known, check=check,
             )  # fmt: skip
             return evaluation.answer(expression)
 
         answer = await self._worker.run(finish, deadline)
         _add_notes(answer.notes, answers, notes)
-        return Outcome(answer, missing)
+        return ClusterResult(answer, missing)
 
     async def _raw(
         self,
         selector: Selector,
         steps: Steps,
-        question: Question,
+        question: NodeRequest,
         members: Sequence[Member],
-        notes: Notes,
+        notes: Annotations,
         deadline: float,
-    ) -> Outcome:
-        part = AskedPart(written(selector), steps.start, steps.start, 1)
+    ) -> ClusterResult:
+        part = QueryPart(to_promql(selector), steps.start, steps.start, 1)
         question = msgspec.structs.replace(question, kind="samples", parts=(part,))
         answers, missing = await self._gather(question, members, deadline)
         labels: list[Labels] = []
@@ -186,19 +186,19 @@ class Cluster:
             labels += series
             blocks.append(samples)
         _add_notes(notes, answers, notes)
-        return Outcome(Answer((labels, blocks), notes), missing)
+        return ClusterResult(QueryResult((labels, blocks), notes), missing)
 
     async def collect(
-        self, question: Question, allowed: Callable[[str], bool], timeout_s: float
+        self, question: NodeRequest, allowed: Callable[[str], bool], timeout_s: float
     ) -> tuple[list[Any], list[Missing]]:
-        """The `data` of each node, for questions that are no queries. Raises QueryFailed."""
+        """Return each node's `data` for a non-PromQL request, this node's first. Raises QueryFailed."""
         members, _ = self._asked(allowed)
         answers, missing = await self._gather(question, members, asyncio.get_running_loop().time() + timeout_s)
         return [one.answer.data for one in answers], missing
 
-    def _asked(self, allowed: Callable[[str], bool]) -> tuple[list[Member], Notes]:
-        """Other members that a question is about; of two with one name the one with the smaller id."""
-        notes = Notes()
+    def _asked(self, allowed: Callable[[str], bool]) -> tuple[list[Member], Annotations]:
+        """Select the members to contact. Of two with the same name, the lower id wins."""
+        notes = Annotations()
         names = {self._identity.name: self._identity.id}
         found = []
         for member in sorted(self._members(), key=lambda one: one.id):
@@ -210,12 +210,12 @@ class Cluster:
             found.append(member)
         return found, notes
 
-    # -- asking --------------------------------------------------------------------------------------------------------
+    # -- fan-out -------------------------------------------------------------------------------------------------------
 
     async def _gather(
-        self, question: Question, members: Sequence[Member], deadline: float
-    ) -> tuple[list[Opened], list[Missing]]:
-        """This node's answer first, then those of the others. Raises QueryFailed if the query itself is at fault."""
+        self, question: NodeRequest, members: Sequence[Member], deadline: float
+    ) -> tuple[list[DecodedResponse], list[Missing]]:
+        """Return all responses, this node's first. Raises QueryFailed if the query itself is at fault."""
         now = asyncio.get_running_loop().time()
         missing = [
             Missing(one.id, one.name, one.state, f"{one.state} for {one.state_age_s:.0f} s")
@@ -236,9 +236,9 @@ class Cluster:
             asyncio.gather(*(self._ask_group(question, group, deadline) for group in groups)),
         )
         try:
-            answers = [await asyncio.to_thread(opened, own, question)]
-        except Damaged as error:
-            raise QueryFailed("the query has too many values at once; fewer series or steps would be right") from error
+            answers = [await asyncio.to_thread(unpack_response, own, question)]
+        except CorruptData as error:
+            raise QueryFailed("the query has too many values at once; select fewer series or steps") from error
         for found, lost in results:
             missing += lost
             answers += [found] if found is not None else []
@@ -248,28 +248,28 @@ class Cluster:
             missing += one.answer.missing
         return answers, missing
 
-    async def _own_answer(self, question: Question, deadline: float) -> NodeAnswer:
+    async def _own_answer(self, question: NodeRequest, deadline: float) -> NodeResponse:
         return await self._worker.run(
-            lambda check: node.answer(self._store, question, self._processes, check), deadline
+            lambda check: node.execute_request(self._store, question, self._processes, check), deadline
         )
 
     async def _ask_group(
-        self, question: Question, group: list[Member], deadline: float
-    ) -> tuple[Opened | None, list[Missing]]:
-        """A random member asks the others; if it fails, another one tries."""
+        self, question: NodeRequest, group: list[Member], deadline: float
+    ) -> tuple[DecodedResponse | None, list[Missing]]:
+        """Query a group through a random relay, retrying once with another."""
         group = random.sample(group, len(group))
         lost: list[Missing] = []
         for _ in range(2 if len(group) > 1 else 1):
             first, *rest = group
             relayed = msgspec.structs.replace(question, relay=tuple(one.id for one in rest))
             answer = await self._ask(relayed, first, deadline)
-            if isinstance(answer, Opened):
+            if isinstance(answer, DecodedResponse):
                 return answer, lost
             lost.append(answer)
             group = rest
         return None, [*lost, *(Missing(one.id, one.name, one.state, "its relay did not answer") for one in group)]
 
-    async def _ask(self, question: Question, member: Member, deadline: float) -> Opened | Missing:
+    async def _ask(self, question: NodeRequest, member: Member, deadline: float) -> DecodedResponse | Missing:
         loop = asyncio.get_running_loop()
         seconds = min(ANSWER_WITHIN_S, (deadline - loop.time()) * SHARE_OF_TIME)
         body = encode(
@@ -289,15 +289,15 @@ class Cluster:
                 asyncio.timeout(seconds),
                 self._connections().post(
                     f"http://{member.address}{PATH}", data=body, headers=headers, allow_redirects=False
-                ) as response,  # or whoever answers there could have us connect anywhere
+                ) as response,  # following redirects would let a peer make us connect anywhere
             ):
                 content = await _read(response.content)
                 if response.status != 200:
-                    raise Damaged(f"status {response.status}: {content[:200].decode(errors='replace')}")
+                    raise CorruptData(f"status {response.status}: {content[:200].decode(errors='replace')}")
             plain = content if keys is None else keys.open(nonce, content)
-            answer = await asyncio.to_thread(lambda: opened(decode_answer(plain), question))
+            answer = await asyncio.to_thread(lambda: unpack_response(decode_response(plain), question))
             if answer.answer.error is not None and answer.answer.error[0] != "execution":
-                raise Damaged(answer.answer.error[1])  # such as too little time: not the query's fault
+                raise CorruptData(answer.answer.error[1])  # a node's timeout is not a query error
             self.counts["success"] += 1
             return answer
         except TimeoutError:
@@ -307,7 +307,7 @@ class Cluster:
         except (aiohttp.ClientError, OSError) as error:
             reason = f"unreachable: {getattr(error, 'strerror', None) or type(error).__name__}"
             self._silent_until[member.id] = loop.time() + CONNECT_WITHIN_S
-        except (Damaged, BadSeal) as error:
+        except (CorruptData, BadSeal) as error:
             reason = str(error)
         self.counts[result] += 1
         _log.info("asking.missing node=%s reason=%s", member.name, reason)
@@ -320,10 +320,10 @@ class Cluster:
             self._session = aiohttp.ClientSession(connector=connector, timeout=times, auto_decompress=False)
         return self._session
 
-    # -- questions of other nodes --------------------------------------------------------------------------------------
+    # -- requests from other nodes -------------------------------------------------------------------------------------
 
-    async def answer(self, question: Question) -> NodeAnswer:
-        """For this node and those it is to ask."""
+    async def answer(self, question: NodeRequest) -> NodeResponse:
+        """Serve a peer's request, relaying it to the members it lists."""
         deadline = asyncio.get_running_loop().time() + min(question.time_left / 1000, ANSWER_WITHIN_S)
         question, skew = self._by_own_clock(question)
         own = await self._own_answer(msgspec.structs.replace(question, relay=()), deadline)
@@ -336,12 +336,12 @@ class Cluster:
             return own
         plain = msgspec.structs.replace(question, relay=())
         results = await asyncio.gather(*(self._ask(plain, member, deadline) for member in behind))
-        others = [result for result in results if isinstance(result, Opened)]
+        others = [result for result in results if isinstance(result, DecodedResponse)]
         missing = [result for result in results if isinstance(result, Missing)]
-        return await asyncio.to_thread(lambda: _joined(question, [opened(own, question), *others], missing))
+        return await asyncio.to_thread(lambda: _joined(question, [unpack_response(own, question), *others], missing))
 
-    def _by_own_clock(self, question: Question) -> tuple[Question, int]:
-        """A node whose clock is wrong has its samples at wrong times: it looks where they are."""
+    def _by_own_clock(self, question: NodeRequest) -> tuple[NodeRequest, int]:
+        """Shift the requested times by the clock skew between the requester and this node."""
         skew = int(time.time() * 1000) - question.now
         if abs(skew) <= self._identity.interval_ms or question.kind not in ("steps", "samples"):
             return question, 0
@@ -352,14 +352,14 @@ class Cluster:
 
 
 _ERRORS: Final[dict[str, type[QueryFailed] | type[BadQuery]]] = {
-    "timeout": OutOfTime,
+    "timeout": QueryTimeout,
     "execution": QueryFailed,
     "bad_data": BadQuery,
 }
 
 
-def _joined(question: Question, found: Sequence[Opened], missing: Sequence[Missing]) -> NodeAnswer:
-    """Several answers as one, as if one node had all the series."""
+def _joined(question: NodeRequest, found: Sequence[DecodedResponse], missing: Sequence[Missing]) -> NodeResponse:
+    """Merge a relay group's responses into one."""
     answers = [one.answer for one in found]
     error = next((answer.error for answer in answers if answer.error is not None), None)
     parts: list[tuple[Any, ...]] = []
@@ -375,7 +375,7 @@ def _joined(question: Question, found: Sequence[Opened], missing: Sequence[Missi
         data = [labels for answer in answers for labels in answer.data or []]
     elif question.kind == "metadata":
         data = {name: meaning for answer in answers for name, meaning in (answer.data or {}).items()}
-    return NodeAnswer(
+    return NodeResponse(
         parts=tuple(parts),
         data=data,
         error=error,
@@ -385,14 +385,14 @@ def _joined(question: Question, found: Sequence[Opened], missing: Sequence[Missi
     )
 
 
-def _add_notes(into: Notes, answers: Sequence[Opened], notes: Notes) -> None:
+def _add_notes(into: Annotations, answers: Sequence[DecodedResponse], notes: Annotations) -> None:
     into.warnings |= notes.warnings
     for one in answers:
         into.warnings |= dict.fromkeys(one.answer.warnings)
         into.infos |= dict.fromkeys(one.answer.infos)
 
 
-def told(missing: Sequence[Missing], members: int) -> str:
+def missing_nodes_warning(missing: Sequence[Missing], members: int) -> str:
     """The warning: `missing 2 of 5 nodes: beta (dead for 40 s), gamma (no answer in 3 s)`."""
     named = ", ".join(f"{one.name} ({one.reason})" for one in missing[:NAMED_MAX])
     more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
@@ -404,9 +404,6 @@ async def _read(content: aiohttp.StreamReader) -> bytes:
     async for piece in content.iter_any():
         size += len(piece)
         if size > ANSWER_BYTES_MAX:
-            raise Damaged(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
+            raise CorruptData(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
         pieces.append(piece)
     return b"".join(pieces)
-
-
-__all__ = ["INSTANCE", "Cluster", "Identity", "Member", "Outcome", "told"]

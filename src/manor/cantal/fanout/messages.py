@@ -1,7 +1,7 @@
-"""What travels between nodes: one question, one answer. Each question says everything; nobody remembers any of it.
+"""Wire format of node-to-node queries: a stateless request and its response.
 
-Both are CBOR maps; large ones are packed. With a cluster key the question is signed and the answer sealed: see
-`cluster.py`. An answer that makes no sense costs only the node that gave it.
+Both are CBOR maps, compressed when large. With a cluster key, requests are signed and responses encrypted. An invalid
+response only marks its node as missing.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import cbor2
 import msgspec
 import numpy as np
 
-from manor.cantal.compression import Damaged, deflate, inflate, pack, unpack
+from manor.cantal.compression import CorruptData, deflate, inflate, pack, unpack
 from manor.cantal.promql.arrays import Labels, Samples, Vector
 
 T = TypeVar("T")
@@ -28,8 +28,8 @@ UNPACKED_BYTES_MAX: Final = 256 << 20
 ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 
 
-class AskedPart(msgspec.Struct, frozen=True):
-    """A text of PromQL, evaluated at steps."""
+class QueryPart(msgspec.Struct, frozen=True):
+    """A PromQL subexpression and the steps at which to evaluate it."""
 
     text: str
     start: int
@@ -41,22 +41,22 @@ class AskedPart(msgspec.Struct, frozen=True):
         return (self.end - self.start) // self.step + 1
 
 
-class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node asks another. Times in ms."""
+class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request from one node to another. Times are in ms."""
 
     kind: str  # steps, samples, series, metadata, processes
-    parts: tuple[AskedPart, ...] = ()
+    parts: tuple[QueryPart, ...] = ()
     lookback: int | None = None
     subquery_step: int = 2_000
-    now: int = 0  # clock of the asker
-    time_left: int = 10_000  # until the answer is worthless
-    relay: tuple[str, ...] = ()  # ids of members to be asked and merged as well
+    now: int = 0  # the requester's clock
+    time_left: int = 10_000  # remaining timeout
+    relay: tuple[str, ...] = ()  # ids of members to forward the request to
     limit: int = 0
     version: int = VERSION
 
 
 class Table(msgspec.Struct, frozen=True):
-    """A vector or samples: texts once, series as numbers into them, values packed like a chunk."""
+    """An encoded vector or matrix: a string table, label sets as indexes into it, and compressed values."""
 
     texts: tuple[str, ...]
     series: tuple[tuple[int, ...], ...]  # name, text, name, text ...
@@ -66,7 +66,7 @@ class Table(msgspec.Struct, frozen=True):
 
 
 class Missing(msgspec.Struct, frozen=True):
-    """A node without whose data an answer is."""
+    """A node whose data is missing from a result."""
 
     id: str
     name: str
@@ -74,11 +74,11 @@ class Missing(msgspec.Struct, frozen=True):
     reason: str
 
 
-class NodeAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node says, or what it and those behind it say."""
+class NodeResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The response of one node, or of a relay for its group."""
 
     parts: tuple[tuple[Table, ...], ...] = ()
-    data: Any = None  # of the other kinds
+    data: Any = None  # for non-PromQL requests
     missing: tuple[Missing, ...] = ()
     warnings: tuple[str, ...] = ()
     infos: tuple[str, ...] = ()
@@ -89,11 +89,11 @@ DATA: Final = {"series": list[Labels], "metadata": dict[str, tuple[str, str]], "
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
-    """An answer, unpacked and found to be what was asked for."""
+class DecodedResponse:
+    """A decompressed and validated response."""
 
-    answer: NodeAnswer
-    vectors: list[Vector]  # of each part that was asked at steps
+    answer: NodeResponse
+    vectors: list[Vector]  # one per requested part
     samples: list[tuple[list[Labels], Samples]]
 
 
@@ -102,26 +102,26 @@ def encode(message: msgspec.Struct) -> bytes:
     return deflate(plain) if len(plain) > PACKED_ABOVE_BYTES else plain
 
 
-def decode_question(data: bytes) -> Question:
-    """Raises Damaged."""
-    return _decoded(data, QUESTION_BYTES_MAX * 16, Question)
+def decode_request(data: bytes) -> NodeRequest:
+    """Raises CorruptData."""
+    return _decoded(data, QUESTION_BYTES_MAX * 16, NodeRequest)
 
 
-def decode_answer(data: bytes) -> NodeAnswer:
-    """Raises Damaged."""
-    return _decoded(data, UNPACKED_BYTES_MAX, NodeAnswer)
+def decode_response(data: bytes) -> NodeResponse:
+    """Raises CorruptData."""
+    return _decoded(data, UNPACKED_BYTES_MAX, NodeResponse)
 
 
 def _decoded(data: bytes, most: int, kind: type[T]) -> T:
     plain = inflate(data, most) if data.startswith(ZSTD_MAGIC) else data
     try:
         return msgspec.convert(cbor2.loads(plain), kind)
-    except Exception as error:  # whatever the decoder thinks of foreign bytes
-        raise Damaged(f"no message of this kind: {error}") from error
+    except Exception as error:  # the decoder raises many types on bad input
+        raise CorruptData(f"malformed message: {error}") from error
 
 
 def table_of(vector: Vector) -> Table:
-    """One table for a vector."""
+    """Encode a vector."""
     texts, series = _numbered(vector.labels)
     values = b""
     if vector.values.size:
@@ -129,9 +129,9 @@ def table_of(vector: Vector) -> Table:
     return Table(texts, series, np.packbits(vector.unnamed).tobytes(), values)
 
 
-def opened(answer: NodeAnswer, question: Question) -> Opened:
-    """Raises Damaged for all that can be wrong with an answer, so that it costs nobody else's."""
-    found = Opened(answer, [], [])
+def unpack_response(answer: NodeResponse, question: NodeRequest) -> DecodedResponse:
+    """Decompress a response and validate it against the request. Raises CorruptData."""
+    found = DecodedResponse(answer, [], [])
     if answer.error is not None:
         return found
     room = UNPACKED_BYTES_MAX
@@ -148,7 +148,7 @@ def opened(answer: NodeAnswer, question: Question) -> Opened:
         else:
             msgspec.convert(answer.data, DATA[question.kind])
     except (ValueError, IndexError, msgspec.ValidationError) as error:
-        raise Damaged(f"no answer to this question: {error}") from error
+        raise CorruptData(f"invalid response: {error}") from error
     return found
 
 
@@ -158,13 +158,13 @@ def _vector(table: Table, steps: int, most: int) -> Vector:
         return Vector([], np.zeros((0, steps)), np.zeros((0, steps), bool), np.zeros(0, bool))
     values, present = unpack(table.values, most)
     if values.shape != (len(labels), steps):
-        raise Damaged(f"{values.shape} values for {len(labels)} series at {steps} steps")
+        raise CorruptData(f"{values.shape} values for {len(labels)} series at {steps} steps")
     unnamed = np.unpackbits(np.frombuffer(table.unnamed, np.uint8), count=len(labels)).astype(bool)
     return Vector(labels, values, np.ones(values.shape, bool) if present is None else present, unnamed)
 
 
 def tables_of(labels: list[Labels], blocks: list[Samples]) -> tuple[Table, ...]:
-    """Samples as they are: a table for each block of series."""
+    """Encode raw samples, one table per block of series."""
     found, first = [], 0
     for block in blocks:
         texts, series = _numbered(labels[first : first + len(block.values)])
@@ -178,7 +178,7 @@ def tables_of(labels: list[Labels], blocks: list[Samples]) -> tuple[Table, ...]:
 def _samples(table: Table, most: int) -> tuple[list[Labels], Samples]:
     labels, (values, present) = _labels(table), unpack(table.values, most)
     if values.shape != (len(labels), len(table.times)):
-        raise Damaged(f"{values.shape} values for {len(labels)} series at {len(table.times)} ticks")
+        raise CorruptData(f"{values.shape} values for {len(labels)} series at {len(table.times)} ticks")
     return labels, Samples(np.array(table.times, np.int64), values, present)
 
 

@@ -1,4 +1,4 @@
-"""What this node answers for itself: queries in worker threads, a few at a time, each within its limits."""
+"""Execute requests on the local store, with bounded concurrency and deadlines."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from typing import Any, Final, TypeVar
 import numpy as np
 
 from manor.cantal import exposition
-from manor.cantal.fanout.messages import AskedPart, NodeAnswer, Question, table_of, tables_of
+from manor.cantal.fanout.messages import NodeRequest, NodeResponse, QueryPart, table_of, tables_of
 from manor.cantal.promql.arrays import Labels, Vector, empty
-from manor.cantal.promql.diagnostics import OutOfTime, QueryFailed
-from manor.cantal.promql.engine import SUBQUERY_STEPS_MAX, Answer, Evaluation, Steps
+from manor.cantal.promql.diagnostics import QueryFailed, QueryTimeout
+from manor.cantal.promql.engine import SUBQUERY_STEPS_MAX, Evaluation, QueryResult, Steps
 from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse
 from manor.cantal.store.store import Store
 
 T = TypeVar("T")
 
-AT_ONCE: Final = 4  # queries under way; others wait, and their time runs
+AT_ONCE: Final = 4  # concurrent queries; time in the queue counts towards the timeout
 SERIES_MAX: Final = 50_000
 
 
 class Worker:
-    """Threads for queries. What is asked has a deadline on the event loop's clock."""
+    """The query thread pool. Deadlines use the event loop's clock."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()  # queries by result
@@ -38,8 +38,8 @@ class Worker:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, work: Callable[[Callable[[], None]], T], deadline: float) -> T:
-        """`work` gets a function to call now and then, which raises OutOfTime. Raises what it raises."""
-        late = OutOfTime("query timed out in expression evaluation")
+        """Run `work`, passing it a function that it must call periodically and that raises QueryTimeout."""
+        late = QueryTimeout("query timed out in expression evaluation")
         ends_at = time.monotonic() + deadline - asyncio.get_running_loop().time()
 
         def check() -> None:
@@ -65,7 +65,7 @@ class Worker:
             result = "timeout"
             raise late from error
         except (QueryFailed, BadQuery) as error:
-            result = "timeout" if isinstance(error, OutOfTime) else "error"
+            result = "timeout" if isinstance(error, QueryTimeout) else "error"
             raise
         finally:
             self.counts[result] += 1
@@ -79,16 +79,16 @@ def evaluate(
     lookback: int | None,
     subquery_step: int,
     check: Callable[[], None],
-) -> Answer:
-    """On this node's series. Raises QueryFailed."""
+) -> QueryResult:
+    """Evaluate a query on the local store. Raises QueryFailed."""
     evaluation = Evaluation(store.view(lookback), steps, subquery_step_ms=subquery_step, check=check)
     return evaluation.answer(expression)
 
 
 def part_value(
-    store: Store, part: AskedPart, question: Question, check: Callable[[], None]
+    store: Store, part: QueryPart, question: NodeRequest, check: Callable[[], None]
 ) -> tuple[Vector, Evaluation]:
-    """A part of a larger query, with names that are still to be dropped."""
+    """Evaluate a subexpression, leaving metric name removal to the requester."""
     steps = Steps(part.start, part.end, part.step)
     view = store.view(question.lookback)
     evaluation = Evaluation(view, steps, subquery_step_ms=question.subquery_step, check=check)
@@ -96,15 +96,17 @@ def part_value(
     return (value if isinstance(value, Vector) else empty(len(steps.times()))), evaluation
 
 
-def answer(store: Store, question: Question, processes: Callable[[], Any], check: Callable[[], None]) -> NodeAnswer:
-    """Any question but for relayed members. Errors of the query itself are in the answer."""
+def execute_request(
+    store: Store, question: NodeRequest, processes: Callable[[], Any], check: Callable[[], None]
+) -> NodeResponse:
+    """Execute a request locally. Query errors are returned in the response."""
     try:
         if question.kind == "steps":
             if not all(part.step > 0 and part.steps <= SUBQUERY_STEPS_MAX + 1 for part in question.parts):
-                raise QueryFailed(f"the question has no steps, or more than {SUBQUERY_STEPS_MAX}")
+                raise QueryFailed(f"the request has no steps, or more than {SUBQUERY_STEPS_MAX}")
             found = [part_value(store, part, question, check) for part in question.parts]
             notes = [evaluation.notes for _, evaluation in found]
-            return NodeAnswer(
+            return NodeResponse(
                 parts=tuple((table_of(vector),) for vector, _ in found),
                 warnings=tuple(text for one in notes for text in one.warnings),
                 infos=tuple(text for one in notes for text in one.infos),
@@ -117,23 +119,23 @@ def answer(store: Store, question: Question, processes: Callable[[], Any], check
                 lookback=question.lookback, subquery_step=question.subquery_step, check=check,
             )  # fmt: skip
             assert isinstance(raw.value, tuple)
-            return NodeAnswer(parts=(tables_of(list(raw.value[0]), raw.value[1]),))
+            return NodeResponse(parts=(tables_of(list(raw.value[0]), raw.value[1]),))
         if question.kind == "series":
-            return NodeAnswer(data=series_of(store, question.parts))
+            return NodeResponse(data=series_of(store, question.parts))
         if question.kind == "metadata":
-            return NodeAnswer(data=metadata(store))
+            return NodeResponse(data=metadata(store))
         if question.kind == "processes":
-            return NodeAnswer(data=processes())
-    except OutOfTime as error:
-        return NodeAnswer(error=("timeout", str(error)))
+            return NodeResponse(data=processes())
+    except QueryTimeout as error:
+        return NodeResponse(error=("timeout", str(error)))
     except QueryFailed as error:
-        return NodeAnswer(error=("execution", str(error)))
+        return NodeResponse(error=("execution", str(error)))
     except BadQuery as error:
-        return NodeAnswer(error=("bad_data", str(error)))
-    return NodeAnswer(error=("unknown", f"no question of kind `{question.kind}`"))
+        return NodeResponse(error=("bad_data", str(error)))
+    return NodeResponse(error=("unknown", f"unsupported request kind `{question.kind}`"))
 
 
-def series_of(store: Store, parts: Sequence[AskedPart]) -> list[Labels]:
+def series_of(store: Store, parts: Sequence[QueryPart]) -> list[Labels]:
     """Series that had a sample between start and end of a part; all, if there is none."""
     found: dict[Labels, None] = {}
     view = store.view()
@@ -142,7 +144,7 @@ def series_of(store: Store, parts: Sequence[AskedPart]) -> list[Labels]:
         assert isinstance(selector, Selector)
         selected = view.select(selector.matchers, 1, part.start, part.end)
         if len(selected.labels) > SERIES_MAX:
-            raise QueryFailed(f"more than {SERIES_MAX} series match; fewer would be right")
+            raise QueryFailed(f"more than {SERIES_MAX} series match; narrow the selector or set `limit`")
         if part.start <= (int(view.times[0]) if len(view.times) else 0):
             found.update(dict.fromkeys(selected.labels))  # the whole window: whatever is known has a sample in it
             continue
@@ -158,4 +160,4 @@ def metadata(store: Store) -> dict[str, list[str]]:
     table = store.table
     meanings = dict(table.meanings)
     families = {exposition.family_of(name, meanings) for name in table.texts("__name__")}
-    return {family: list(exposition.meaning_of(family, meanings)) for family in sorted(families)}
+    return {family: list(exposition.metadata_of(family, meanings)) for family in sorted(families)}

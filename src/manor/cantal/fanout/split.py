@@ -1,8 +1,8 @@
-"""Which parts of a query each node can evaluate on its own series, and how the answers become one. Pure.
+"""Query planner: decides which subexpressions are pushed down to nodes, and how results are merged. No I/O.
 
-A part is local if uniting what each node says gives the same as evaluating it on all series at once. Every series lives
-on one node, and `instance` tells which: so a part is local as long as its result keeps that label apart. An aggregation
-over a local part that does not is split where that is exact: each node sends its share of every group.
+Every series is stored on the node named by its `instance` label. A subexpression is *local* if it never combines series
+of different instances, so the union of the nodes' results is the exact result. An aggregation over a local
+subexpression is *split* into partial aggregates where that is exact.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from manor.cantal.promql.aggregations import aggregate
 from manor.cantal.promql.arrays import Times, Vector, empty
 from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.engine import Value
-from manor.cantal.promql.operators import united
+from manor.cantal.promql.operators import concatenate
 from manor.cantal.promql.syntax import (
     Aggregation,
     Binary,
@@ -41,7 +41,7 @@ BEST: Final = frozenset({"topk", "bottomk"})
 
 
 class Part(NamedTuple):
-    """Something each node is to evaluate, at these moments."""
+    """A subexpression for every node to evaluate, with its steps."""
 
     expression: Expression
     start: int
@@ -77,12 +77,12 @@ def is_local(expression: Expression) -> bool:
 
 
 def _is_plain(expression: Expression) -> bool:
-    """The same on every node: a number or a text made of nothing but numbers and texts."""
+    """Return whether this is a scalar or string that depends on no series."""
     return kind(expression) in ("scalar", "string") and not any(True for _ in selectors(expression))
 
 
 def is_split(expression: Expression) -> bool:
-    """An aggregation of a local part of which each node can send its share."""
+    """Return whether this aggregation can be computed from per-node partial aggregates."""
     if not isinstance(expression, Aggregation) or not is_local(expression.inner):
         return False
     if expression.operation in BEST:
@@ -91,7 +91,7 @@ def is_split(expression: Expression) -> bool:
 
 
 def parts_of(expression: Expression, times: Times) -> tuple[Part, ...]:
-    """What the nodes are asked for this expression, if it is for them; of an average the sum and the count."""
+    """Return the parts to push down for this expression, if any. `avg` becomes `sum` and `count`."""
     if isinstance(expression, Number | Text) or kind(expression) == "range vector":
         return ()
     if not (is_local(expression) or is_split(expression)):
@@ -104,7 +104,7 @@ def parts_of(expression: Expression, times: Times) -> tuple[Part, ...]:
 
 
 class Plan:
-    """Collects the parts of a query: an evaluation without data walks it and asks `known` for everything."""
+    """Collects the parts to push down during a dry-run evaluation."""
 
     def __init__(self) -> None:
         self.parts: dict[Part, None] = {}
@@ -115,8 +115,8 @@ class Plan:
         return empty(len(times)) if parts else None
 
 
-class Answers:
-    """What the nodes said, for the evaluation that does the rest."""
+class MergedResults:
+    """Supplies the merged node results to the final evaluation."""
 
     def __init__(self, merged: Mapping[Part, Vector]) -> None:
         self._merged = merged
@@ -133,19 +133,19 @@ class Answers:
         return found
 
 
-class Nowhere:
-    """Where an evaluation looks that has all its data from the nodes."""
+class NoLocalData:
+    """The data source of an evaluation whose selectors must all have been pushed down."""
 
     def select(self, _matchers: Sequence[Matcher], _back_ms: int | None, _first: int, _last: int) -> NoReturn:
-        raise QueryFailed("the parameter of a function over a range must be a number when several nodes are asked")
+        raise QueryFailed("the parameter of a function over a range must be a number in a multi-node query")
 
 
 def merge(part: Part, answers: Sequence[Vector]) -> Vector:
-    """The answers of several nodes, or of several groups of nodes, as one. Associative."""
+    """Merge the results of several nodes or relay groups. Associative."""
     answers = [answer for answer in answers if len(answer.labels)]
     if not answers:
         return empty(len(part.times))
-    everything = united(answers)
+    everything = concatenate(answers)
     expression = part.expression
     if len(answers) == 1 or is_local(expression):
         return everything
@@ -157,7 +157,7 @@ def merge(part: Part, answers: Sequence[Vector]) -> Vector:
 
 
 def may_match(expression: Expression, name: str) -> bool:
-    """Can a node of this name have series that the query looks at?"""
+    """Return whether the query's `instance` matchers allow a node with this name."""
     return any(_allows(selector.matchers, name) for selector in selectors(expression))
 
 

@@ -1,5 +1,5 @@
-"""Gossip: who is in the cluster and who of them lives, found out by every agent for itself.
+"""Cluster membership and failure detection by gossip (SWIM with the Lifeguard extensions).
 
-A core without I/O and a thin UDP shell. Read `core.py` first, then `messages.py`. This room never knows what a metric
-is; it only carries the age of the last scan, so that a hung scanner is visible everywhere.
+An I/O-free core and a thin UDP transport; start with `core.py`, then `messages.py`. Gossip carries no metrics, only the
+age of each node's last scan, which exposes a hung scanner.
 """

@@ -1,24 +1,24 @@
-"""What goes into packets: news first, then some members the receiver may know little of; records on demand."""
+"""Dissemination: build packets, piggyback queued updates and random member records, and serve record requests."""
 
 from __future__ import annotations
 
 import msgspec
 
 from manor.cantal.gossip import settings as bounds
-from manor.cantal.gossip.broadcast_queue import NewsQueue
+from manor.cantal.gossip.broadcast_queue import BroadcastQueue
 from manor.cantal.gossip.messages import STATE_MASK, Body, Entry, News, Packet, Update, incarnation_of
 from manor.cantal.gossip.node import ALIVE, Node
-from manor.cantal.gossip.observations import Hearsay
-from manor.cantal.gossip.step import Turn, Visit
+from manor.cantal.gossip.observations import ReceivedReport
+from manor.cantal.gossip.step import Sender, Step
 
 
-class Telling:
-    """Makes every packet of a node."""
+class Broadcaster:
+    """Builds all outgoing packets."""
 
     def __init__(self, node: Node, now: float) -> None:
         self._node = node
         self._counter = 0
-        self._queue = NewsQueue()
+        self._queue = BroadcastQueue()
         self._tokens, self._tokens_at = float(bounds.SPREAD_PACKETS_AT_ONCE), now
         self._waits = False
         self._wanted: dict[bytes, float] = {}  # member -> when its record was asked for
@@ -26,12 +26,12 @@ class Telling:
 
     @property
     def room_bytes(self) -> int:
-        """For a body and lists."""
+        """Bytes available for the body and piggybacked data."""
         return bounds.PAYLOAD_BYTES_MAX - self._head_bytes
 
     @property
     def greeting_bytes(self) -> int:
-        """What a Ping or Pong takes at most."""
+        """Maximum size of a Ping or Pong."""
         return 80 + self._node.record.wire_bytes + self._node.report.wire_bytes
 
     # --- packets --------------------------------------------------------------------------------------------------
@@ -46,10 +46,10 @@ class Telling:
         friends: bool = False,
         asked_from: str | None = None,
     ) -> Packet:
-        """A packet filled with what fits. `receiver` is told what is said of it, if that is not good.
+        """Build a packet and fill it with piggybacked data. A suspected or dead `receiver` is told so.
 
-        asked_from: where somebody had us send this. Only who has answered a ping there gets more than the body, or who
-            forges a sender could have us flood anybody.
+        `asked_from` is the address that triggered this packet. Unless it is verified, only the body is sent, to prevent
+        amplification.
         """
         node = self._node
         room = self.room_bytes - body_bytes
@@ -79,14 +79,14 @@ class Telling:
         wanted: tuple[bytes, ...] = (),
         your_rank: int | None = None,
     ) -> Packet:
-        """A packet with just this in it."""
+        """Build a packet without piggybacked data."""
         node = self._node
         self._counter += 1
         return Packet(
             node.cluster, node.record.id, node.start, self._counter, body, updates, records, wanted, your_rank
         )
 
-    def send(self, member: bytes, body: Body, body_bytes: int, turn: Turn) -> None:
+    def send(self, member: bytes, body: Body, body_bytes: int, turn: Step) -> None:
         address = self._node.address_of(member)
         if address is not None:
             turn.send(address, self.packet(body, body_bytes, member, turn.now))
@@ -111,8 +111,8 @@ class Telling:
             found.append(entry)
         return tuple(found)
 
-    def entry(self, slot: int, now: float, heard: Hearsay | None = None) -> Entry:
-        """All we can say of a member; with a report if one is given."""
+    def entry(self, slot: int, now: float, heard: ReceivedReport | None = None) -> Entry:
+        """Build a member's entry, with its report if one is given."""
         members = self._node.members
         record, rank, age_ms = members.records[slot], members.ranks[slot], int((now - members.since[slot]) * 1000)
         if heard is None:
@@ -122,15 +122,15 @@ class Telling:
         report_age_ms = max(0, int((now - heard.at) * 1000))
         return Entry(record, rank, age_ms, heard.report, report_age_ms, roundtrip_ms)
 
-    # --- news -----------------------------------------------------------------------------------------------------
+    # --- updates --------------------------------------------------------------------------------------------------
 
-    def pass_on(self, update: Update, slot: int | None, turn: Turn) -> None:
-        """Something new: it rides on the next packets, and some members hear of it at once. No slot: ourselves."""
+    def pass_on(self, update: Update, slot: int | None, turn: Step) -> None:
+        """Queue an update for piggybacking and immediate broadcast. `slot` is None for this node."""
         self._queue.add(update, -1 if slot is None else slot, self._node.retransmissions())
         turn.news = True
 
-    def spread(self, turn: Turn) -> None:
-        """Tell some members at once, but only so many packets a second; what comes too often waits and is joined."""
+    def spread(self, turn: Step) -> None:
+        """Send queued updates to a few members now, rate-limited by a token bucket."""
         rate = bounds.SPREAD_PACKETS_PER_S
         self._tokens = min(bounds.SPREAD_PACKETS_AT_ONCE, self._tokens + (turn.now - self._tokens_at) * rate)
         self._tokens_at = turn.now
@@ -145,14 +145,14 @@ class Telling:
             self._tokens -= 1
             self.send(member, News(), 4, turn)
 
-    def _spread_later(self, _: None, turn: Turn) -> None:
+    def _spread_later(self, _: None, turn: Step) -> None:
         self._waits = False
-        turn.news = True  # whoever runs the turn spreads at its end
+        turn.news = True  # broadcast at the end of this step
 
     # --- records on demand ----------------------------------------------------------------------------------------
 
-    def ask_records(self, wanted: list[bytes], visit: Visit, turn: Turn) -> None:
-        """Whoever told us of members we lack gives their records."""
+    def ask_records(self, wanted: list[bytes], visit: Sender, turn: Step) -> None:
+        """Request the records of unknown members from the peer that mentioned them."""
         asked: list[bytes] = []
         for member in wanted:
             if turn.now - self._wanted.get(member, -bounds.WANTED_AGAIN_S) < bounds.WANTED_AGAIN_S:
@@ -165,7 +165,7 @@ class Telling:
             packet = self.packet(News(), 4 + 17 * len(asked), visit.sender, turn.now, asked_from=visit.address)
             turn.send(visit.address, msgspec.structs.replace(packet, wanted=tuple(asked)))
 
-    def give_records(self, wanted: tuple[bytes, ...], visit: Visit, turn: Turn) -> None:
+    def give_records(self, wanted: tuple[bytes, ...], visit: Sender, turn: Step) -> None:
         members = self._node.members
         entries: list[Entry] = []
         room = self.room_bytes

@@ -1,4 +1,4 @@
-"""Updates still to be told to others: each a bounded number of times, the least told first."""
+"""Queue of updates to piggyback, each retransmitted a bounded number of times."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from manor.cantal.gossip.messages import Update
 from manor.cantal.gossip.settings import NEWS_MAX
 
 
-class NewsQueue:
-    """What is new goes in front, what was told goes to the end, what is outdated is dropped when its turn comes."""
+class BroadcastQueue:
+    """New updates go first, sent ones move to the back, and superseded ones are dropped."""
 
     __slots__ = ("_queue", "dropped")
 
@@ -28,7 +28,7 @@ class NewsQueue:
         self._queue.appendleft((update, slot, times))
 
     def take(self, room_bytes: int, most: int, ranks: Any, own_rank: int) -> tuple[Update, ...]:
-        """As many as fit. `ranks` are the present ranks by slot; an update below them is outdated."""
+        """Take as many updates as fit. Those below the current `ranks` (by slot) are superseded."""
         queue = self._queue
         taken: list[Update] = []
         for _ in range(len(queue)):

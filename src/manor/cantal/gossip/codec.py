@@ -1,4 +1,4 @@
-"""Packets as datagrams: a short header, then a CBOR map, checked by CRC-32C or sealed with the cluster key.
+"""Gossip wire format: a short header and a CBOR map, with a CRC-32C or encrypted with the cluster key.
 
     offset  bytes  what
     0       2      CA 47
@@ -7,9 +7,8 @@
     4       4      unsealed: CRC-32C of the payload, big endian; then the payload
     4       1+24   sealed: key number and nonce; then the payload under XChaCha20-Poly1305 with bytes 0-4 authenticated
 
-The payload is one CBOR map in deterministic encoding with one-letter names; addresses travel packed, four or sixteen
-bytes and the port. What others send is checked in full before it becomes an object: `decode` returns a packet or a
-refusal, and never raises on bad bytes.
+The payload is a deterministically encoded map with one-letter keys. Addresses are 4 or 16 bytes plus the port. Input is
+fully validated: `decode` returns a packet or a rejection reason and never raises.
 """
 
 from __future__ import annotations
@@ -60,19 +59,19 @@ HEADER_BYTES: Final = 4
 
 
 class Refusal(Enum):
-    """Why a datagram is no packet of ours; each has its counter."""
+    """Why a datagram was rejected. Each reason has a counter."""
 
     BAD_PACKET = "bad_packet"
     BAD_SEAL = "bad_seal"
 
 
 class _Malformed(Exception):
-    """Not what the format says."""
+    """The payload violates the format."""
 
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """With keys, packets are sealed and unsealed ones are refused; without, the other way round."""
+    """Encodes and decodes packets. With keys only encrypted packets are accepted; without, only plain ones."""
 
     keys: PurposeKeys | None
 
@@ -144,7 +143,7 @@ def decode_payload(payload: bytes) -> Packet:
     source = BytesIO(payload)
     try:
         document = cbor2.CBORDecoder(source).decode()
-    except Exception as error:  # whatever the decoder thinks of bytes from the network
+    except Exception as error:  # the decoder raises many types on bad input
         raise _Malformed("no CBOR") from error
     if not isinstance(document, dict) or source.tell() != len(payload):
         raise _Malformed("not one map")
@@ -424,7 +423,7 @@ def _id(value: Any) -> bytes:
 
 
 def _edge(value: Any) -> bytes:
-    """An end of an id range; empty is none."""
+    """Validate a bound of an id range; empty means unbounded."""
     return b"" if value == b"" else _bytes(value, 16)
 
 

@@ -1,4 +1,4 @@
-"""Who answers: a few pings each round, help from others where one fails, an accusation where all fail."""
+"""Failure detection: direct pings every round, indirect pings on timeout, and suspicion when both fail."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from manor.cantal.addresses import ADDRESSES_MAX
 from manor.cantal.gossip import settings as bounds
-from manor.cantal.gossip.broadcast import Telling
+from manor.cantal.gossip.broadcast import Broadcaster
 from manor.cantal.gossip.messages import (
     STATE_MASK,
     Direction,
@@ -23,12 +23,12 @@ from manor.cantal.gossip.messages import (
 )
 from manor.cantal.gossip.node import ALIVE, Node
 from manor.cantal.gossip.observations import Observation
-from manor.cantal.gossip.step import Turn, Visit
-from manor.cantal.gossip.suspicion import Claims
+from manor.cantal.gossip.step import Sender, Step
+from manor.cantal.gossip.suspicion import MemberStates
 
 
 class Probe:
-    """A question whether a member answers: a ping, and what was sent to help it."""
+    """One liveness check of a member: the direct ping and any indirect ones."""
 
     __slots__ = ("accuses", "address", "deadline_at", "nacks", "over", "relays", "seqs", "target")
 
@@ -54,7 +54,7 @@ class Pinged:
 
 @dataclass(slots=True)
 class Relay:
-    """A ping sent for somebody else."""
+    """A ping sent on behalf of another member."""
 
     asker: str
     seq: int
@@ -62,14 +62,14 @@ class Relay:
     sent_at: float
 
 
-class Probing:
-    """All pings of one node, and its answers to those of others."""
+class FailureDetector:
+    """Sends this node's probes and replies to those of others."""
 
-    def __init__(self, node: Node, telling: Telling, claims: Claims) -> None:
-        self.on_answer: Callable[[str, bytes, Turn], None] = lambda address, member, turn: None
+    def __init__(self, node: Node, telling: Broadcaster, claims: MemberStates) -> None:
+        self.on_answer: Callable[[str, bytes, Step], None] = lambda address, member, turn: None
         self._node = node
-        self._telling = telling
-        self._claims = claims
+        self._broadcaster = telling
+        self._states = claims
         self._ring_at = int(node.rng.random() * (len(node.members.ring) + 1))
         self._pings: dict[int, Pinged] = {}
         self._probing: set[bytes] = set()  # members with an accusing probe under way
@@ -79,9 +79,9 @@ class Probing:
         self._seen_by_age: deque[tuple[float, bytes]] = deque()
         self._round_is_clean = True
 
-    # --- asking ---------------------------------------------------------------------------------------------------
+    # --- probing --------------------------------------------------------------------------------------------------
 
-    def round(self, turn: Turn) -> None:
+    def round(self, turn: Step) -> None:
         """Probe the next members of the ring."""
         self._round_is_clean = True
         members = self._node.members
@@ -98,7 +98,7 @@ class Probing:
                 if member not in self._probing:
                     self._probe(member, turn)
 
-    def _probe(self, member: bytes, turn: Turn) -> None:
+    def _probe(self, member: bytes, turn: Step) -> None:
         node, numbers = self._node, self._node.numbers
         seen, address = node.observe(member), node.address_of(member)
         if seen is None or address is None:
@@ -111,8 +111,8 @@ class Probing:
         timeout_s = min(max(usual_s, numbers.probe_timeout_min), numbers.probe_timeout_max) * (1 + node.health)
         node.timers.at(turn.now + timeout_s, self._late, seq)
 
-    def try_address(self, address: str, target: bytes | None, turn: Turn) -> None:
-        """A ping whose failure means nothing."""
+    def try_address(self, address: str, target: bytes | None, turn: Step) -> None:
+        """Send a ping whose failure raises no suspicion."""
         if len(self._pings) >= bounds.TRIES_MAX:
             return
         self._trying[address] = turn.now
@@ -121,25 +121,25 @@ class Probing:
         longest_s = self._node.numbers.probe_deadline * (1 + bounds.HEALTH_MAX)
         self._node.timers.at(turn.now + longest_s, self._drop_try, seq)
 
-    def try_once(self, address: str, target: bytes, turn: Turn) -> None:
+    def try_once(self, address: str, target: bytes, turn: Step) -> None:
         if not self._is_tried(address, turn.now):
             self.try_address(address, target, turn)
 
     def _is_tried(self, address: str, now: float) -> bool:
-        """Just now: an older ping may have come before whoever is there began to listen."""
+        """Return whether the address was pinged just now. An older ping may predate the peer's start."""
         return now - self._trying.get(address, -bounds.AGE_S_MAX) < self._node.numbers.probe_deadline
 
-    def try_member(self, member: bytes, turn: Turn) -> None:
+    def try_member(self, member: bytes, turn: Step) -> None:
         address = self._node.address_of(member)
         if address is not None:
             self.try_address(address, member, turn)
 
-    def _drop_try(self, seq: int, _: Turn) -> None:
+    def _drop_try(self, seq: int, _: Step) -> None:
         pinged = self._pings.pop(seq, None)
         if pinged is not None:
             self._trying.pop(pinged.address, None)
 
-    def _ping(self, probe: Probe, address: str, seen: Observation | None, turn: Turn) -> int:
+    def _ping(self, probe: Probe, address: str, seen: Observation | None, turn: Step) -> int:
         """Send a ping that belongs to a probe; its number."""
         seq = self._new_seq()
         probe.seqs.append(seq)
@@ -148,18 +148,18 @@ class Probing:
             seen.probes_sent += 1
             seen.probe_at, seen.probe_address = turn.now, address
         ping = Ping(seq, self._node.record, self._node.report, probe.target)
-        telling, target = self._telling, probe.target
+        telling, target = self._broadcaster, probe.target
         asked_from = None if probe.accuses or target is None else address
         packet = telling.packet(ping, telling.greeting_bytes, target, turn.now, friends=True, asked_from=asked_from)
         turn.send(address, packet)
         return seq
 
     def _new_seq(self) -> int:
-        """A number that only who gets the ping can know: its answer proves where somebody is."""
+        """Return an unguessable sequence number, so that a reply verifies the peer's address."""
         return self._node.rng.getrandbits(60)
 
-    def _late(self, seq: int, turn: Turn) -> None:
-        """The direct ping was not answered in time: ask others, and try another address."""
+    def _late(self, seq: int, turn: Step) -> None:
+        """Handle a direct ping's timeout: probe indirectly, and try another address."""
         pinged = self._pings.get(seq)
         if pinged is None or pinged.probe.target is None:
             return
@@ -174,14 +174,14 @@ class Probing:
         request = PingReq(seq, target, addresses, patience_ms)
         probe.relays = tuple(node.random_alive(node.numbers.indirect_probes, without=target))
         for relay in probe.relays:
-            self._telling.send(relay, request, 60 + 19 * len(addresses), turn)
+            self._broadcaster.send(relay, request, 60 + 19 * len(addresses), turn)
         others = [address for address in addresses if address != probe.address]
         if others:
             other = others[int(node.rng.random() * len(others))]
             self._ping(probe, other, node.observations.get(target), turn)
         node.timers.at(probe.deadline_at, self._failed, probe)
 
-    def _failed(self, probe: Probe, turn: Turn) -> None:
+    def _failed(self, probe: Probe, turn: Step) -> None:
         for seq in probe.seqs:
             self._pings.pop(seq, None)
         if probe.over or probe.target is None:
@@ -190,14 +190,14 @@ class Probing:
         if probe.nacks < len(probe.relays) and self._round_is_clean:
             self._round_is_clean = False
             self._node.feel_worse()
-        suspected = self._claims.suspect(probe.target, turn)
+        suspected = self._states.suspect(probe.target, turn)
         if suspected is not None:
             self._node.timers.at(turn.now + bounds.ACCUSED_PING_EVERY_S, self._ping_accused, suspected)
 
-    def _ping_accused(self, accused: tuple[int, int], turn: Turn) -> None:
-        """As long as our own suspicion runs, its subject is told once a second."""
+    def _ping_accused(self, accused: tuple[int, int], turn: Step) -> None:
+        """Ping a member we suspect every second, so that it can refute."""
         slot, rank = accused
-        if self._node.members.ranks[slot] != rank or slot not in self._claims.suspicions:
+        if self._node.members.ranks[slot] != rank or slot not in self._states.suspicions:
             return
         self.try_member(self._node.members.directory.ids[slot], turn)
         self._node.timers.at(turn.now + bounds.ACCUSED_PING_EVERY_S, self._ping_accused, accused)
@@ -209,8 +209,8 @@ class Probing:
         else:
             self._trying.pop(probe.address, None)
 
-    def try_gone(self, turn: Turn) -> None:
-        """Now and then one that is not available gets another chance."""
+    def try_gone(self, turn: Step) -> None:
+        """Ping a random dead member, which heals network partitions."""
         members = self._node.members
         candidates = [slot for slot in members.gone if members.ranks[slot] & STATE_MASK < State.LEFT]
         if candidates:
@@ -218,22 +218,22 @@ class Probing:
             self.try_member(members.directory.ids[slot], turn)
 
     def delay(self, by_s: float) -> None:
-        """With the timers: so long no answer could be heard."""
+        """Postpone probe deadlines after this process was paused."""
         for pinged in self._pings.values():
             pinged.sent_at += by_s - bounds.HEAR_FIRST_S
         for probe in {id(pinged.probe): pinged.probe for pinged in self._pings.values()}.values():
             probe.deadline_at += by_s
 
-    # --- answering ------------------------------------------------------------------------------------------------
+    # --- replies --------------------------------------------------------------------------------------------------
 
-    def on_ping(self, body: Ping, visit: Visit, turn: Turn) -> None:
+    def on_ping(self, body: Ping, visit: Sender, turn: Step) -> None:
         node, seen, sender = self._node, visit.seen, visit.sender
         seen.pings_received += 1
         answered = seen.answered_start == seen.start
         known_before = seen.answered_start != 0
         if body.record.id == sender:
             seen.incarnation = body.record.incarnation
-            self._claims.meet(body.record, body.report, direct=answered, turn=turn)
+            self._states.meet(body.record, body.report, direct=answered, turn=turn)
         if answered:
             seen.direct_at, seen.primary = turn.now, visit.address
         got_direct = False
@@ -243,13 +243,13 @@ class Probing:
             asker, seq = body.asked_by
             got_direct = seq in self._seen.get(asker, ())
         pong = Pong(body.seq, node.record, node.report, len(self._seen.get(sender, ())), got_direct)
-        size, address = self._telling.greeting_bytes, visit.address
-        turn.send(address, self._telling.packet(pong, size, sender, turn.now, asked_from=address))
+        size, address = self._broadcaster.greeting_bytes, visit.address
+        turn.send(address, self._broadcaster.packet(pong, size, sender, turn.now, asked_from=address))
         asked = sender in self._probing or self._is_tried(visit.address, turn.now)
         if not answered and not asked and (known_before or not node.is_available(sender)):
             self.try_address(visit.address, sender, turn)
 
-    def on_pong(self, body: Pong, visit: Visit, turn: Turn) -> None:
+    def on_pong(self, body: Pong, visit: Sender, turn: Step) -> None:
         pinged = self._pings.get(body.seq)
         if pinged is None:
             self._on_relayed_pong(body, visit, turn)
@@ -260,40 +260,40 @@ class Probing:
             if probe.accuses and not probe.relays:
                 node.feel_better()
             self._end(probe)
-        else:  # somebody else lives there now: the target did not answer, and its probe goes on
+        else:  # another member has this address now; the target's probe continues
             target = node.observations.get(probe.target)
             if target is not None and target.primary == pinged.address:
                 target.primary = None
         was_proven = node.is_proven(visit.sender, pinged.address)
         seen.answered(address=pinged.address, sent_at=pinged.sent_at, now=turn.now)
-        if not was_proven:  # now it gets what the greetings had to leave out
-            turn.send(pinged.address, self._telling.packet(News(), 4, visit.sender, turn.now, friends=True))
+        if not was_proven:  # send what was withheld until its address was verified
+            turn.send(pinged.address, self._broadcaster.packet(News(), 4, visit.sender, turn.now, friends=True))
         self.on_answer(pinged.address, visit.sender, turn)
         if body.record.id == visit.sender:
             seen.direct_at, seen.incarnation = turn.now, body.record.incarnation
-            self._claims.meet(body.record, body.report, direct=True, turn=turn)
+            self._states.meet(body.record, body.report, direct=True, turn=turn)
         if probe.target is None and node.state(visit.sender) not in (None, ALIVE):
-            self.try_address(pinged.address, visit.sender, turn)  # tells it what is said of it
+            self.try_address(pinged.address, visit.sender, turn)  # lets it refute
 
     def is_answer(self, body: object, sender: bytes, source: str) -> bool:
-        """Does this answer a ping that is under way? Then it was sent just now, whatever its counters say."""
+        """Return whether this replies to an outstanding ping, which proves it is not a replay."""
         pinged = self._pings.get(body.seq) if isinstance(body, Pong) else None
         return pinged is not None and pinged.address == source and pinged.probe.target in (None, sender)
 
-    def _on_relayed_pong(self, body: Pong, visit: Visit, turn: Turn) -> None:
+    def _on_relayed_pong(self, body: Pong, visit: Sender, turn: Step) -> None:
         relay = self._relays.get(body.seq)
         if relay is None or relay.target != visit.sender:
             return
         del self._relays[body.seq]
         took_ms = int((turn.now - relay.sent_at) * 1000)
         answer = IndirectPong(relay.seq, visit.sender, body.got_direct, took_ms)
-        turn.send(relay.asker, self._telling.bare(answer))
+        turn.send(relay.asker, self._broadcaster.bare(answer))
         if body.record.id == visit.sender:
             visit.seen.answered_start = visit.seen.start
             visit.seen.direct_at = turn.now
-            self._claims.meet(body.record, body.report, direct=True, turn=turn)
+            self._states.meet(body.record, body.report, direct=True, turn=turn)
 
-    def on_ping_req(self, body: PingReq, visit: Visit, turn: Turn) -> None:
+    def on_ping_req(self, body: PingReq, visit: Sender, turn: Step) -> None:
         node = self._node
         address = node.address_of(body.target) or (body.addresses[0] if body.addresses else None)
         if address is None or len(self._relays) >= bounds.RELAYS_MAX or body.target == node.record.id:
@@ -301,22 +301,22 @@ class Probing:
         seq = self._new_seq()
         self._relays[seq] = Relay(visit.address, body.seq, body.target, turn.now)
         ping = Ping(seq, node.record, node.report, body.target, asked_by=(visit.sender, body.seq))
-        size = self._telling.greeting_bytes + 30
-        turn.send(address, self._telling.packet(ping, size, body.target, turn.now, asked_from=address))
+        size = self._broadcaster.greeting_bytes + 30
+        turn.send(address, self._broadcaster.packet(ping, size, body.target, turn.now, asked_from=address))
         patience_s = min(body.patience_ms / 1000, node.numbers.probe_deadline * (1 + bounds.HEALTH_MAX))
         node.timers.at(turn.now + 0.8 * patience_s, self._relay_late, seq)
 
-    def _relay_late(self, seq: int, turn: Turn) -> None:
+    def _relay_late(self, seq: int, turn: Step) -> None:
         relay = self._relays.pop(seq, None)
         if relay is not None:
-            turn.send(relay.asker, self._telling.bare(Nack(relay.seq, relay.target)))
+            turn.send(relay.asker, self._broadcaster.bare(Nack(relay.seq, relay.target)))
 
-    def on_nack(self, body: Nack, visit: Visit, _: Turn) -> None:
+    def on_nack(self, body: Nack, visit: Sender, _: Step) -> None:
         pinged = self._pings.get(body.seq)
         if pinged is not None and visit.sender in pinged.probe.relays:
             pinged.probe.nacks += 1
 
-    def on_indirect_pong(self, body: IndirectPong, visit: Visit, turn: Turn) -> None:
+    def on_indirect_pong(self, body: IndirectPong, visit: Sender, turn: Step) -> None:
         pinged = self._pings.get(body.seq)
         if pinged is None or pinged.probe.over or pinged.probe.target != body.target:
             return

@@ -1,4 +1,4 @@
-"""How a node gets to know the first others: addresses given, addresses stored; and one that uses our own id."""
+"""Joining a cluster through seed or saved addresses, and detecting duplicate machine ids."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from manor.cantal.gossip import settings as bounds
-from manor.cantal.gossip.failure_detector import Probing
+from manor.cantal.gossip.failure_detector import FailureDetector
 from manor.cantal.gossip.messages import DuplicateId, HostAnswered, HostSilent, Packet, Record, State, rank_of
 from manor.cantal.gossip.node import Node
-from manor.cantal.gossip.step import Turn
+from manor.cantal.gossip.step import Step
 
 
 @dataclass(slots=True)
@@ -21,10 +21,10 @@ class PendingHost:
     tries_left: int
 
 
-class Joining:
-    """Introductions of one node."""
+class Joiner:
+    """Contacts seed addresses, with retries."""
 
-    def __init__(self, node: Node, probing: Probing) -> None:
+    def __init__(self, node: Node, probing: FailureDetector) -> None:
         self.duplicate_address: str | None = None
         self._node = node
         self._probing = probing
@@ -32,8 +32,8 @@ class Joining:
         self._stored: list[str] = []
         self._duplicates: deque[float] = deque()
 
-    def join(self, address: str, turn: Turn) -> None:
-        """Ping the address now, and again for a while. Asked twice, the schedule stays the first one's."""
+    def join(self, address: str, turn: Step) -> None:
+        """Ping the address now and retry with backoff. A repeated call keeps the existing schedule."""
         if address in self._node.record.addresses:
             return
         known = self._node.member_at(address)
@@ -52,7 +52,7 @@ class Joining:
     def _schedule(self, address: str, host: PendingHost, now: float) -> None:
         self._node.timers.at(now + host.wait_s * (0.5 + self._node.rng.random()), self._retry, address)
 
-    def _retry(self, address: str, turn: Turn) -> None:
+    def _retry(self, address: str, turn: Step) -> None:
         host = self._hosts.get(address)
         if host is None:
             return
@@ -66,11 +66,11 @@ class Joining:
         self._schedule(address, host, turn.now)
         self._probing.try_address(address, None, turn)
 
-    def answered(self, address: str, member: bytes, turn: Turn) -> None:
+    def answered(self, address: str, member: bytes, turn: Step) -> None:
         if self._hosts.pop(address, None) is not None:
             turn.tell(HostAnswered(address, member))
 
-    # --- an earlier life ------------------------------------------------------------------------------------------
+    # --- saved members --------------------------------------------------------------------------------------------
 
     def restore(self, records: Iterable[Record], addresses: Iterable[str], now: float) -> None:
         """Members are unconfirmed until they answer; the addresses are asked in random order."""
@@ -85,8 +85,8 @@ class Joining:
         node.rng.shuffle(self._stored)
         self._visit_stored(now)
 
-    def retry_stored(self, turn: Turn) -> None:
-        """While nobody is alive: so a cluster that was switched off finds itself again."""
+    def retry_stored(self, turn: Step) -> None:
+        """Retry saved addresses while no peer is alive, so that a cluster re-forms after a full outage."""
         if not self._node.members.available:
             self._visit_stored(turn.now)
 
@@ -94,14 +94,14 @@ class Joining:
         for number, address in enumerate(self._stored):
             self._node.timers.at(now + number / bounds.RESTORED_HOSTS_PER_S, self._visit, address)
 
-    def _visit(self, address: str, turn: Turn) -> None:
+    def _visit(self, address: str, turn: Step) -> None:
         if self._node.member_at(address) is None:
             self.join(address, turn)
 
     # --- our own id -----------------------------------------------------------------------------------------------
 
-    def meet_own_id(self, packet: Packet, address: str, turn: Turn) -> None:
-        """Our own packet by a detour, or a machine with our id: such packets are not believed in anything."""
+    def meet_own_id(self, packet: Packet, address: str, turn: Step) -> None:
+        """Handle a packet with our id: either our own, looped back, or from a duplicate. Its content is ignored."""
         node = self._node
         if packet.start == node.start or address in node.record.addresses:
             return

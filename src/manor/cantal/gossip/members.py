@@ -1,11 +1,9 @@
-"""The member table: what the cluster says of every member, in compact columns.
+"""The member table, stored in compact columns.
 
-Theory of operation. A `Directory` gives every member id a small number, its slot, once for the whole process; the
-columns of a table are indexed by slot. A column is an `array` or, in a table made by `fork`, an `Overlay` that holds
-only what changed since: so ten thousand simulated nodes can start from one converged table. Rank 0 says "not here".
+A `Directory` maps each member id to a small integer, its slot, which indexes the columns. A column is an `array` or,
+after `fork`, a copy-on-write `Overlay`, so 10,000 simulated nodes can share one converged table. Rank 0 means absent.
 
-All members but those the table's owner wants to leave out are in `ring`, in random order: probing walks it.
-The 64 bucket hashes of the digest are kept up to date with every change, by exclusive or.
+`ring` holds the members in random order for probing. The digest's 64 bucket hashes are updated incrementally by XOR.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ _MASK: Final = 2**64 - 1
 
 
 class Directory:
-    """Numbers for member ids. Simulated nodes share one; a number is given again when nobody holds it any more."""
+    """Assigns reference-counted slots to member ids. Simulated nodes share one."""
 
     def __init__(self) -> None:
         self.slots: dict[bytes, int] = {}
@@ -56,7 +54,7 @@ class Directory:
 
 
 class Overlay(dict[int, Any]):
-    """A column of a forked table: what changed, over a base that nobody writes any more."""
+    """A copy-on-write column over an immutable base."""
 
     __slots__ = ("_base", "_default")
 
@@ -102,8 +100,7 @@ class Members:
         self._lists_shared = False  # `ids` and `ring` are those of the table this one was forked from
 
     def fork(self, *, without: bytes) -> Members:
-        """A table that begins like this one and shares what does not change, but lacks one member: its owner.
-        This one must not change any more."""
+        """Return a copy-on-write copy without one member, its owner. This table must not change afterwards."""
         other = Members(self.directory)
         other.ranks, other.since = Overlay(self.ranks, 0), Overlay(self.since, 0.0)
         other.known_since, other.records = Overlay(self.known_since, 0.0), Overlay(self.records, None)
@@ -142,7 +139,7 @@ class Members:
         return slot if slot is not None and self.rank_at(slot) else None
 
     def rank_at(self, slot: int) -> int:
-        """0 if nobody is there."""
+        """Return the slot's rank, or 0 if it is empty."""
         if not self._forked and slot >= len(self.ranks):
             return 0
         rank: int = self.ranks[slot]
@@ -170,7 +167,7 @@ class Members:
         return slot
 
     def change(self, slot: int, rank: int, since: float) -> None:
-        """Another rank for a member."""
+        """Set a member's rank."""
         old = self.ranks[slot]
         self.counts[old & STATE_MASK] -= 1
         self._hash(slot, old)
@@ -209,7 +206,7 @@ class Members:
             self.gone.add(slot)
 
     def _hash(self, slot: int, rank: int) -> None:
-        if rank & STATE_MASK:  # unconfirmed members are nobody else's business
+        if rank & STATE_MASK:  # unconfirmed members are local only
             add_to_digest(self.buckets, self.directory.ids[slot], rank)
 
 

@@ -1,10 +1,10 @@
-"""What travels between the agents, as objects. The codec makes datagrams of them, the simulation takes them as is.
+"""Gossip messages and the core's actions. The codec serialises them; the simulation passes them as they are.
 
 A claim about a member is one number, its *rank*: the incarnation shifted left by three bits plus the state. Comparing
 ranks is the whole rule of precedence: the higher incarnation wins, at equal incarnation left > dead > suspect > alive,
 and equal never overrides equal.
 
-`wire_bytes` is an upper bound of what a thing takes in a packet; the core fills packets by it and never encodes.
+`wire_bytes` is an upper bound on the encoded size, which lets the core fill packets without encoding them.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import msgspec
 
 
 class State(IntEnum):
-    """What the cluster says of a member; the order is the precedence at equal incarnation."""
+    """A member's state, in order of precedence at equal incarnation."""
 
     UNCONFIRMED = 0  # local only: from storage, or a first contact without an answer yet
     ALIVE = 1
     SUSPECT = 2
     DEAD = 3
     LEFT = 4
-    REMOVED = 5  # taken away by an administrator: remembered for a while so that it stays away, but not shown
+    REMOVED = 5  # a hidden tombstone for a member removed by an administrator
 
 
 AVAILABLE: Final = (State.ALIVE, State.SUSPECT)
@@ -51,7 +51,7 @@ class Direction(IntEnum):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a member says of its own condition."""
+    """A member's own health report."""
 
     peers: int = 0
     scan_age_ms: int = 0  # since its last completed scan: a hung scanner shows everywhere
@@ -64,7 +64,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True):
-    """Who a member is and where. One object is shared by everything that speaks of this member and incarnation."""
+    """A member's identity and addresses, for one incarnation."""
 
     id: bytes  # 16 bytes
     incarnation: int
@@ -84,7 +84,7 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Update(msgspec.Struct, frozen=True):
-    """A claim in its short form: who lacks the record asks for it."""
+    """A state change. A receiver that lacks the member's record requests it."""
 
     member: bytes
     rank: int
@@ -96,7 +96,7 @@ class Update(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A claim with the record, and the newest report its sender knows of."""
+    """A member's state with its record and latest known report."""
 
     record: Record
     rank: int
@@ -169,7 +169,7 @@ class DigestDiff(msgspec.Struct, frozen=True):
 
 
 class News(msgspec.Struct, frozen=True):
-    """Nothing but the common fields: updates told at once, records that were asked for."""
+    """An empty body, for packets that only carry updates or records."""
 
 
 class Leave(msgspec.Struct, frozen=True):
@@ -228,7 +228,7 @@ class DuplicateId(msgspec.Struct, frozen=True):
 
 
 class Accused(msgspec.Struct, frozen=True):
-    """The cluster doubted us; we raised our incarnation."""
+    """We refuted a suspicion by raising our incarnation."""
 
     heard: State
     incarnation: int

@@ -1,4 +1,4 @@
-"""What all parts of one node share: who it is, whom it knows, what it saw, and its timers."""
+"""State shared by the parts of the gossip core: identity, member table, observations and timers."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from manor.cantal.gossip import settings as bounds
 from manor.cantal.gossip.members import Members
 from manor.cantal.gossip.messages import STATE_MASK, Record, Report, State, rank_of
-from manor.cantal.gossip.observations import Hearsay, Observation
-from manor.cantal.gossip.settings import GossipNumbers
+from manor.cantal.gossip.observations import Observation, ReceivedReport
+from manor.cantal.gossip.settings import GossipSettings
 from manor.cantal.gossip.step import Timers
 
 ALIVE = int(State.ALIVE)
@@ -17,20 +17,20 @@ ALIVE = int(State.ALIVE)
 
 @dataclass(slots=True)
 class Counts:
-    """How often what happened, since the start."""
+    """Event counters since startup."""
 
     foreign_cluster: int = 0
     repeated: int = 0
-    refused: int = 0  # claims beyond what is believable, members beyond the table
+    refused: int = 0  # implausible incarnations, or a full table
     duplicate_id: int = 0
     suspicions_raised: int = 0
     deaths_declared: int = 0
     accused: int = 0
-    late: int = 0  # ticks that came so late that the time before them did not count
+    late: int = 0  # ticks delayed by a process pause
 
 
 class Node:
-    """The state; the rules are in the parts around it."""
+    """One node's mutable gossip state."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Node:
         now: float,
         wall_ms: int,
         rng: random.Random,
-        numbers: GossipNumbers,
+        numbers: GossipSettings,
         members: Members,
         sealed: bool = False,
     ) -> None:
@@ -50,10 +50,10 @@ class Node:
         self.start = record.incarnation  # of this process; the record's may rise
         self.members = members
         self.observations: dict[bytes, Observation] = {}
-        self.hearsay: dict[bytes, Hearsay] = {}
+        self.hearsay: dict[bytes, ReceivedReport] = {}
         self.bad_links: dict[bytes, Observation] = {}  # members reached through others only, not long ago
         self.report = Report()
-        self.health = 0  # 0 is best: how much longer we wait before we accuse others
+        self.health = 0  # Lifeguard's local health multiplier for timeouts; 0 is healthy
         self.counts = Counts()
         self.numbers = numbers
         self.rng = rng
@@ -65,7 +65,7 @@ class Node:
         return rank_of(self.record.incarnation, State.ALIVE)
 
     def set_clock(self, now: float, wall_ms: int) -> None:
-        """What time of day it is."""
+        """Update the wall clock offset."""
         self._wall_minus_now_ms = wall_ms - int(now * 1000)
 
     def feel_worse(self) -> None:
@@ -75,7 +75,7 @@ class Node:
         self.health = max(self.health - 1, 0)
 
     def observe(self, member: bytes) -> Observation | None:
-        """What we saw of a member; None if there is no room for one more."""
+        """Get or create a member's observation; None if the table is full."""
         seen = self.observations.get(member)
         if seen is None:
             if len(self.observations) >= bounds.MEMBERS_MAX:
@@ -92,7 +92,7 @@ class Node:
         return self.state(member) in (State.ALIVE, State.SUSPECT)
 
     def is_proven(self, member: bytes | None, address: str) -> bool:
-        """Has it answered a ping at this address? A seal proves enough."""
+        """Return whether the member's address is verified, by a ping reply or by the cluster key."""
         seen = self.observations.get(member) if member is not None else None
         return self.sealed or (seen is not None and seen.primary == address)
 
@@ -115,7 +115,7 @@ class Node:
         return None
 
     def random_alive(self, count: int, *, without: bytes | None = None) -> list[bytes]:
-        """So many different members that are alive, or as many as there are."""
+        """Pick up to `count` distinct live members at random."""
         members, random_ = self.members, self.rng.random
         ring, ranks, ids = members.ring, members.ranks, members.directory.ids
         size, alive = len(ring), members.counts[State.ALIVE]
@@ -140,7 +140,7 @@ class Node:
         return found
 
     def believes(self, incarnation: int, now: float) -> bool:
-        """Incarnations begin as milliseconds since 1970; one from far in the future would never be overridden."""
+        """Reject incarnations far in the future, which could never be overridden. They start as Unix time in ms."""
         return incarnation <= self._wall_minus_now_ms + now * 1000 + bounds.INCARNATION_AHEAD_MS_MAX
 
     def retransmissions(self) -> int:

@@ -1,4 +1,4 @@
-"""What one agent saw of one other with its own eyes. Made at the first direct contact, so most pairs have none."""
+"""What this node observed directly about a peer: addresses, round-trip times and link state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from manor.cantal.gossip.settings import REPLAY_WINDOW
 from manor.trust.replay import SequenceWindow
 
 
-class Hearsay(NamedTuple):
+class ReceivedReport(NamedTuple):
     """The newest report of a member, directly or through others."""
 
     report: Report
@@ -52,7 +52,7 @@ class Observation:
         return True
 
     def begin_anew(self, start: int, counter: int) -> None:
-        """A process that began earlier by its clock than the one we knew, and yet lives."""
+        """Accept a restarted peer whose clock was set back."""
         self.start, self._window = start, SequenceWindow(REPLAY_WINDOW, counter)
 
     def answered(self, *, address: str, sent_at: float, now: float) -> None:

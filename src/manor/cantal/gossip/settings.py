@@ -1,7 +1,6 @@
-"""Every number of gossip: what an administrator may set, and the bounds nobody may.
+"""Gossip settings and fixed limits.
 
-The numbers pull both ways: noticing a death early (short time-outs) against never accusing the living (long ones).
-Change a default only with all simulated scenarios in full size.
+Timeouts trade fast failure detection against false positives. Run `make simulate` before changing a default.
 """
 
 from __future__ import annotations
@@ -49,16 +48,16 @@ PULL_TIMEOUT_S: Final = 0.5
 PULL_RANGE_MEMBERS: Final = 20  # about two pages a range
 PULL_RANGES_MAX: Final = 256
 PULL_AGAIN_S: Final = (0.1, 60.0)  # pause after a pull; doubled up to the second while pulls bring nothing
-UNPROVEN_MAX: Final = 256  # strangers whose questions wait until they have answered a ping
+UNPROVEN_MAX: Final = 256  # requests waiting for address verification
 PAGES_PER_S: Final = 1_000  # served to all who ask: 1.4 MB a second at most
 
 RESTORED_HOSTS_PER_S: Final = 50  # stored addresses contacted at start
 HOSTS_MAX: Final = 50_000  # addresses waiting for a first answer
 UNCONFIRMED_FOR_S: Final = 3_600.0  # a member from storage is dropped after this time without contact
-REMOVE_LEFT_AFTER_S: Final = 3_600.0  # a member that said goodbye, or was taken away
+REMOVE_LEFT_AFTER_S: Final = 3_600.0  # tombstone lifetime
 UPKEEP_EVERY_S: Final = 10.0
 ACCUSED_PING_EVERY_S: Final = 1.0
-HEAR_FIRST_S: Final = 0.2  # after standing still: what came meanwhile is heard before time goes on
+HEAR_FIRST_S: Final = 0.2  # time to read queued packets after a process pause
 
 DUPLICATES_TO_WARN: Final = 3  # packets with our own id from elsewhere within DUPLICATE_WINDOW_S
 DUPLICATE_WINDOW_S: Final = 60.0
@@ -68,7 +67,7 @@ Time = Annotated[Duration, Range(0.01, 86_400)]
 Count = Annotated[int, Range(0, 1_000)]
 
 
-class GossipNumbers(msgspec.Struct, frozen=True, kw_only=True):
+class GossipSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`gossip.*` of agent.yaml. Times in seconds."""
 
     probe_interval: Time = 1.0
@@ -95,11 +94,11 @@ class GossipNumbers(msgspec.Struct, frozen=True, kw_only=True):
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self.suspicion_max is not None and self.suspicion_max < self.suspicion_min:
-            yield ("suspicion-max",), f"shorter than suspicion-min; {self.suspicion_min:g} s or more would be right"
+            yield ("suspicion-max",), f"shorter than suspicion-min; use at least {self.suspicion_min:g} s"
         if self.probe_deadline <= self.probe_timeout_max:
             yield (
                 ("probe-deadline",),
-                f"not longer than probe-timeout-max; more than {self.probe_timeout_max:g} s would be right",
+                f"not longer than probe-timeout-max; use more than {self.probe_timeout_max:g} s",
             )
 
     def probes_in_round(self, members: int) -> int:
@@ -113,13 +112,13 @@ class GossipNumbers(msgspec.Struct, frozen=True, kw_only=True):
         return self.retransmit if self.retransmit is not None else 4 * math.ceil(math.log2(members + 1))
 
     def confirmations(self, members: int) -> int:
-        """How many further accusers bring the suspicion down to its shortest."""
+        """Return the number of confirmations that reduces the suspicion timeout to its minimum."""
         if members < 5:
             return 0
         return self.suspicion_confirmations if self.suspicion_confirmations is not None else 3
 
     def suspicion_s(self, confirmed: int, members: int) -> float:
-        """From the first suspicion to death, with so many accusers besides the first."""
+        """Return the suspicion timeout after `confirmed` independent confirmations."""
         wanted = self.confirmations(members)
         if confirmed >= wanted:
             return self.suspicion_min
@@ -131,7 +130,7 @@ class GossipNumbers(msgspec.Struct, frozen=True, kw_only=True):
         return min(1.0, 30 / max(members, 1))
 
 
-DEFAULTS: Final = GossipNumbers()
+DEFAULTS: Final = GossipSettings()
 
 assert DEFAULTS.probe_timeout_max < DEFAULTS.probe_deadline  # the relays need the time between
 assert DEFAULTS.probe_deadline + DEFAULTS.suspicion_min < 10 - 2  # a death is known everywhere within 10 s

@@ -1,4 +1,4 @@
-"""One call into the core: its moment, and what is to be done because of it."""
+"""Per-call context and timers of the gossip core."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from manor.cantal.gossip.observations import Observation
 
 
 @dataclass(slots=True)
-class Turn:
-    """`news` is set when something came up that others should hear at once."""
+class Step:
+    """The time and resulting actions of one call. `news` requests an immediate broadcast."""
 
     now: float
     actions: list[Action] = field(default_factory=list)
@@ -28,8 +28,8 @@ class Turn:
 
 
 @dataclass(slots=True)
-class Visit:
-    """Whom a packet came from."""
+class Sender:
+    """The sender of the packet being handled."""
 
     sender: bytes
     address: str
@@ -37,15 +37,15 @@ class Visit:
 
     @property
     def is_proven(self) -> bool:
-        """It has answered a ping at this address: nobody else gets long answers by a forged sender."""
+        """Whether the sender has replied to a ping at this address."""
         return self.seen.answered_start == self.seen.start and self.seen.primary == self.address
 
 
-Timer: TypeAlias = Callable[[Any, Turn], None]
+Timer: TypeAlias = Callable[[Any, Step], None]
 
 
 class Timers:
-    """What is to happen later, soonest first. What became needless finds that out when its moment comes."""
+    """A timer heap. Timers are never cancelled; callbacks check whether they still apply."""
 
     __slots__ = ("_heap", "_order")
 
@@ -61,10 +61,10 @@ class Timers:
         return self._heap[0][0]
 
     def delay(self, by_s: float) -> None:
-        """All that is to happen does so later, in the same order."""
+        """Postpone all timers."""
         self._heap = [(moment + by_s, order, run, argument) for moment, order, run, argument in self._heap]
 
-    def run_due(self, turn: Turn) -> None:
+    def run_due(self, turn: Step) -> None:
         heap = self._heap
         while heap[0][0] <= turn.now:
             _, _, run, argument = heappop(heap)

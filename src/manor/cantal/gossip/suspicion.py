@@ -1,4 +1,4 @@
-"""What is said of members: which claim holds, suspicion and death, our own defence, reports and bad links."""
+"""Member state transitions: update precedence, suspicion timeouts, refutation, and reports of broken links."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import msgspec
 
 from manor.cantal.gossip import settings as bounds
-from manor.cantal.gossip.broadcast import Telling
+from manor.cantal.gossip.broadcast import Broadcaster
 from manor.cantal.gossip.messages import (
     STATE_MASK,
     Accused,
@@ -25,8 +25,8 @@ from manor.cantal.gossip.messages import (
     state_of,
 )
 from manor.cantal.gossip.node import ALIVE, Node
-from manor.cantal.gossip.observations import Hearsay
-from manor.cantal.gossip.step import Turn, Visit
+from manor.cantal.gossip.observations import ReceivedReport
+from manor.cantal.gossip.step import Sender, Step
 
 SUSPECT = int(State.SUSPECT)
 
@@ -53,21 +53,21 @@ class Link:
     last_seen: float
 
 
-class Claims:
-    """The cluster facts of one node."""
+class MemberStates:
+    """Applies updates to the member table."""
 
-    def __init__(self, node: Node, telling: Telling) -> None:
+    def __init__(self, node: Node, telling: Broadcaster) -> None:
         self.suspicions: dict[int, Suspicion] = {}  # by slot
         self.links_heard: dict[tuple[bytes, bytes], Link] = {}
-        self.reading_page = False  # of somebody's table: old news, which need no telling
-        self.on_larger_cluster: Callable[[int, Turn], None] = lambda members, turn: None
+        self.reading_page = False  # entries from a full sync are not rebroadcast
+        self.on_larger_cluster: Callable[[int, Step], None] = lambda members, turn: None
         self._node = node
-        self._telling = telling
+        self._broadcaster = telling
 
-    # --- hearing --------------------------------------------------------------------------------------------------
+    # --- incoming updates -----------------------------------------------------------------------------------------
 
-    def hear_updates(self, updates: tuple[Update, ...], turn: Turn) -> list[bytes]:
-        """Claims in short form; returns members whose record we lack. In a large cluster most claims are old."""
+    def hear_updates(self, updates: tuple[Update, ...], turn: Step) -> list[bytes]:
+        """Apply updates and return the members whose record we lack. In a large cluster most updates are stale."""
         node = self._node
         node.members.reach_all()
         slot_of, ranks = node.members.directory.slots.get, node.members.ranks
@@ -85,8 +85,8 @@ class Claims:
                 wanted.append(update.member)
         return wanted
 
-    def hear(self, update: Update, slot: int, turn: Turn) -> None:
-        """A claim about a member of the table."""
+    def hear(self, update: Update, slot: int, turn: Step) -> None:
+        """Apply an update about a known member."""
         known = self._node.members.ranks[slot]
         if update.rank > known:
             if self._node.believes(incarnation_of(update.rank), turn.now):
@@ -94,8 +94,8 @@ class Claims:
         elif update.rank == known and known & STATE_MASK == SUSPECT:
             self._confirm(slot, update, turn)
 
-    def hear_entry(self, entry: Entry, via: bytes, turn: Turn) -> None:
-        """A claim that brings its record, and perhaps a report."""
+    def hear_entry(self, entry: Entry, via: bytes, turn: Step) -> None:
+        """Apply an entry with its record and optional report."""
         node, record = self._node, entry.record
         if record.id == node.record.id:
             self.defend(entry.rank, turn)
@@ -113,10 +113,10 @@ class Claims:
             at = turn.now - min(entry.report_age_ms / 1000, bounds.AGE_S_MAX)
             heard = node.hearsay.get(record.id)
             if heard is None or at > heard.at:
-                self._hear_report(record.id, Hearsay(entry.report, at, via, entry.roundtrip_ms), heard)
+                self._hear_report(record.id, ReceivedReport(entry.report, at, via, entry.roundtrip_ms), heard)
 
-    def meet(self, record: Record, report: Report, *, direct: bool, turn: Turn) -> None:
-        """A member spoke for itself. `direct`: it has answered a ping of ours, so it is where it says."""
+    def meet(self, record: Record, report: Report, *, direct: bool, turn: Step) -> None:
+        """Handle a member's own record. `direct` means that its address is verified."""
         node, member = self._node, record.id
         rank = rank_of(record.incarnation, State.ALIVE)
         slot = node.members.slot(member)
@@ -130,11 +130,11 @@ class Claims:
             if rank > known and (direct or known & STATE_MASK != State.UNCONFIRMED):
                 self.hear(Update(member, rank), slot, turn)
         if direct:
-            self._hear_report(member, Hearsay(report, turn.now, member), node.hearsay.get(member))
+            self._hear_report(member, ReceivedReport(report, turn.now, member), node.hearsay.get(member))
             if report.peers > len(node.members):
                 self.on_larger_cluster(report.peers, turn)
 
-    def add(self, record: Record, rank: int, since: float, turn: Turn) -> int | None:
+    def add(self, record: Record, rank: int, since: float, turn: Step) -> int | None:
         """A member that was not in the table; its slot, or None if it is not taken in."""
         node, state = self._node, rank & STATE_MASK
         if self.too_old(state, turn.now - since):
@@ -143,21 +143,21 @@ class Claims:
             node.counts.refused += 1
             return None
         slot = node.members.add(record, rank, now=turn.now, since=since, rng=node.rng)
-        self._telling.record_came(record.id)
+        self._broadcaster.record_came(record.id)
         if state == SUSPECT:
             self._suspect(slot, None, turn.now)
-        node.report = msgspec.structs.replace(node.report, peers=len(node.members))  # who knows fewer pulls our table
+        node.report = msgspec.structs.replace(node.report, peers=len(node.members))  # peers with fewer will sync
         if state != State.UNCONFIRMED and not self.reading_page:
-            self._telling.pass_on(Update(record.id, rank), slot, turn)
+            self._broadcaster.pass_on(Update(record.id, rank), slot, turn)
         turn.tell(MemberChanged(record.id, None, State(state)))
         return slot
 
-    def on_leave(self, body: Leave, visit: Visit, turn: Turn) -> None:
+    def on_leave(self, body: Leave, visit: Sender, turn: Step) -> None:
         slot = self._node.members.slot(visit.sender)
         if slot is not None:
             self.hear(Update(visit.sender, rank_of(body.incarnation, State.LEFT)), slot, turn)
 
-    def remove(self, member: bytes, turn: Turn) -> None:
+    def remove(self, member: bytes, turn: Step) -> None:
         """An administrator takes a dead or left member away, everywhere."""
         slot = self._node.members.slot(member)
         if slot is not None:
@@ -173,19 +173,19 @@ class Claims:
 
     # --- change ---------------------------------------------------------------------------------------------------
 
-    def _change(self, slot: int, update: Update, turn: Turn) -> None:
-        """The cluster's opinion moves on; the update travels further."""
+    def _change(self, slot: int, update: Update, turn: Step) -> None:
+        """Change a member's state and rebroadcast the update."""
         before, after = self._node.members.ranks[slot], update.rank
         self._node.members.change(slot, after, turn.now)
         self.suspicions.pop(slot, None)
         if after & STATE_MASK == SUSPECT:
             self._suspect(slot, update.source, turn.now)
-        self._telling.pass_on(update, slot, turn)
+        self._broadcaster.pass_on(update, slot, turn)
         if (before ^ after) & STATE_MASK:
             turn.tell(MemberChanged(update.member, State(before & STATE_MASK), State(after & STATE_MASK)))
 
-    def suspect(self, member: bytes, turn: Turn) -> tuple[int, int] | None:
-        """We could not reach a member by any way. Its slot and rank if it is now suspected."""
+    def suspect(self, member: bytes, turn: Step) -> tuple[int, int] | None:
+        """Suspect a member after a failed probe. Returns its slot and new rank."""
         slot = self._node.members.slot(member)
         if slot is None or not self._node.is_available(member):
             return None
@@ -198,8 +198,8 @@ class Claims:
         suspicion = self.suspicions[slot] = Suspicion((source,) if source is not None else (), now)
         self._schedule_death(slot, suspicion)
 
-    def _confirm(self, slot: int, update: Update, turn: Turn) -> None:
-        """One more accuser brings the death nearer."""
+    def _confirm(self, slot: int, update: Update, turn: Step) -> None:
+        """Count an independent confirmation, which shortens the timeout."""
         suspicion = self.suspicions.get(slot)
         if suspicion is None or update.source is None or update.source in suspicion.sources:
             return
@@ -207,7 +207,7 @@ class Claims:
             return
         suspicion.sources += (update.source,)
         self._schedule_death(slot, suspicion)
-        self._telling.pass_on(update, slot, turn)
+        self._broadcaster.pass_on(update, slot, turn)
 
     def _schedule_death(self, slot: int, suspicion: Suspicion) -> None:
         confirmed = max(0, len(suspicion.sources) - 1)
@@ -216,7 +216,7 @@ class Claims:
             suspicion.until = until
             self._node.timers.at(until, self._suspicion_over, (slot, suspicion))
 
-    def _suspicion_over(self, about: tuple[int, Suspicion], turn: Turn) -> None:
+    def _suspicion_over(self, about: tuple[int, Suspicion], turn: Step) -> None:
         slot, suspicion = about
         if self.suspicions.get(slot) is not suspicion or turn.now < suspicion.until:
             return
@@ -226,15 +226,15 @@ class Claims:
         self._change(slot, Update(members.directory.ids[slot], dead), turn)
 
     def delay(self, by_s: float) -> None:
-        """With the timers: so long no suspect could defend itself."""
+        """Postpone suspicion timeouts after this process was paused."""
         for suspicion in self.suspicions.values():
             suspicion.started_at += by_s
             suspicion.until += by_s
 
-    # --- ourselves ------------------------------------------------------------------------------------------------
+    # --- refutation -----------------------------------------------------------------------------------------------
 
-    def defend(self, rank: int, turn: Turn) -> None:
-        """Somebody says of us what is not so, or what only a later incarnation of us could have said."""
+    def defend(self, rank: int, turn: Step) -> None:
+        """Refute an update that calls us suspect or dead, or has a higher incarnation than ours."""
         node = self._node
         own, claimed, state = node.record.incarnation, incarnation_of(rank), state_of(rank)
         if state == State.UNCONFIRMED or claimed < own or (claimed == own and state == State.ALIVE):
@@ -248,14 +248,14 @@ class Claims:
         self.raise_incarnation(node.record, claimed, turn)
         turn.tell(Accused(state, node.record.incarnation))
 
-    def raise_incarnation(self, record: Record, above: int, turn: Turn) -> None:
-        """Overrides all that was said of us until now."""
+    def raise_incarnation(self, record: Record, above: int, turn: Step) -> None:
+        """Override all earlier updates about this node."""
         self._node.record = msgspec.structs.replace(record, incarnation=above + 1)
-        self._telling.pass_on(Update(record.id, rank_of(above + 1, State.ALIVE)), None, turn)
+        self._broadcaster.pass_on(Update(record.id, rank_of(above + 1, State.ALIVE)), None, turn)
 
     # --- reports and links ----------------------------------------------------------------------------------------
 
-    def _hear_report(self, member: bytes, heard: Hearsay, before: Hearsay | None) -> None:
+    def _hear_report(self, member: bytes, heard: ReceivedReport, before: ReceivedReport | None) -> None:
         self._node.hearsay[member] = heard
         old = before.report.unreachable if before is not None else ()
         new = heard.report.unreachable
@@ -280,7 +280,7 @@ class Claims:
         return own + [link for (observer, _), link in self.links_heard.items() if node.is_available(observer)]
 
     def refresh_report(self, now: float, scan_age_ms: int) -> None:
-        """What our packets say of ourselves."""
+        """Rebuild the health report included in our packets."""
         node = self._node
         bad = [
             (member, int(seen.link))
@@ -294,15 +294,15 @@ class Claims:
         if new != node.report:
             node.report = new
 
-    # --- forgetting -----------------------------------------------------------------------------------------------
+    # --- expiry ---------------------------------------------------------------------------------------------------
 
-    def forget_old(self, turn: Turn) -> None:
+    def forget_old(self, turn: Step) -> None:
         node, now = self._node, turn.now
         for member, seen in list(node.bad_links.items()):
             if seen.link is None or now - seen.link_failed_at > node.numbers.link_memory:
                 seen.link = None
                 del node.bad_links[member]
-        if len(node.observations) > len(node.members):  # strangers, who must not take the room of members
+        if len(node.observations) > len(node.members):  # non-members must not fill the table
             for member in [one for one in node.observations if one not in node.members]:
                 del node.observations[member]
         ranks, since = node.members.ranks, node.members.since

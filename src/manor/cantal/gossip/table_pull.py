@@ -1,4 +1,4 @@
-"""Pulling the whole member table from a few members: ranges of ids, some pages in flight, each tried a few times."""
+"""Full sync: fetch the member table from a few peers in pages, concurrently and with retries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The socket around the core: datagrams in and out, ticks on time, and who waits for what. No decision is made here."""
+"""UDP transport for the gossip core: sends and receives datagrams and schedules ticks."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ REPLY_ADDRESSES_MAX: Final = 20_000  # local addresses remembered for replies
 
 
 @dataclass(slots=True)
-class ShellCounts:
-    """Datagrams that never reached the core, or did not leave."""
+class TransportCounts:
+    """Datagram counters."""
 
     bad_packet: int = 0
     bad_seal: int = 0
@@ -50,13 +50,13 @@ class ShellCounts:
     failed: int = 0  # bugs: logged, and the next packet is looked at
 
 
-class GossipShell:
+class GossipTransport:
     """Drives one core. `now` is the event loop's clock."""
 
     def __init__(self, core: Gossip, codec: Codec, sock: socket.socket, *, on_failure: Callable[[BaseException], None]):
         self.core = core
         self.codec = codec
-        self.counts = ShellCounts()
+        self.counts = TransportCounts()
         self.changes = 0  # grows with every change of the member table
         self._socket = sock
         self._on_failure = on_failure
@@ -69,25 +69,25 @@ class GossipShell:
         self._before_tick: Callable[[], None] = lambda: None
 
     def start(self, *, before_tick: Callable[[], None] | None = None) -> None:
-        """Begin to listen and to tick. `before_tick` may tell the core of our condition."""
+        """Start receiving and ticking. `before_tick` is called before each tick."""
         if before_tick is not None:
             self._before_tick = before_tick
         self._loop.add_reader(self._socket.fileno(), self._readable)
         self._schedule()
 
     def close(self) -> None:
-        """No goodbye: a quick restart goes unnoticed."""
+        """Close without announcing a leave, so that a quick restart goes unnoticed."""
         self._loop.remove_reader(self._socket.fileno())
         if self._timer is not None:
             self._timer.cancel()
         self._socket.close()
 
     def listen(self, listener: Callable[[MemberChanged], None]) -> None:
-        """Be told of every change of the member table."""
+        """Subscribe to member table changes."""
         self._listeners.append(listener)
 
     def perform(self, actions: Iterable[Action]) -> None:
-        """What the core wants done, in its order."""
+        """Execute the core's actions in order."""
         for action in actions:
             if isinstance(action, Send):
                 self._send(action.target, self.codec.encode(action.packet))
@@ -154,7 +154,7 @@ class GossipShell:
         self.perform(actions)
 
     def _complain(self, source: str, reason: str) -> None:
-        """Once a minute for each source; the counters have the rest."""
+        """Log a rejected packet, at most once a minute per source."""
         now = self._loop.time()
         key = (source.rpartition(":")[0], reason)
         if now - self._logged.get(key, -LOG_EVERY_S) < LOG_EVERY_S:
@@ -164,9 +164,9 @@ class GossipShell:
         if len(self._logged) > LOGGED_SOURCES_MAX:
             self._logged.popitem(last=False)
         meaning = {
-            "bad_seal": "not sealed with our cluster key",
-            "bad_packet": "no gossip of this version",
-            "foreign_cluster": "of another cluster",
+            "bad_seal": "not encrypted with our cluster key",
+            "bad_packet": "malformed, or of another protocol version",
+            "foreign_cluster": "from another cluster",
         }[reason]
         log.warning("gossip.refused source=%s reason=%s: the packet is %s", source, reason, meaning)
 

@@ -1,4 +1,4 @@
-"""What the kinds share: options, secrets that stand in files, and the way of samples into the next tick."""
+"""Shared by all integrations: authentication and TLS options, and the hand-over of samples to the scan thread."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import msgspec
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels
-from manor.cantal.sources.readers import NO_COLUMNS, Outlet, Tick
-from manor.cantal.store.series import Columns, Meaning
+from manor.cantal.sources.readers import NO_COLUMNS, SeriesWriter, Tick
+from manor.cantal.store.series import Columns, Metadata
 from manor.config.units import Check
 
 OUR_LABELS: Final = frozenset({"instance", "target", "container", "sandbox", "process", "instance_name"})
@@ -27,15 +27,15 @@ _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 def _labels_problem(labels: Mapping[str, str]) -> str | None:
     for name in labels:
         if not _LABEL.fullmatch(name) or name.startswith("__"):
-            return f"`{name}` is no name of a label; letters, digits and `_` would be right"
+            return f"`{name}` is not a valid label name; use letters, digits and `_`"
         if name in OUR_LABELS:
-            return f"`{name}` is set by the agent; any other name would be right"
+            return f"`{name}` is set by the agent; choose another name"
     return None
 
 
 def url_problem(url: str) -> str | None:
     if not re.fullmatch(r"https?://[^/@\s]+(/\S*)?", url):
-        return f"`{url}` is no address; one such as `http://127.0.0.1:9187/metrics` would be right"
+        return f"`{url}` is not a valid URL; expected `http[s]://HOST[:PORT]/PATH`, without credentials"
     return None
 
 
@@ -63,8 +63,8 @@ class Tls(msgspec.Struct, frozen=True, kw_only=True):
         return context
 
 
-class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """Secrets for one request, read from their files now. Raises OSError."""
+class Credentials(msgspec.Struct, frozen=True, kw_only=True):
+    """Credentials for one request. The methods read the secret files each time and raise OSError."""
 
     basic_auth: BasicAuth | None = None
     bearer_token_file: str | None = None
@@ -88,29 +88,29 @@ def _secret(path: str) -> str:
 
 
 class Inbox:
-    """Series of one origin, on their way from the event loop to the next tick."""
+    """Passes one source's samples from the event loop to the next tick."""
 
     def __init__(self, period: int = 1) -> None:
         self._period = period  # ticks between two readings
         self._lock = threading.Lock()
-        self._outlet = Outlet()
+        self._outlet = SeriesWriter()
         self._columns = NO_COLUMNS
-        self._waiting: tuple[Columns, Floats, Mapping[str, Meaning]] | None = None
+        self._waiting: tuple[Columns, Floats, Mapping[str, Metadata]] | None = None
         self._has_ended = False
 
-    def put(self, labels: Sequence[Labels], values: Iterable[float], meanings: Mapping[str, Meaning]) -> None:
-        """All series there are now; those that were there before and are not here end."""
+    def put(self, labels: Sequence[Labels], values: Iterable[float], meanings: Mapping[str, Metadata]) -> None:
+        """Submit the source's current series. Series no longer included are marked stale."""
         if tuple(labels) != self._columns.labels:
             self._columns = Columns(labels, self._period)
         with self._lock:
             self._waiting = self._columns, np.array(list(values), np.float64), meanings
 
     def end(self) -> None:
-        """Nobody will put any more."""
+        """Close the inbox and mark its series stale."""
         self._has_ended = True
 
     def scan(self, tick: Tick) -> bool:
-        """In the scan thread. False when it has ended."""
+        """Add pending samples to the tick, in the scan thread. Returns False once closed."""
         with self._lock:
             waiting, self._waiting = self._waiting, None
         if waiting is not None:

@@ -1,7 +1,7 @@
-"""`NAME.remote-write.yaml`: this node's series to a Prometheus, or whoever speaks its remote-write protocol 1.0.
+"""`NAME.remote-write.yaml`: send this node's series with the Prometheus remote write protocol 1.0.
 
-Nothing is queued. What was sent is a moment; whatever came later is read from the store again. So an outage leaves no
-hole as long as it is shorter than the history, and costs no memory.
+There is no queue, only a cursor into the store. A receiver outage shorter than the retention therefore loses nothing
+and uses no memory.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 
 from manor import VERSION
-from manor.cantal.integrations.integration import Access, BasicAuth, ExtraLabels, Tls, url_problem
+from manor.cantal.integrations.integration import BasicAuth, Credentials, ExtraLabels, Tls, url_problem
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import BadQuery, Selector, parse
 from manor.cantal.store.store import Store
@@ -27,9 +27,9 @@ from manor.config.units import Check, Duration, Range
 
 SAMPLES_PER_REQUEST: Final = 5000
 ANSWER_WITHIN_S: Final = 30.0
-AGAIN_S: Final = (1.0, 60.0)  # after an error; doubled up to the second
-TOLD_S_MAX: Final = 600.0  # a receiver may ask for so much patience
-SHOWN_BYTES: Final = 200  # of a refusal
+AGAIN_S: Final = (1.0, 60.0)  # initial and maximum retry delay
+TOLD_S_MAX: Final = 600.0  # cap on Retry-After
+SHOWN_BYTES: Final = 200  # of an error response
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ def _select_problem(selectors: tuple[str, ...]) -> str | None:
         except BadQuery as error:
             return f"`{text}`: {error}"
         if not isinstance(found, Selector) or found.range_ms is not None:
-            return f'`{text}` is no selector; `{{job="node"}}` would be right'
+            return f'`{text}` is not a series selector, such as `{{job="node"}}`'
     return None
 
 
@@ -80,7 +80,7 @@ class RemoteWrite:
         """Until cancelled."""
         interval_ms = int(self._config.interval * 1000)
         while True:
-            self.sent_until += self._store.moved_ms - self._moved_ms  # with the ticks, when the clock was set
+            self.sent_until += self._store.moved_ms - self._moved_ms  # follow clock steps
             self._moved_ms = self._store.moved_ms
             upto = self.sent_until + interval_ms
             if self._store.newest_tick < upto:
@@ -108,10 +108,10 @@ class RemoteWrite:
         return [(labels, *sample) for labels, sample in found.items()]
 
     async def _send(self, session: aiohttp.ClientSession, samples: Sequence[Sample]) -> None:
-        """Until it is taken or refused for good."""
+        """Send a batch, retrying until it is accepted or permanently rejected."""
         config, wait_s = self._config, AGAIN_S[0]
         body = snappy(write_request(samples, config.external_labels))
-        access = Access(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
+        access = Credentials(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
         fixed = {
             "Content-Type": "application/x-protobuf",
             "Content-Encoding": "snappy",
@@ -140,7 +140,7 @@ class RemoteWrite:
                     told = answer.headers.get("Retry-After", "")
                     if told.isdecimal():
                         pause_s = max(wait_s, min(float(told), TOLD_S_MAX))
-            except (aiohttp.ClientError, OSError, ValueError) as failure:  # the last: a secret that is no text
+            except (aiohttp.ClientError, OSError, ValueError) as failure:  # ValueError: a secret is not UTF-8
                 error = str(failure) or type(failure).__name__
             if self.last_error is None:
                 log.warning("remote_write.failed url=%s %s: trying again", self.url, error)
@@ -177,7 +177,7 @@ def _varint(number: int) -> bytes:
 
 
 def snappy(data: bytes) -> bytes:
-    """As the protocol wants it, but without looking for repetitions: one literal after the other."""
+    """Encode as a valid Snappy block made of literals only, without compressing."""
     parts = [_varint(len(data))]
     for first in range(0, len(data), 65_536):
         piece = data[first : first + 65_536]

@@ -1,4 +1,4 @@
-"""All files of the kinds here, at work: started, stopped when a file goes or changes, told to the status."""
+"""Start, stop and reload the configured integrations, and report their status."""
 
 from __future__ import annotations
 
@@ -31,32 +31,32 @@ log = logging.getLogger(__name__)
 
 
 @dataclass
-class Working:
-    """One file and what it made."""
+class RunningIntegration:
+    """One configuration file and its running tasks."""
 
     config: Any
     parts: list[Target | Statsd | RemoteWrite]
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
 
-class Exchange:
-    """Everything that comes in and goes out by configuration."""
+class Integrations:
+    """Runs all configured integrations."""
 
     def __init__(self, store: Store, interval_ms: int) -> None:
         self._store = store
         self._interval_ms = interval_ms
-        self._working: dict[str, Working] = {}
+        self._working: dict[str, RunningIntegration] = {}
         self._inboxes: list[Inbox] = []
         self._session: aiohttp.ClientSession | None = None
 
     def use(self, files: Mapping[str, Any]) -> None:
-        """Configurations by the names of their files. What has not changed goes on."""
+        """Apply configurations, keyed by file name. Unchanged ones keep running."""
         for name in [name for name, one in self._working.items() if files.get(name) != one.config]:
             for task in self._working.pop(name).tasks:
                 task.cancel()
         for file, config in files.items():
             if file not in self._working:
-                working = self._working[file] = Working(config, self._parts(file, config))
+                working = self._working[file] = RunningIntegration(config, self._parts(file, config))
                 for part in working.parts:
                     working.tasks.append(asyncio.get_running_loop().create_task(self._guarded(file, self._work(part))))
 
@@ -80,7 +80,7 @@ class Exchange:
         return part.run(self._session)
 
     async def _guarded(self, file: str, work: Coroutine[Any, Any, None]) -> None:
-        """One that fails harms only itself."""
+        """Log a task's crash without affecting the others."""
         try:
             await work
         except Exception as error:
@@ -101,7 +101,7 @@ class Exchange:
             if not inbox.scan(tick):
                 self._inboxes.remove(inbox)
 
-    # -- what is known -------------------------------------------------------------------------------------------------
+    # -- status --------------------------------------------------------------------------------------------------------
 
     def _all(self) -> Iterator[Target | Statsd | RemoteWrite]:
         for working in list(self._working.values()):
@@ -122,7 +122,7 @@ class Exchange:
         ]
 
     def samples(self) -> Iterator[tuple[Labels, float]]:
-        """The agent's own series about all this."""
+        """Yield the integrations' own metrics."""
         bad_lines = [one.bad_lines for one in self._all() if isinstance(one, Statsd)]
         if bad_lines:
             yield labels_of("cantal_statsd_bad_lines_total", JOB), float(sum(bad_lines))

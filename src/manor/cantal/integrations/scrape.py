@@ -1,4 +1,4 @@
-"""`NAME.scrape.yaml`: targets that speak Prometheus's text format, asked now and then."""
+"""`NAME.scrape.yaml`: scrape Prometheus exporters periodically."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import aiohttp
 import msgspec
 
 from manor.cantal import exposition
-from manor.cantal.integrations.integration import Access, BasicAuth, ExtraLabels, Inbox, Tls, url_problem
+from manor.cantal.integrations.integration import BasicAuth, Credentials, ExtraLabels, Inbox, Tls, url_problem
 from manor.cantal.promql.arrays import Labels
-from manor.cantal.promql.syntax import BadQuery, compiled
-from manor.cantal.store.series import Meaning, labels_of
+from manor.cantal.promql.syntax import BadQuery, compile_regex
+from manor.cantal.store.series import Metadata, labels_of
 from manor.config.units import Check, Duration, Length, Range
 
 BYTES_MAX: Final = 16 << 20
@@ -35,9 +35,9 @@ def _targets_problem(targets: tuple[str, ...]) -> str | None:
 def _patterns_problem(patterns: tuple[str, ...]) -> str | None:
     for pattern in patterns:
         try:
-            compiled(pattern)
+            compile_regex(pattern)
         except BadQuery:
-            return f"`{pattern}` is no pattern of RE2; `http_.*` would be right"
+            return f"`{pattern}` is not a valid RE2 regular expression, such as `http_.*`"
     return None
 
 
@@ -55,15 +55,15 @@ class ScrapeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self.timeout >= self.interval:
-            yield ("timeout",), f"not shorter than the interval; less than {self.interval:g} s would be right"
+            yield ("timeout",), f"not shorter than the interval; use less than {self.interval:g} s"
 
 
 class FetchFailed(Exception):
-    """A whole fetch is worth nothing; the text says why."""
+    """The scrape failed."""
 
 
 class Target:
-    """One address, and how it went last."""
+    """One scrape target and its last result."""
 
     def __init__(self, name: str, config: ScrapeConfig, url: str, interval_ms: int) -> None:
         self.url = url
@@ -73,9 +73,9 @@ class Target:
         self.series, self.health = Inbox(ticks), Inbox(ticks)
         self._config = config
         self._interval_s = ticks * interval_ms / 1000
-        self._keep = [compiled(pattern) for pattern in config.keep]
+        self._keep = [compile_regex(pattern) for pattern in config.keep]
         self._labels = {**config.labels, "job": config.job or name, "target": urlsplit(url).netloc}
-        # its own moment between two ticks, the same after each start
+        # a stable offset spreads scrapes over the interval
         self._phase_s = zlib.crc32(url.encode()) / 2**32 * self._interval_s
 
     async def run(self, session: aiohttp.ClientSession) -> None:
@@ -90,7 +90,7 @@ class Target:
             self.health.end()
 
     async def fetch(self, session: aiohttp.ClientSession) -> None:
-        """Ask once; what came, or that nothing came, is in the next tick."""
+        """Scrape once and submit the samples and `up` for the next tick."""
         began, count = time.monotonic(), 0
         try:
             async with asyncio.timeout(self._config.timeout):
@@ -99,7 +99,7 @@ class Target:
             count = len(found)
             self.series.put([labels for labels, _ in found], [value for _, value in found], meanings)
             self.last_error = None
-        except (FetchFailed, aiohttp.ClientError, OSError, ValueError) as error:  # the last: a secret, a redirection
+        except (FetchFailed, aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: bad secret or URL
             self.series.put([], [], {})
             reason = f"no answer within {self._config.timeout:g} s" if isinstance(error, TimeoutError) else str(error)
             if self.last_error is None:
@@ -114,14 +114,14 @@ class Target:
 
     async def _text(self, session: aiohttp.ClientSession) -> tuple[str, bool]:
         config, url = self._config, self.url
-        access = Access(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
+        access = Credentials(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
         headers = {"Accept": f"{exposition.OPENMETRICS};q=0.8,{exposition.TEXT};q=0.5"} | access.headers()
         for _ in range(REDIRECTS_MAX):
             async with session.get(url, headers=headers, allow_redirects=False, ssl=access.ssl()) as answer:
                 if 300 <= answer.status < 400:
                     url = urljoin(url, answer.headers.get("Location", ""))
                     if urlsplit(url).netloc != urlsplit(self.url).netloc:
-                        raise FetchFailed("it sends us to another host")
+                        raise FetchFailed("redirect to another host")
                     continue
                 if answer.status != 200:
                     raise FetchFailed(f"status {answer.status}")
@@ -135,7 +135,7 @@ class Target:
                 return b"".join(pieces).decode("utf-8", "replace"), is_open
         raise FetchFailed("too many redirects")
 
-    def _read(self, text: str, openmetrics: bool) -> tuple[Mapping[str, Meaning], list[tuple[Labels, float]]]:
+    def _read(self, text: str, openmetrics: bool) -> tuple[Mapping[str, Metadata], list[tuple[Labels, float]]]:
         try:
             meanings, samples = exposition.read(text, openmetrics=openmetrics)
         except exposition.BadExposition as error:

@@ -1,7 +1,7 @@
-"""`NAME.statsd.yaml`: a port for StatsD packets, as gunicorn and many others send them.
+"""`NAME.statsd.yaml`: receive StatsD and DogStatsD over UDP.
 
-Lines `NAME:VALUE|TYPE[|@RATE][|#tag:value,...]`. Counters stay counters, gauges gauges; times become classic
-histograms, because buckets can be added up over nodes and quantiles cannot.
+Lines are `NAME:VALUE|TYPE[|@RATE][|#tag:value,...]`. Timers become classic histograms, because buckets can be
+aggregated across nodes and quantiles cannot.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Annotated, Final
 
 import msgspec
 
-from manor.cantal.exposition import number
+from manor.cantal.exposition import format_float
 from manor.cantal.integrations.integration import ExtraLabels, Inbox
 from manor.cantal.promql.arrays import Labels
-from manor.cantal.store.series import Meaning, labels_of
+from manor.cantal.store.series import Metadata, labels_of
 from manor.config.units import Duration, Range
 
 BUCKETS: Final = (  # as prometheus_client has them
@@ -47,7 +47,7 @@ class StatsdConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BadLine(ValueError):
-    """No line of StatsD."""
+    """A malformed StatsD line."""
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class Metric:
 
 
 class Statsd(asyncio.DatagramProtocol):
-    """The port. Bad lines are counted, never answered."""
+    """The UDP listener. Malformed lines are counted and dropped."""
 
     def __init__(self, name: str, config: StatsdConfig) -> None:
         self.inbox = Inbox()
@@ -87,7 +87,7 @@ class Statsd(asyncio.DatagramProtocol):
                 self.bad_lines += 1
 
     def take(self, line: str, now: float) -> None:
-        """Raises ValueError."""
+        """Parse and apply one line. Raises ValueError."""
         found = _LINE.fullmatch(line.strip())
         if found is None:
             raise BadLine(line)
@@ -104,7 +104,7 @@ class Statsd(asyncio.DatagramProtocol):
         kind = {"c": "counter", "g": "gauge"}.get(type_, "histogram")
         for text in values.split(":"):
             value = float(text) / (1000 if type_ == "ms" else 1)
-            if not math.isfinite(value):  # a counter would never come back from there
+            if not math.isfinite(value):  # would poison a counter permanently
                 raise BadLine(line)
             metric = self._metric(kind, labels_of(name, {**tags, **self._labels}), now)
             if metric is not None:
@@ -121,7 +121,7 @@ class Statsd(asyncio.DatagramProtocol):
         return metric
 
     async def run(self, interval_s: float) -> None:
-        """Until cancelled: listen, and hand over what has come twice a tick."""
+        """Listen until cancelled, publishing twice per tick."""
         try:
             with contextlib.closing(await self._listening()):
                 while True:
@@ -131,7 +131,7 @@ class Statsd(asyncio.DatagramProtocol):
             self.inbox.end()
 
     async def _listening(self) -> asyncio.DatagramTransport:
-        """The port may be taken for a moment: by ourselves, with what the file said before."""
+        """Bind with retries: after a reload the previous listener may still hold the port."""
         loop, place = asyncio.get_running_loop(), (self._config.host, self._config.port)
         for tries in itertools.count():
             try:
@@ -146,7 +146,7 @@ class Statsd(asyncio.DatagramProtocol):
         oldest = now - self._config.expire
         self._metrics = {key: metric for key, metric in self._metrics.items() if metric.seen_at >= oldest}
         found = [sample for (_, labels), metric in self._metrics.items() for sample in _samples(labels, metric)]
-        meanings = {dict(labels)["__name__"]: Meaning(kind) for kind, labels in self._metrics}
+        meanings = {dict(labels)["__name__"]: Metadata(kind) for kind, labels in self._metrics}
         self.inbox.put([labels for labels, _ in found], [value for _, value in found], meanings)
 
 
@@ -159,6 +159,6 @@ def _samples(labels: Labels, metric: Metric) -> Iterable[tuple[Labels, float]]:
     upto = 0.0
     for bound, count in zip(BUCKETS, metric.counts, strict=True):
         upto += count
-        yield labels_of(f"{name}_bucket", pairs, le=number(bound)), upto
+        yield labels_of(f"{name}_bucket", pairs, le=format_float(bound)), upto
     yield labels_of(f"{name}_sum", pairs), metric.value
     yield labels_of(f"{name}_count", pairs), upto

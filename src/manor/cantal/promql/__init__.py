@@ -1,5 +1,4 @@
-"""PromQL, Prometheus's query language: from a text to numbers, by pure functions over arrays.
+"""The PromQL engine: parser and vectorised evaluator.
 
-This room never knows store, clock or network: samples come from a `Source`, time is an argument. Read `engine.py`
-first.
+It does no I/O: samples come from a `Source` and time is an argument. Start with `engine.py`.
 """

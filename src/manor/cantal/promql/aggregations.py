@@ -1,4 +1,4 @@
-"""Aggregations: series in groups, each group one or a few series."""
+"""PromQL aggregation operators: `sum`, `avg`, `topk`, `quantile` and the rest."""
 
 from __future__ import annotations
 

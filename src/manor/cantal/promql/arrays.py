@@ -1,6 +1,6 @@
-"""What moves between the parts of the engine, and the sums both windows and groups need.
+"""The engine's data types, and numeric reductions shared by range functions and aggregations.
 
-Values are float64, one row a series. Present is a mask of its own: an absent value is neither NaN nor 0.
+Values are float64, one row per series. Presence is a separate mask, because an absent value is neither NaN nor 0.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from numpy.typing import NDArray
 
 from manor.cantal.promql.syntax import NAME, Matcher
 
-Labels: TypeAlias = tuple[tuple[str, str], ...]  # in the order of the names
+Labels: TypeAlias = tuple[tuple[str, str], ...]  # sorted by name
 Floats: TypeAlias = NDArray[np.float64]
 Mask: TypeAlias = NDArray[np.bool_]
 Times: TypeAlias = NDArray[np.int64]  # ms since 1970
 Places: TypeAlias = NDArray[np.intp]
 
 STALE_BITS: Final = 0x7FF0_0000_0000_0002  # Prometheus's stale marker: here this series ended
-CANCELLED: Final = 1e-4  # a sum so much smaller than what was added may have lost its digits
+CANCELLED: Final = 1e-4  # a sum this small relative to its terms may have lost precision
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class Vector:
     labels: Sequence[Labels]
     values: Floats  # series x steps
     present: Mask  # series x steps
-    unnamed: Mask  # series whose name does not belong to the result; it goes last, so that `label_replace` can use it
+    unnamed: Mask  # series whose metric name is dropped at the end (delayed name removal)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,11 +51,11 @@ class Selection(Protocol):
 
     @property
     def patience(self) -> Times:
-        """Of each series, ms: a newest sample this old or older says nothing any more."""
+        """Each series' lookback delta in ms: samples this old or older are stale."""
         ...
 
     def blocks(self) -> Iterator[tuple[slice, Samples]]:
-        """All samples asked for, some series at a time."""
+        """Yield the samples in blocks of series."""
         ...
 
 
@@ -63,9 +63,9 @@ class Source(Protocol):
     """Where samples come from."""
 
     def select(self, matchers: Sequence[Matcher], back_ms: int | None, first: int, last: int) -> Selection:
-        """Series, with all their samples that a look from any moment between `first` and `last` (ms) may see.
+        """Select series with the samples needed to evaluate between `first` and `last` (ms), stale markers included.
 
-        A look goes `back_ms` back; None: as far as the patience of a series. Stale markers are samples too.
+        `back_ms` is the range; None means each series' lookback delta.
         """
         ...
 
@@ -75,7 +75,7 @@ def empty(steps: int) -> Vector:
 
 
 def of_rows(vector: Vector, rows: Places | Mask) -> Vector:
-    """Only these series."""
+    """Return a vector with only these rows."""
     places = np.flatnonzero(rows) if rows.dtype == np.bool_ else rows
     labels = [vector.labels[i] for i in places.tolist()]
     return Vector(labels, vector.values[places], vector.present[places], vector.unnamed[places])
@@ -89,7 +89,7 @@ def name_of(labels: Labels) -> str:
     return dict(labels).get(NAME, "")
 
 
-# -- sums over stretches of the last axis ------------------------------------------------------------------------------
+# -- reductions over slices of the last axis ---------------------------------------------------------------------------
 
 
 def reduced(operation: np.ufunc, values: Floats, starts: Places, ends: Places, nothing: float) -> Floats:
@@ -112,7 +112,7 @@ def reduced(operation: np.ufunc, values: Floats, starts: Places, ends: Places, n
 
 
 def total(values: Floats, starts: Places, ends: Places) -> Floats:
-    """Sums of values[..., start:end], shape (rows, stretches). Where digits cancelled, they are added with care."""
+    """Sum values[..., start:end] for each slice, with compensated summation where cancellation occurs."""
     sums = reduced(np.add, values, starts, ends, 0.0)
     if not values.size or not np.nanmin(values, initial=0.0) < 0 < np.nanmax(values, initial=0.0):
         return sums
@@ -161,7 +161,7 @@ def quantile(q: Floats, values: Floats, present: Mask) -> Floats:
 
 
 def variance(values: Floats, present: Mask) -> Floats:
-    """Of the population, along the last axis. Taken from the first value on, so equal values have none at all."""
+    """Population variance along the last axis. Shifting by the first value makes it exactly 0 for constants."""
     count = present.sum(axis=-1)
     first = np.take_along_axis(values, np.argmax(present, axis=-1)[..., None], axis=-1)
     away = np.where(present, values - first, 0.0)

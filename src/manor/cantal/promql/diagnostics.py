@@ -1,4 +1,4 @@
-"""What a query says besides its result: why it failed, and what may be wrong with it."""
+"""Query errors and annotations (warnings and infos)."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ NOTES_MAX: Final = 100
 
 
 class QueryFailed(ValueError):
-    """The query is well formed but has no answer; the message is worded as Prometheus does."""
+    """A valid query failed during execution. Messages follow Prometheus's."""
 
 
-class OutOfTime(QueryFailed):
-    """query timed out in expression evaluation"""
+class QueryTimeout(QueryFailed):
+    """The query exceeded its timeout."""
 
 
-class Notes:
+class Annotations:
     """Annotations of one evaluation, each once."""
 
     def __init__(self) -> None:

@@ -1,13 +1,12 @@
-"""The engine: a query, evaluated at all its steps at once. Start reading here.
+"""The PromQL evaluator, vectorised over all steps of a query.
 
-Theory of operation. An expression has a value at each step; a range query differs from an instant one by their number
-only. `Evaluation.value` walks the tree once: a selector becomes a matrix of series x steps, a function or an operator
-makes one matrix of others. Parts that do not depend on the step are evaluated at one and repeated.
+`Evaluation.value` walks the syntax tree once. A selector yields a series x steps matrix, and functions and operators
+map matrices to matrices. An instant query has one step. Step-invariant subexpressions are evaluated once.
 
 The name of a metric is dropped from a result at the very end, as Prometheus's delayed name removal does, so that
 `label_replace(rate(...), ...)` can still use it.
 
-Parts of a query may be known already, because other machines evaluated them: `known` is asked first.
+The `known` callback supplies subexpressions that other nodes have already evaluated.
 """
 
 from __future__ import annotations
@@ -21,10 +20,15 @@ import numpy as np
 from manor.cantal.promql import functions
 from manor.cantal.promql.aggregations import aggregate
 from manor.cantal.promql.arrays import Floats, Labels, Samples, Source, Times, Vector, empty, name_of, of_rows, without
-from manor.cantal.promql.diagnostics import Notes, QueryFailed
-from manor.cantal.promql.operators import OPERATORS, between_series, merged, of_sets, united, with_scalar
+from manor.cantal.promql.diagnostics import Annotations, QueryFailed
+from manor.cantal.promql.operators import (
+    OPERATORS,
+    between_series,
+    merge_duplicates,
+    set_operation,
+    with_scalar,
+)
 from manor.cantal.promql.syntax import (
-    COMPARISONS,
     NAME,
     SETS,
     Aggregation,
@@ -39,7 +43,7 @@ from manor.cantal.promql.syntax import (
     Text,
     children,
     kind,
-    pinned,
+    resolve_at_modifiers,
 )
 from manor.cantal.promql.windows import KEEP_NAME, OVER_RANGE, Result, Windows, newest_values
 
@@ -65,18 +69,18 @@ class Steps:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """`value` is a scalar at each step, a text, a vector, or samples with their series (a range selector alone)."""
+class QueryResult:
+    """A query result: a scalar per step, a string, a vector, or a range selector's raw samples."""
 
     value: Value | tuple[Sequence[Labels], list[Samples]]
-    notes: Notes
+    notes: Annotations
 
 
 Known: TypeAlias = Callable[[Expression, Times], Value | None]
 
 
 class Evaluation:
-    """One query. `check` is called now and then, and may raise."""
+    """Evaluates one query. `check` is called periodically and may raise to abort."""
 
     def __init__(
         self,
@@ -87,31 +91,31 @@ class Evaluation:
         known: Known = lambda _expression, _times: None,
         check: Callable[[], None] = lambda: None,
     ) -> None:
-        self.notes = Notes()
+        self.notes = Annotations()
         self._source = source
         self._steps = steps
         self._subquery_step_ms = subquery_step_ms
         self._known = known
         self._check = check
 
-    def answer(self, expression: Expression) -> Answer:
-        """Raises QueryFailed."""
-        expression = pinned(expression, self._steps.start, self._steps.end)
+    def answer(self, expression: Expression) -> QueryResult:
+        """Evaluate a whole query. Raises QueryFailed."""
+        expression = resolve_at_modifiers(expression, self._steps.start, self._steps.end)
         with np.errstate(all="ignore"):
             if isinstance(expression, Selector) and expression.range_ms is not None:
-                return Answer(self._raw(expression), self.notes)
+                return QueryResult(self._raw(expression), self.notes)
             if isinstance(expression, Subquery):
-                raise BadQuery("a subquery alone is not supported; a function over it would be right")
+                raise BadQuery("a subquery alone is not supported; wrap it in a function such as `max_over_time`")
             value = self.value(expression, self._steps.times())
-            return Answer(finished(value) if isinstance(value, Vector) else value, self.notes)
+            return QueryResult(drop_metric_names(value) if isinstance(value, Vector) else value, self.notes)
 
     def partial(self, expression: Expression) -> Value:
-        """A part of a query: names that are to be dropped are still there. Raises QueryFailed."""
+        """Evaluate a subexpression without removing metric names. Raises QueryFailed."""
         with np.errstate(all="ignore"):
             return self.value(expression, self._steps.times())
 
     def value(self, expression: Expression, times: Times) -> Value:
-        """What an expression is worth at these moments."""
+        """Evaluate an expression at the given timestamps."""
         self._check()
         found = self._known(expression, times)
         if found is not None:
@@ -125,7 +129,7 @@ class Evaluation:
                     f"the query touches {len(value.labels)} series at once; at most {SERIES_MAX} are allowed"
                 )
             if value.values.size > VALUES_MAX * 4:
-                raise QueryFailed("the query has too many values at once; fewer series or steps would be right")
+                raise QueryFailed("the query has too many values at once; select fewer series or steps")
         return value
 
     def _evaluated(self, expression: Expression, times: Times) -> Value:
@@ -172,7 +176,7 @@ class Evaluation:
     # -- selectors -----------------------------------------------------------------------------------------------------
 
     def _moments(self, expression: Selector | Subquery, times: Times) -> Times:
-        """Where an expression looks, after `@` and `offset`."""
+        """Apply `@` and `offset` to the evaluation timestamps."""
         if expression.at is not None:
             times = np.full(len(times), expression.at, np.int64)
         return times - expression.offset_ms
@@ -192,7 +196,7 @@ class Evaluation:
         return functions.present_rows(vector), measured if some.all() else measured[some]
 
     def _over_range(self, call: Call, times: Times) -> Vector:
-        """A function whose last argument but parameters is a window of samples."""
+        """Evaluate a function that takes a range vector."""
         range_at = next(i for i, one in enumerate(call.arguments) if kind(one) == "range vector")
         ranged = call.arguments[range_at]
         assert isinstance(ranged, Selector | Subquery) and ranged.range_ms is not None
@@ -237,10 +241,10 @@ class Evaluation:
         if isinstance(value, np.ndarray):
             value = _as_vector(value)
         assert isinstance(value, Vector)
-        return grid, merged(value)
+        return grid, merge_duplicates(value)
 
     def _raw(self, selector: Selector) -> tuple[Sequence[Labels], list[Samples]]:
-        """Samples as they are."""
+        """Return a range selector's raw samples."""
         assert selector.range_ms is not None
         end = int(self._moments(selector, self._steps.times()[:1])[0])
         selection = self._source.select(selector.matchers, selector.range_ms, end, end)
@@ -260,7 +264,7 @@ class Evaluation:
         left, right = self.value(binary.left, times), self.value(binary.right, times)
         if isinstance(left, Vector) and isinstance(right, Vector):
             if binary.operator in SETS:
-                return functions.present_rows(of_sets(binary, left, right))
+                return functions.present_rows(set_operation(binary, left, right))
             return functions.present_rows(between_series(binary, left, right))
         assert not isinstance(left, str) and not isinstance(right, str)
         if isinstance(left, Vector) or isinstance(right, Vector):
@@ -333,11 +337,11 @@ class Evaluation:
 
     def _call_label_replace(self, call: Call, times: Times) -> Value:
         texts = [self._text(one) for one in call.arguments[1:]]
-        return merged(functions.label_replace(self._vector(call.arguments[0], times), *texts))
+        return merge_duplicates(functions.label_replace(self._vector(call.arguments[0], times), *texts))
 
     def _call_label_join(self, call: Call, times: Times) -> Value:
         texts = [self._text(one) for one in call.arguments[1:]]
-        return merged(functions.label_join(self._vector(call.arguments[0], times), *texts))
+        return merge_duplicates(functions.label_join(self._vector(call.arguments[0], times), *texts))
 
     def _call_histogram_quantile(self, call: Call, times: Times) -> Value:
         q = self._scalar(call.arguments[0], times)
@@ -352,7 +356,7 @@ class Evaluation:
         vector = self._vector(call.arguments[-1], times)
         return functions.of_buckets(vector, function, parameters, self.notes)
 
-    # -- doubts --------------------------------------------------------------------------------------------------------
+    # -- annotations ---------------------------------------------------------------------------------------------------
 
     def _check_quantile(self, q: Value | None) -> None:
         assert isinstance(q, np.ndarray)
@@ -368,11 +372,11 @@ class Evaluation:
                 )
 
 
-LOOK_BACK: Final = None  # as far as a series' newest sample may lie back
+LOOK_BACK: Final = None  # use each series' lookback delta
 
 
-def finished(vector: Vector) -> Vector:
-    """Names dropped where they are to be, and what is equal then made one. Raises QueryFailed."""
+def drop_metric_names(vector: Vector) -> Vector:
+    """Apply delayed name removal and merge series that become identical. Raises QueryFailed."""
     if vector.unnamed.any():
         name = frozenset({NAME})
         labels = [
@@ -380,11 +384,11 @@ def finished(vector: Vector) -> Vector:
             for one, drop in zip(vector.labels, vector.unnamed.tolist(), strict=True)
         ]
         vector = Vector(labels, vector.values, vector.present, np.zeros(len(labels), bool))
-    return merged(vector)
+    return merge_duplicates(vector)
 
 
 def _is_constant(expression: Expression) -> bool:
-    """Has it the same value at every step?"""
+    """Return whether the expression is step-invariant."""
     match expression:
         case Number() | Text():
             return True
@@ -427,7 +431,4 @@ def _absence(call: Call, vector: Vector) -> Vector:
 
 def _check_size(shape: tuple[int, int]) -> None:
     if shape[0] > SERIES_MAX * 4 or shape[0] * shape[1] > VALUES_MAX * 10:
-        raise QueryFailed(f"the query touches {shape[0]} series at {shape[1]} steps; that is too much")
-
-
-__all__ = ["COMPARISONS", "Answer", "Evaluation", "Steps", "finished", "united"]
+        raise QueryFailed(f"the query touches {shape[0]} series at {shape[1]} steps; select fewer")

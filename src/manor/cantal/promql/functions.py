@@ -1,4 +1,4 @@
-"""Functions of values as they are: one in, one out; of labels; of classic histograms."""
+"""PromQL functions on instant vectors: maths, dates, label manipulation and classic histograms."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any, Final
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Vector, name_of, of_rows, without
-from manor.cantal.promql.diagnostics import Notes, QueryFailed
-from manor.cantal.promql.syntax import NAME, Matcher, Matching, compiled
+from manor.cantal.promql.diagnostics import Annotations, QueryFailed
+from manor.cantal.promql.syntax import NAME, Matcher, Matching, compile_regex
 
 Transform = Callable[..., Floats]
 
@@ -74,7 +74,7 @@ def label_replace(vector: Vector, to: str, template: str, source: str, pattern: 
     if not _is_label_name(to):
         raise QueryFailed(f"invalid destination label name in label_replace(): {to}")
     try:
-        matching = compiled(pattern)
+        matching = compile_regex(pattern)
     except ValueError:
         raise QueryFailed(f"invalid regular expression in label_replace(): {pattern}") from None
 
@@ -131,7 +131,7 @@ def _is_label_name(name: str) -> bool:
 
 
 def absent_labels(matchers: Sequence[Matcher]) -> Labels:
-    """What `absent` says of the series that is not there: the labels that were asked for, once and exactly."""
+    """Return the labels of `absent()`: those with exactly one equality matcher."""
     known: dict[str, str | None] = {}
     for matcher in matchers:
         exact = matcher.how is Matching.EQUAL and matcher.name not in known
@@ -143,7 +143,9 @@ def absent_labels(matchers: Sequence[Matcher]) -> Labels:
 # -- classic histograms ------------------------------------------------------------------------------------------------
 
 
-def of_buckets(vector: Vector, function: Callable[..., Floats], parameters: Sequence[Floats], notes: Notes) -> Vector:
+def of_buckets(
+    vector: Vector, function: Callable[..., Floats], parameters: Sequence[Floats], notes: Annotations
+) -> Vector:
     """One series for each histogram: `function` gets parameters, upper bounds, counts (buckets x steps)."""
     histograms: dict[tuple[Labels, bool], list[tuple[float, int]]] = {}
     for row, labels in enumerate(vector.labels):
@@ -179,8 +181,8 @@ def of_buckets(vector: Vector, function: Callable[..., Floats], parameters: Sequ
     return Vector(labels_only, values, present, np.ones(len(histograms), bool))
 
 
-def _never_falling(counts: Floats, labels: Labels, notes: Notes) -> Floats:
-    """Cumulative counts cannot fall from one bucket to the next; scrapes that came between them make it look so."""
+def _never_falling(counts: Floats, labels: Labels, notes: Annotations) -> Floats:
+    """Force cumulative bucket counts to be monotonic; non-atomic scrapes can break that."""
     before = np.fmax.accumulate(counts, axis=0)
     fell = counts[1:] < before[:-1] * (1 - 1e-12)
     if fell.any():
@@ -193,7 +195,7 @@ def _never_falling(counts: Floats, labels: Labels, notes: Notes) -> Floats:
 
 
 def histogram_quantile(q: Floats, uppers: Floats, counts: Floats) -> Floats:
-    """Where in the buckets the q-quantile lies, by a straight line through its bucket."""
+    """Estimate the q-quantile by linear interpolation within its bucket."""
     last = len(uppers) - 1
     if last < 1 or uppers[-1] != np.inf:
         found: Floats = np.full(counts.shape[1], np.nan)

@@ -1,4 +1,4 @@
-"""Operators between numbers, between numbers and series, and between series that are matched by their labels."""
+"""PromQL binary operators and vector matching."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OPERATORS: Final[Mapping[str, Callable[[Floats, Floats], Floats | Mask]]] = {
 
 
 def with_scalar(binary: Binary, left: Vector | Floats, right: Vector | Floats) -> Vector:
-    """One side is a series for each row, the other one number a step."""
+    """Apply an operator between a vector and a scalar."""
     vector = left if isinstance(left, Vector) else right
     assert isinstance(vector, Vector)
     found = OPERATORS[binary.operator](_values(left), _values(right))
@@ -85,7 +85,7 @@ def between_series(binary: Binary, left: Vector, right: Vector) -> Vector:
     )
     if binary.many is None:
         _check_one_to_one(present, [row for s in both for row in [s] * (len(rows_of_many[s]) * len(rows_of_one[s]))])
-    return merged(
+    return merge_duplicates(
         matched, "multiple matches for labels: grouping labels must ensure unique matches" if binary.many else None
     )
 
@@ -114,8 +114,9 @@ def _check_unique(side: Vector, rows: list[int], signature: Hashable, name: str)
         twice = [side.labels[row] for row in rows if side.present[row, step]][:2]
         assert isinstance(signature, tuple)
         raise QueryFailed(
-            f"found duplicate series for the match group {shown(signature)} on the {name} hand-side of the operation: "
-            f"[{shown(twice[0])}, {shown(twice[1])}];"
+            f"found duplicate series for the match group {format_labels(signature)} "
+            f"on the {name} hand-side of the operation: "
+            f"[{format_labels(twice[0])}, {format_labels(twice[1])}];"
             "many-to-many matching not allowed: matching labels must be unique on one side"
         )
 
@@ -133,7 +134,7 @@ def _check_one_to_one(present: Mask, signatures: list[Hashable]) -> None:
             )
 
 
-def of_sets(binary: Binary, left: Vector, right: Vector) -> Vector:
+def set_operation(binary: Binary, left: Vector, right: Vector) -> Vector:
     """`and`, `or`, `unless`, step by step."""
     there = _rows_by_signature(binary, right.labels if binary.operator != "or" else left.labels)
     asked, known = (left, right) if binary.operator != "or" else (right, left)
@@ -146,14 +147,14 @@ def of_sets(binary: Binary, left: Vector, right: Vector) -> Vector:
     if binary.operator == "and":
         return Vector(left.labels, left.values, left.present & has_partner, left.unnamed)
     rest = Vector(asked.labels, asked.values, asked.present & ~has_partner, asked.unnamed)
-    return rest if binary.operator == "unless" else merged(united([left, rest]))
+    return rest if binary.operator == "unless" else merge_duplicates(concatenate([left, rest]))
 
 
-# -- series of one name ------------------------------------------------------------------------------------------------
+# -- combining vectors -------------------------------------------------------------------------------------------------
 
 
-def united(vectors: Sequence[Vector]) -> Vector:
-    """All series of all."""
+def concatenate(vectors: Sequence[Vector]) -> Vector:
+    """Concatenate vectors."""
     return Vector(
         [labels for vector in vectors for labels in vector.labels],
         np.concatenate([vector.values for vector in vectors]),
@@ -162,7 +163,7 @@ def united(vectors: Sequence[Vector]) -> Vector:
     )
 
 
-def merged(vector: Vector, refusal: str | None = None) -> Vector:
+def merge_duplicates(vector: Vector, refusal: str | None = None) -> Vector:
     """Series with equal labels made one, each with its steps. Raises QueryFailed if two have a value at one step."""
     if len(set(vector.labels)) == len(vector.labels):
         return vector
@@ -182,7 +183,7 @@ def merged(vector: Vector, refusal: str | None = None) -> Vector:
     return result
 
 
-def shown(labels: Labels) -> str:
+def format_labels(labels: Labels) -> str:
     """`{job="node", le="1"}`"""
     from manor.cantal.promql.syntax import quoted
 

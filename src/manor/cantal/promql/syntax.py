@@ -1,8 +1,8 @@
-"""A query as a tree of frozen structs, made from its text and back.
+"""The PromQL syntax tree: parsing and serialising.
 
-The text is parsed by the library `promql-parser`, whose tree becomes ours here and is seen nowhere else: it cannot be
-written back safely, and it lets pass what is not PromQL. The parser recurses and may end the whole process on deep
-nesting, so operators and brackets are counted before it sees anything.
+The `promql-parser` library does the parsing. Its tree is converted here and used nowhere else, because it does not
+round-trip and accepts extensions to PromQL. Deep nesting overflows its stack, so operators and brackets are counted
+first.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _MOMENT = re.compile(r"tv_sec: (-?\d+),\s+tv_nsec: (\d+)")
 
 
 class BadQuery(ValueError):
-    """This text is no query; the message is worded as Prometheus does."""
+    """The query is not valid PromQL."""
 
 
 class Matching(Enum):
@@ -73,12 +73,12 @@ class Matcher(msgspec.Struct, frozen=True):
             return lambda value: value == text
         if self.how is Matching.UNEQUAL:
             return lambda value: value != text
-        pattern, wanted = compiled(text), self.how is Matching.LIKE
+        pattern, wanted = compile_regex(text), self.how is Matching.LIKE
         return lambda value: (pattern.fullmatch(value) is not None) is wanted
 
 
 class At(Enum):
-    """Moments that are known when the query is asked."""
+    """The `@ start()` and `@ end()` modifiers."""
 
     START = "start()"
     END = "end()"
@@ -142,7 +142,7 @@ class Binary(msgspec.Struct, frozen=True, tag=True):
 Expression: TypeAlias = Number | Text | Selector | Subquery | Call | Negation | Aggregation | Binary
 
 
-def compiled(pattern: str) -> Any:
+def compile_regex(pattern: str) -> Any:
     """The RE2 pattern. Raises BadQuery."""
     options = re2.Options()
     options.log_errors = False
@@ -169,7 +169,7 @@ def parse(text: str) -> Expression:
 
 
 def _with_letters(found: re.Match[str]) -> str:
-    """`\\xc3\\xa9` in a string are the two bytes of one letter; the parser would make two letters of them."""
+    """Decode UTF-8 byte escapes in a string literal, which the parser would read as one character per byte."""
     literal = found[0]
     if literal[0] not in "\"'" or "\\" not in literal:
         return literal
@@ -180,7 +180,7 @@ def _with_letters(found: re.Match[str]) -> str:
     try:
         return _ESCAPE.sub(plain, literal.encode()).decode()
     except UnicodeError:
-        raise BadQuery(f"parse error: {literal} is no text in UTF-8") from None
+        raise BadQuery(f"parse error: {literal} is not valid UTF-8") from None
 
 
 def kind(expression: Expression) -> str:
@@ -213,8 +213,8 @@ def children(expression: Expression) -> tuple[Expression, ...]:
     return ()
 
 
-def pinned(expression: Expression, start: int, end: int) -> Expression:
-    """With `start()` and `end()` as the moments they are, ms."""
+def resolve_at_modifiers(expression: Expression, start: int, end: int) -> Expression:
+    """Replace `@ start()` and `@ end()` with timestamps in ms."""
 
     def changed(one: Expression) -> Expression:
         match one:
@@ -320,7 +320,7 @@ def _matchers(tree: Any) -> tuple[Matcher, ...]:
     found = [Matcher(one.name, how[str(one.op).rpartition(".")[2]], one.value) for one in tree.matchers.matchers]
     for matcher in found:
         if matcher.how in (Matching.LIKE, Matching.UNLIKE):
-            compiled(matcher.text)
+            compile_regex(matcher.text)
     named = (Matcher(NAME, Matching.EQUAL, tree.name),) if tree.name else ()
     return (*named, *found)
 
@@ -349,8 +349,8 @@ def _text_of(error: Exception) -> str:
 # -- and back to a text ------------------------------------------------------------------------------------------------
 
 
-def written(expression: Expression) -> str:
-    """A text that means the same; every operator in brackets."""
+def to_promql(expression: Expression) -> str:
+    """Serialise an expression, fully parenthesised."""
     match expression:
         case Number(value):
             return {"inf": "Inf", "-inf": "(-Inf)", "nan": "NaN"}.get(repr(value), repr(value))
@@ -362,17 +362,17 @@ def written(expression: Expression) -> str:
             return f"{{{matchers}}}{window}{_moved(expression)}"
         case Subquery():
             step = "" if expression.step_ms is None else f"{expression.step_ms}ms"
-            return f"({written(expression.inner)})[{expression.range_ms}ms:{step}]{_moved(expression)}"
+            return f"({to_promql(expression.inner)})[{expression.range_ms}ms:{step}]{_moved(expression)}"
         case Negation(inner):
-            return f"(-{written(inner)})"
+            return f"(-{to_promql(inner)})"
         case Call(function, arguments):
-            return f"{function}({', '.join(map(written, arguments))})"
+            return f"{function}({', '.join(map(to_promql, arguments))})"
         case Aggregation():
             names = ",".join(map(quoted, expression.labels))
             by = f" {'without' if expression.without else 'by'} ({names}) "
-            return f"{expression.operation}{by}({', '.join(map(written, children(expression)))})"
+            return f"{expression.operation}{by}({', '.join(map(to_promql, children(expression)))})"
         case Binary():
-            return f"({written(expression.left)} {_operator(expression)} {written(expression.right)})"
+            return f"({to_promql(expression.left)} {_operator(expression)} {to_promql(expression.right)})"
 
 
 def _operator(binary: Binary) -> str:

@@ -1,10 +1,8 @@
-"""Functions over a range: each step looks back through a window at the samples of each series.
+"""PromQL functions on range vectors: `rate`, `*_over_time`, `predict_linear` and the rest.
 
-Theory of operation. The series of a block share their ticks, so two searches give the first and last tick of every
-step's window, for all series at once. Where samples are missing, running maxima of positions say which sample is the
-newest at each tick. Then a function is a few operations on whole arrays: `last_over_time` picks, `rate` subtracts,
-`sum_over_time` adds stretches. What needs all values of a window at once (quantiles, regressions) gets them gathered,
-some steps at a time. No Python statement runs per tick, per series or per step.
+The series of a block share timestamps, so two binary searches find every step's window for all series. Where samples
+are missing, a running maximum of indexes finds the latest one. Each function is then a few whole-array operations.
+Quantiles and regressions gather full windows, in batches of steps. No Python code runs per sample, series or step.
 """
 
 from __future__ import annotations
@@ -61,7 +59,7 @@ class Windows:
         if stale.any():
             self.present = ~stale if self.present is None else self.present & ~stale
         self.starts, self.ends = starts, ends
-        self.asked = asked  # when the question is asked, whatever `offset` and `@` say of the window
+        self.asked = asked  # evaluation timestamps, before `offset` and `@`
         self.lo: Places = np.searchsorted(self.times, starts, side="right")
         self.hi: Places = np.maximum(np.searchsorted(self.times, ends, side="right"), self.lo)
 
@@ -127,7 +125,7 @@ class Windows:
         return self.values if self.present is None else np.where(self.present, self.values, value)
 
     def result(self, values: Floats, least: int = 1) -> Result:
-        """These values where a window has so many samples."""
+        """Return the values, present where the window has at least `least` samples."""
         shape = (len(self.values), len(self.lo))
         return Result(np.broadcast_to(values, shape), np.broadcast_to(self.count >= least, shape))
 
@@ -172,10 +170,7 @@ def _taken(array: NDArray[Scalar], places: Places) -> NDArray[Scalar]:
 
 
 def _growth(windows: Windows, *, counter: bool, per_second: bool) -> Result:
-    """`rate`, `increase`, `delta`: the difference, stretched to the whole window where samples come that near its ends.
-
-    Source: Prometheus's documentation of `rate`; how far it stretches by `extrapolatedRate` of its engine.
-    """
+    """`rate`, `increase`, `delta`, extrapolated to the window's edges like Prometheus's `extrapolatedRate`."""
     first, last, count = windows.first, windows.last, windows.count
     began = windows.at(first)
     growth = windows.at(last) - began
@@ -198,7 +193,7 @@ def _growth(windows: Windows, *, counter: bool, per_second: bool) -> Result:
 
 
 def _lost_by_resets(windows: Windows) -> Floats | float:
-    """What counters had reached when they began anew, added up over each window."""
+    """Return the counter reset correction for each window."""
     filled = windows.filled
     fell = filled[:, 1:] < filled[:, :-1]
     rows = np.flatnonzero(fell.any(axis=1))
@@ -327,9 +322,9 @@ KEEP_NAME: Final = frozenset({"first_over_time", "last_over_time"})
 
 
 def newest_values(samples: Samples, moments: Times, patience: Times) -> tuple[Result, Times]:
-    """What an instant selector sees at these moments, and when that was measured (ms).
+    """Evaluate an instant selector: return the latest samples and their timestamps.
 
-    The newest sample counts, unless it says that the series ended or is as old as its patience.
+    A sample is absent if it is a stale marker or older than the lookback delta (`patience`).
     """
     place = np.searchsorted(samples.times, moments, side="right") - 1
     if samples.present is None:

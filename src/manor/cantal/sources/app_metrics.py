@@ -1,12 +1,11 @@
-"""Numbers of programs: whoever uses `prometheus_client` in its multi-process mode is found, and its files are read.
+"""Application metrics: discover processes that use `prometheus_client` in multiprocess mode and read their files.
 
-Theory of operation. Each process is looked at once: does its environment name a directory? Whatever is opened then lies
-in the process's own file system and belongs to somebody who may mean harm, so it is opened in a thread of its own, with
-the rights of that process and nothing more, through no link that leads elsewhere, and only regular files of file
-systems that do not hang. A path that hangs all the same costs that thread, not a tick.
+Each process's environment is checked once for a metrics directory. That directory is untrusted, so it is opened in a
+separate thread, with the process's credentials, without symlink escapes, and only for regular files on local file
+systems. A hung open blocks that thread, never the scan.
 
-Afterwards a tick reads each open file once, into a buffer of ours. Files of dead writers are closed when their values
-have been added to what the directory's base keeps, so sums never fall. Without writers a directory is closed at once.
+Every tick then reads each open file once. A dead writer's values are folded into a base total, so counters never
+decrease. A directory is closed when its last writer exits.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels
-from manor.cantal.sources.multiprocess_files import Entries, Key, Malformed, Merged, Mode, kind_of, used_bytes
+from manor.cantal.sources.multiprocess_files import Entries, Key, Malformed, Merged, kind_of, used_bytes
 from manor.cantal.sources.processes import Process
-from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, SeriesWriter, Tick
 from manor.cantal.store.series import REFUSED, Columns, SeriesTable, labels_of
 from manor.kernel import syscalls
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
@@ -44,7 +43,7 @@ DIRECTORIES_MAX: Final = 256  # of a user
 BYTES_PER_USER_MAX: Final = 32 << 20
 OPENED_WITHIN_S: Final = 2.0
 UNKNOWN_WRITER_TICKS: Final = 4
-SLOW_AGAIN_S: Final = 10.0  # a path that was slow once: the whole machine may have been
+SLOW_AGAIN_S: Final = 10.0  # retry delay after one slow open, which may be due to load
 LEFT_ALONE_S: Final = 3600.0  # a path that hangs
 HUNG_MAX: Final = 4  # then no new directories are opened
 YOUNG_S: Final = 60.0  # so long a missing directory is looked for at every tick
@@ -57,7 +56,7 @@ FILE_SYSTEMS: Final = frozenset(  # f_type of statfs(2): ext4, xfs, btrfs, f2fs,
 )
 OUR_NAMES: Final = ("node_", "container_", "process_", "machine_", "cantal_", "lithos_", "verwalter_")
 OUR_LABELS: Final = frozenset({"instance", "job", "container", "sandbox", "process", "instance_name"})
-FALLS_BY_ROUNDING: Final = 1e-9  # sums of the same numbers in another order
+FALLS_BY_ROUNDING: Final = 1e-9  # tolerance for a different summation order
 
 _log = logging.getLogger(__name__)
 
@@ -70,8 +69,8 @@ class Limits:
     per_directory: int = 5_000
 
 
-class Found(NamedTuple):
-    """A directory that a process names."""
+class OpenedDirectory(NamedTuple):
+    """A process's opened metrics directory."""
 
     fd: int
     place: tuple[int, int]  # device, inode
@@ -80,7 +79,7 @@ class Found(NamedTuple):
     inner_pid: str
 
 
-class Listed(NamedTuple):
+class DirectoryListing(NamedTuple):
     """What is in a directory now: inodes by name, and files newly opened."""
 
     inodes: dict[str, int]
@@ -96,8 +95,8 @@ class Unreadable(Exception):
 # -- in the thread that opens ------------------------------------------------------------------------------------------
 
 
-def find(proc_root: str, process: Process) -> Found | None:
-    """The directory a process names, None if it names none. Raises Unreadable, or OSError if it is not there."""
+def find(proc_root: str, process: Process) -> OpenedDirectory | None:
+    """Open the process's metrics directory, if it has one. Raises Unreadable or OSError."""
     path = f"{proc_root}/{process.pid}"
     try:
         with open(f"{path}/environ", "rb") as file:
@@ -125,10 +124,10 @@ def find(proc_root: str, process: Process) -> Found | None:
     finally:
         os.close(root)
     facts = os.fstat(opened)
-    return Found(opened, (facts.st_dev, facts.st_ino), text, identity, inner)
+    return OpenedDirectory(opened, (facts.st_dev, facts.st_ino), text, identity, inner)
 
 
-def list_files(fd: int, identity: FileIdentity, known: dict[str, int]) -> Listed:
+def list_files(fd: int, identity: FileIdentity, known: dict[str, int]) -> DirectoryListing:
     """Open the files that are new. `known`: inodes of those that were seen before."""
     changed_at = os.fstat(fd).st_mtime_ns
     inodes, opened, refused = dict[str, int](), dict[str, int](), dict[str, str]()
@@ -146,15 +145,15 @@ def list_files(fd: int, identity: FileIdentity, known: dict[str, int]) -> Listed
                 opened[entry.name] = _open_regular(fd, entry.name)
             except OSError as error:
                 refused[entry.name] = error.strerror or str(error)
-    return Listed(inodes, opened, refused, changed_at)
+    return DirectoryListing(inodes, opened, refused, changed_at)
 
 
 def _open_regular(directory: int, name: str) -> int:
-    """Look first, then open for reading what was looked at."""
+    """Check the file type through an O_PATH descriptor, then reopen that same file for reading."""
     fd = open_beneath_no_symlinks(directory, name, os.O_PATH | os.O_NOFOLLOW, same_mount=True)
     try:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
-            raise OSError(0, "no regular file")
+            raise OSError(0, "not a regular file")
         _check_file_system(fd)
         return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     finally:
@@ -166,11 +165,11 @@ def _check_file_system(fd: int) -> None:
     facts = (ctypes.c_long * 32)()
     syscalls.check(syscalls.libc.fstatfs(fd, ctypes.byref(facts)))
     if facts[0] & 0xFFFF_FFFF not in FILE_SYSTEMS:
-        raise OSError(0, f"on a file system that is not read (type {facts[0] & 0xFFFFFFFF:#x})")
+        raise OSError(0, f"unsupported file system (type {facts[0] & 0xFFFFFFFF:#x})")
 
 
 class Opener:
-    """A thread that opens; another one takes its place when it hangs."""
+    """Opens files in a background thread, which is replaced if it hangs."""
 
     def __init__(self) -> None:
         self.hung: dict[Hashable, float] = {}  # until when a path is left alone
@@ -216,7 +215,7 @@ class Opener:
                 result = work()
             except Exception as error:
                 result = error
-            if jobs is not self._jobs:  # somebody else does our work by now
+            if jobs is not self._jobs:  # this thread was replaced
                 _close_all(result)
                 return
             self._current = None
@@ -225,7 +224,11 @@ class Opener:
 
 def _close_all(result: Any) -> None:
     for fd in (
-        [result.fd] if isinstance(result, Found) else result.opened.values() if isinstance(result, Listed) else []
+        [result.fd]
+        if isinstance(result, OpenedDirectory)
+        else result.opened.values()
+        if isinstance(result, DirectoryListing)
+        else []
     ):
         os.close(fd)
 
@@ -234,7 +237,7 @@ def _close_all(result: Any) -> None:
 
 
 @dataclass
-class Waiting:
+class PendingProcess:
     """A process whose directory is not found yet."""
 
     process: Process
@@ -255,11 +258,11 @@ class File:
 
 
 class Directory:
-    """The numbers of one program, or of several that share a directory."""
+    """The metrics of one multiprocess directory."""
 
     def __init__(
         self,
-        found: Found,
+        found: OpenedDirectory,
         process: Process,
         table: SeriesTable,
         fds: Descriptors,
@@ -285,12 +288,12 @@ class Directory:
         self._most = (limits.per_user, limits.per_directory)
         self._table = table
         self._merged = Merged(self._admitted)
-        self._outlet = Outlet()
+        self._outlet = SeriesWriter()
         self._columns = NO_COLUMNS
         self._last: Floats = np.zeros(0)
 
     def _admitted(self, key: Key) -> Labels | None:
-        """What a series is called in the store; None if it may not be there."""
+        """Return the labels under which a series is stored, or None if it is rejected."""
         refused, table = self._table.refused, self._table
         if key.sample.startswith(OUR_NAMES) and not self._is_trusted:
             refused["reserved name"] += 1
@@ -307,10 +310,10 @@ class Directory:
         return None if known == REFUSED else table.labels([known])[0]  # one object for both
 
     def scan(self, tick: Tick, complain: Callable[[Directory, str, str], None]) -> None:
-        """Read all files, and say what they say together."""
+        """Read all files and add their aggregate to the tick."""
         living = set(self.writers.values())
         if self.done and any(_writer(name) in living for name in self.done):
-            self._merged.forget_base()  # a dead writer's pid lives again, and goes on with its old file
+            self._merged.forget_base()  # the PID was reused, and the new process continues the old file
             self.done = {}
             self.listed_at = 0
         self.bytes = 0
@@ -355,14 +358,14 @@ class Directory:
         entries.gather(data)
 
     def _close(self, name: str, *, lost: bool) -> int:
-        """Its last values count on. Returns its inode."""
+        """Close a file, keeping its last values in the total. Returns its inode."""
         file = self.files.pop(name)
         self._merged.fold(file.entries, lost=lost)
         os.close(file.fd)
         self._fds.give_back()
         return file.inode
 
-    def take_files(self, listed: Listed | Exception, complain: Callable[[Directory, str, str], None]) -> None:
+    def take_files(self, listed: DirectoryListing | Exception, complain: Callable[[Directory, str, str], None]) -> None:
         self.is_being_listed = False
         if isinstance(listed, Exception):
             complain(self, "", str(listed))
@@ -400,7 +403,7 @@ def _writer(name: str) -> str:
 
 @dataclass
 class Defect:
-    """Something that is not as it should be, for the status."""
+    """A problem with a metrics file, shown in `/v1/status`."""
 
     pid: int
     path: str
@@ -409,8 +412,8 @@ class Defect:
     logged_at: float = field(default=0.0, repr=False)
 
 
-class Programs:
-    """Follows all programs that publish. One thread."""
+class AppMetrics:
+    """Tracks all processes that publish metrics. Not thread-safe."""
 
     def __init__(self, proc_root: Path, fds: Descriptors, limits: Limits) -> None:
         self.defects: dict[tuple[str, str], Defect] = {}
@@ -418,7 +421,7 @@ class Programs:
         self._fds = fds
         self._limits = limits
         self._opener = Opener()
-        self._waiting: dict[Process, Waiting] = {}
+        self._waiting: dict[Process, PendingProcess] = {}
         self._directories: dict[tuple[int, int], Directory] = {}
         self._trusted = frozenset({0, *_user("verwalter")})
 
@@ -426,10 +429,10 @@ class Programs:
         """`looked_at`: processes that are there for the second tick, or run another program."""
         for process in gone:
             self._waiting.pop(process, None)
-        for process in (*gone, *looked_at):  # what runs another program has another environment
+        for process in (*gone, *looked_at):  # exec replaces the environment
             for directory in self._directories.values():
                 directory.writers.pop(process, None)
-        self._waiting |= {process: Waiting(process) for process in looked_at}
+        self._waiting |= {process: PendingProcess(process) for process in looked_at}
         self._opener.finish()
         now = time.monotonic()
         for waiting in self._waiting.values():
@@ -443,16 +446,16 @@ class Programs:
             self._list(directory)
             directory.scan(tick, self._complain)
 
-    def _look(self, waiting: Waiting, tick: Tick) -> None:
+    def _look(self, waiting: PendingProcess, tick: Tick) -> None:
         process = waiting.process
 
-        def then(result: Found | Exception | None) -> None:
+        def then(result: OpenedDirectory | Exception | None) -> None:
             waiting.asked = False
             if self._waiting.get(process) is not waiting:  # it has died
                 _close_all(result)
             elif result is None:
                 del self._waiting[process]
-            elif isinstance(result, Found):
+            elif isinstance(result, OpenedDirectory):
                 del self._waiting[process]
                 self._add(result, process, tick)
             else:
@@ -461,15 +464,15 @@ class Programs:
         if len(self._opener.hung) < HUNG_MAX:
             waiting.asked = self._opener.ask(process.pid, lambda: find(self._root, process), then)
 
-    def _wait(self, waiting: Waiting, error: Exception, tick: Tick) -> None:
-        """For an environment that cannot be read longer and longer; for a directory while the process is young."""
+    def _wait(self, waiting: PendingProcess, error: Exception, tick: Tick) -> None:
+        """Schedule a retry: with backoff for an unreadable environment, every tick for a new process's directory."""
         if isinstance(error, Unreadable):
             waiting.ticks = min(waiting.ticks * 2 or UNREADABLE_TICKS[0], UNREADABLE_TICKS[1])
             waiting.next_at = time.monotonic() + waiting.ticks * 2.0
         elif time.time() - waiting.process.started > YOUNG_S:
             waiting.next_at = time.monotonic() + LOOKED_FOR_EVERY_S
 
-    def _add(self, found: Found, process: Process, tick: Tick) -> None:
+    def _add(self, found: OpenedDirectory, process: Process, tick: Tick) -> None:
         known = self._directories.get(found.place)
         if known is not None:
             known.writers[process] = found.inner_pid
@@ -499,7 +502,7 @@ class Programs:
         )
 
     def _complain(self, directory: Directory, name: str, reason: str) -> None:
-        """Once, and then now and then."""
+        """Record a defect, with rate-limited logging."""
         path = f"{directory.found.path.rstrip('/')}/{name}"
         defect = self.defects.get((path, reason))
         if defect is None:
@@ -517,6 +520,3 @@ def _user(name: str) -> list[int]:
         return [pwd.getpwnam(name).pw_uid]
     except KeyError:
         return []
-
-
-__all__ = ["Limits", "Mode", "Programs"]

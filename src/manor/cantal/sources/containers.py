@@ -1,8 +1,7 @@
-"""Containers: which control groups are one, and what the controllers say of each, by the names of cAdvisor.
+"""Container metrics from cgroups, with cAdvisor's names.
 
-Three layouts (cgroups(7)): v2, one tree with all controllers; v1, a tree for each; hybrid, v1 beside a v2 tree that is
-empty or partly used. The trees are laid over one another: one path is one container, each number comes from the tree
-that has its file. Which files there are and what they mean is in two tables, V2 and V1, at the end.
+cgroup v1, v2 and hybrid layouts are supported. The hierarchies are overlaid: one path is one container, and each metric
+comes from the hierarchy that has its file. The tables at the end map files to metrics.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ from manor.cantal.sources.readers import (
     NOT_A_NUMBER,
     SLOW,
     Descriptors,
-    Feed,
     FileSource,
-    Outlet,
     Reading,
+    SeriesWriter,
+    SourceReader,
     Tick,
     floats,
     text_of,
@@ -36,10 +35,8 @@ from manor.cantal.store.series import Columns, labels_of
 from manor.kernel.cgroups import Layout, parse_layout
 from manor.kernel.mounts import parse_mount
 
-LISTED_EVERY: Final = (
-    5  # ticks; the time of a directory has the resolution of the kernel's tick, so it may hide a change
-)
-GROUPS_MAX: Final = 20_000  # of one hierarchy; more is a leak somebody should hear of from elsewhere
+LISTED_EVERY: Final = 5  # ticks; directory mtimes are too coarse to reveal every change
+GROUPS_MAX: Final = 20_000  # per hierarchy
 DEPTH_MAX: Final = 32
 CONTROLLERS: Final = ("memory", "cpu", "cpuacct", "pids", "blkio", "name=systemd")
 UNITS: Final = (".service", ".scope")
@@ -50,30 +47,30 @@ _LITHOS = re.compile(r"(?P<sandbox>[^:]+):(?P<process>[^:]+)\.(?P<number>\d+)\.s
 
 @dataclass(eq=False)
 class Container:
-    """One control group, and what is kept of it between ticks."""
+    """One cgroup and its state between ticks."""
 
     id: str  # path of the group, `/system.slice/nginx.service`
     name: str  # `nginx`
     lithos: Mapping[str, str]  # `sandbox`, `process`, `instance_name` if lithos started it
-    feeds: list[Feed] = field(default_factory=list)
-    network: tuple[int, Feed] | None = None  # of the process with this pid
+    feeds: list[SourceReader] = field(default_factory=list)
+    network: tuple[int, SourceReader] | None = None  # of the process with this pid
     pids: dict[int, float] = field(default_factory=dict)  # with their start, seconds since 1970
     started: float | None = None
     has_series: bool = False
 
     @property
     def labels(self) -> dict[str, str]:
-        """On its own series."""
+        """Labels of the container's own series."""
         return {"job": JOB, "id": self.id, "name": self.name, **self.lithos}
 
     @property
     def labels_of_members(self) -> dict[str, str]:
-        """On series of its processes and programs."""
+        """Labels added to its process and application series."""
         return {"container": self.name, **self.lithos}
 
 
 def container_at(path: str, foreign: Set[str] = frozenset()) -> Container:
-    last = text_of(os.fsencode(path.rpartition("/")[2]))  # whoever may make groups may call them any bytes
+    last = text_of(os.fsencode(path.rpartition("/")[2]))  # cgroup names can be any bytes
     name = last
     for unit in UNITS:
         name = name.removesuffix(unit)
@@ -85,9 +82,9 @@ def container_at(path: str, foreign: Set[str] = frozenset()) -> Container:
 
 
 def named_by(path: str, foreign: Set[str] = frozenset()) -> str | None:
-    """The container that a group of this path belongs to, if a name says so: lithos' own, else the outermost unit.
+    """Return the container that owns a cgroup: the lithos scope, or else the outermost systemd unit.
 
-    foreign: groups that have a name as lithos gives, but from somebody else.
+    `foreign` lists cgroups that imitate lithos's naming but belong to another user.
     """
     words = path.split("/")
     units = [depth for depth, word in enumerate(words) if word.endswith(UNITS)]
@@ -174,13 +171,13 @@ class Containers:
         self._poll = select.poll()
         self._trees: dict[str, tuple[Tree, tuple[GroupFile, ...]]] = {}
         self._order: tuple[str, ...] = ()  # controllers, as a process's group is looked up
-        self._general = Outlet()
+        self._general = SeriesWriter()
         self._columns = NO_COLUMNS
         self._foreign: frozenset[str] = frozenset()
         self._members: tuple[Container, ...] = ()
         self._own_network = _namespace(proc_root, "self")
 
-    # -- which there are -----------------------------------------------------------------------------------------------
+    # -- discovery -----------------------------------------------------------------------------------------------------
 
     def refresh(self, tick: Tick) -> None:
         """Find out which containers there are now."""
@@ -191,7 +188,7 @@ class Containers:
         self._foreign = frozenset().union(*(tree.foreign for tree, _ in self._trees.values()))
         there = {group for tree, _ in self._trees.values() for group in tree.containers}
         parents = {group for tree, _ in self._trees.values() for group in tree.parents}
-        # A leaf in one tree only is none.
+        # An unnamed cgroup must be a leaf in every hierarchy.
         there -= {group for group in there & parents if named_by(group, self._foreign) is None}
         for gone in self.known.keys() - there:
             self._close(self.known.pop(gone), tick)
@@ -225,7 +222,7 @@ class Containers:
             return mount_point
 
     def _give_series(self, tick: Tick) -> None:
-        """Lithos' containers come first, then the oldest."""
+        """Start collecting new containers up to the limit, lithos's first."""
         without = [container for container in self.known.values() if not container.has_series]
         room = self._most - (len(self.known) - len(without))
         for container in sorted(without, key=lambda one: not one.lithos)[: max(room, 0)]:
@@ -234,7 +231,7 @@ class Containers:
                 for phase, row in enumerate(rows):
                     source = row(container, self._device_name)
                     directory = tree.root + container.id
-                    container.feeds.append(Feed(source, directory, self._fds, container.labels, phase))
+                    container.feeds.append(SourceReader(source, directory, self._fds, container.labels, phase))
         self.skipped = max(0, len(without) - max(room, 0))
 
     def _close(self, container: Container, tick: Tick) -> None:
@@ -254,10 +251,10 @@ class Containers:
                 return found
         return None
 
-    # -- numbers -------------------------------------------------------------------------------------------------------
+    # -- metrics -------------------------------------------------------------------------------------------------------
 
     def scan(self, tick: Tick) -> None:
-        """What the controllers say; processes have been told to their containers before."""
+        """Read the controllers' files. Processes must already be assigned to their containers."""
         members = tuple(container for container in self.known.values() if container.has_series)
         for container in members:
             container.feeds = [feed for feed in container.feeds if feed.scan(tick)]
@@ -288,7 +285,7 @@ class Containers:
             theirs = _namespace(self._proc_root, oldest)
             apart = theirs is not None and theirs != self._own_network
             source = NETWORK if apart else NO_NETWORK
-            container.network = oldest, Feed(source, f"{self._proc_root}/{oldest}", self._fds, container.labels)
+            container.network = oldest, SourceReader(source, f"{self._proc_root}/{oldest}", self._fds, container.labels)
         container.network[1].scan(tick)
 
     def _device_name(self, number: str) -> str:
@@ -366,7 +363,7 @@ def single(file: str, metric: Metric, period: int = 1, *, unlimited: float = 0.0
 
 
 def working_set(usage: str, inactive: str) -> GroupFile:
-    """What cannot simply be dropped from memory."""
+    """Memory usage minus inactive page cache."""
     pattern = re.compile(rb"^" + inactive.encode() + rb" (\d+)$", re.MULTILINE)
 
     def parse(used: bytes, stat: bytes) -> Reading:

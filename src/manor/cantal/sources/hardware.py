@@ -1,5 +1,6 @@
-"""What is read every 5th tick and is no plain file of numbers: file systems, interfaces, disks in arrays, sensors,
-the clock, what runs here. By the names of node_exporter. One more is one more function, and its row in HARDWARE.
+"""Slow node_exporter collectors, read every fifth tick: file systems, network interfaces, RAID, clock and textfiles.
+
+To add one, write a generator of samples and list it in `Hardware`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import numpy as np
 
 from manor.cantal import exposition
 from manor.cantal.promql.arrays import Labels
-from manor.cantal.sources.readers import NO_COLUMNS, SLOW, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, SLOW, SeriesWriter, Tick
 from manor.cantal.store.series import Columns, labels_of
 from manor.kernel.mounts import Mount, parse_mount
 
@@ -40,11 +41,11 @@ PSEUDO_FILE_SYSTEMS: Final = frozenset(
 PSEUDO_MOUNTS: Final = re.compile(r"/(dev|proc|sys|run/credentials|var/lib/docker|var/lib/containers/storage)($|/.*)")
 
 
-class Slow:
-    """Samples that a function makes, as series; the columns stay while the labels do."""
+class SlowWriter:
+    """Writes a slow collector's samples, reusing series ids while the labels are unchanged."""
 
     def __init__(self) -> None:
-        self._outlet = Outlet()
+        self._outlet = SeriesWriter()
         self._columns = NO_COLUMNS
 
     def put(self, tick: Tick, samples: Iterable[Sample]) -> None:
@@ -59,7 +60,7 @@ class Slow:
 
 
 class FileSystems:
-    """`statvfs` of each in threads: one that does not answer within 2 s is an error until it has answered."""
+    """File system usage. `statvfs` runs in threads; a mount that hangs for 2 s reports a device error."""
 
     def __init__(
         self, proc_root: Path, ignored: Ignored, statvfs: Callable[[str], os.statvfs_result] = os.statvfs
@@ -72,7 +73,7 @@ class FileSystems:
         self._slots = threading.Semaphore(STATVFS_THREADS)
 
     def read(self) -> Iterator[Sample]:
-        """What is known now, then ask anew: the answers are for the next reading, but for the very first."""
+        """Yield the previous results and start new calls. Only the first read waits for them."""
         try:
             lines = self._mounts.read_text("utf-8", "surrogateescape").splitlines()
         except OSError:
@@ -162,7 +163,7 @@ _PROGRESS = re.compile(r"(recovery|resync|check|reshape)\s*=\s*\S+\s*\((\d+)/\d+
 ARRAY_STATES: Final = {"recovery": "recovering", "reshape": "recovering", "resync": "resync", "check": "check"}
 
 
-def arrays(text: str) -> Iterator[Sample]:
+def raid_arrays(text: str) -> Iterator[Sample]:
     """/proc/mdstat. Source: md(4)."""
     for device, activity, members, blocks, required, active, rest in _ARRAY.findall(text):
         progress = _PROGRESS.search(rest)
@@ -249,7 +250,7 @@ def system(release: str) -> Iterator[Sample]:
         yield labels_of("node_os_info", {name: pairs.get(name.upper(), "") for name in OS_FACTS}), 1.0
 
 
-# -- files of other programs -------------------------------------------------------------------------------------------
+# -- textfile collector ------------------------------------------------------------------------------------------------
 
 
 class TextFiles:
@@ -278,7 +279,7 @@ class TextFiles:
             yield labels_of("node_textfile_scrape_error"), float(failed)
 
     def _parsed(self, path: Path, facts: os.stat_result, tick: Tick) -> list[Sample] | None:
-        if not stat.S_ISREG(facts.st_mode) or facts.st_size > TEXT_FILE_BYTES_MAX:  # a pipe would be waited for
+        if not stat.S_ISREG(facts.st_mode) or facts.st_size > TEXT_FILE_BYTES_MAX:  # a FIFO would block
             return None
         try:
             meanings, samples = exposition.read(path.read_text("utf-8"))
@@ -292,19 +293,19 @@ class TextFiles:
 
 
 class Hardware:
-    """All of these, each in its turn."""
+    """Runs the slow collectors, spread over the ticks."""
 
     def __init__(
         self, proc_root: Path, sys_root: Path, text_files: Path, *, ignored_interface: Ignored, ignored_mount: Ignored
     ) -> None:
         files, file_systems = TextFiles(text_files), FileSystems(proc_root, ignored_mount)
         release = _text(Path("/etc/os-release")) or _text(Path("/usr/lib/os-release"))
-        self._readers: tuple[tuple[str, Callable[[Tick], Iterable[Sample]], Slow], ...] = tuple(
-            (name, read, Slow())
+        self._readers: tuple[tuple[str, Callable[[Tick], Iterable[Sample]], SlowWriter], ...] = tuple(
+            (name, read, SlowWriter())
             for name, read in {
                 "filesystem": lambda _tick: file_systems.read(),
                 "netclass": lambda _tick: interfaces(sys_root, ignored_interface),
-                "mdadm": lambda _tick: arrays(_text(proc_root / "mdstat") + "\n"),
+                "mdadm": lambda _tick: raid_arrays(_text(proc_root / "mdstat") + "\n"),
                 "sensors": lambda _tick: sensors(sys_root),
                 "clock": lambda _tick: clock(),
                 "system": lambda _tick: system(release),

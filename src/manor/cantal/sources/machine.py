@@ -1,4 +1,4 @@
-"""Files of the kernel about the machine as a whole, by the names of node_exporter. One more is one more row of MACHINE.
+"""Machine metrics from /proc, with node_exporter's names. To add a file, add a row to MACHINE.
 
 Sources: proc(5), Documentation/admin-guide/iostats.rst, Documentation/accounting/psi.rst.
 """
@@ -204,7 +204,7 @@ def _sockstat_labels(shape: Sequence[tuple[bytes, bytes]]) -> list[Labels]:
 
 
 def parse_softnet(text: bytes) -> Reading:
-    """Hexadecimal columns, a line a processor."""
+    """Hexadecimal columns, one line per CPU."""
     rows = [line.split() for line in text.splitlines()]
     return Reading(len(rows), np.array([float(int(word, 16)) for row in rows for word in row[:3]]))
 

@@ -1,5 +1,4 @@
-"""The files in which `prometheus_client` keeps the numbers of a program's processes: what they say, and how those of
-one directory become one. No files are opened here; whatever the bytes are, nothing worse than `Malformed` happens.
+"""Parse and aggregate the multiprocess files of `prometheus_client`. No I/O; bad input raises `Malformed`.
 
     0      4    signed integer `used`: bytes in use, this header included
     8           entries one after the other:
@@ -26,7 +25,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Places
-from manor.cantal.store.series import Meaning, labels_of
+from manor.cantal.store.series import Metadata, labels_of
 
 USED_BYTES_MAX: Final = 16 << 20
 KEY_BYTES_MAX: Final = 4096
@@ -107,7 +106,7 @@ def used_bytes(data: bytes) -> int:
     if used == 0:
         return HEADER_BYTES
     if not HEADER_BYTES <= used <= USED_BYTES_MAX:
-        raise Malformed(f"says that {used} bytes are in use; 8 to {USED_BYTES_MAX} would be possible")
+        raise Malformed(f"says that {used} bytes are in use; expected 8 to {USED_BYTES_MAX}")
     return used
 
 
@@ -144,15 +143,15 @@ def parse_key(data: bytes) -> Key:
     try:
         metric, sample, labels, help_ = json.loads(data)
     except (ValueError, TypeError, RecursionError) as error:
-        raise BadKey("a key that is no JSON list of metric, sample, labels and help") from error
+        raise BadKey("a key that is not a JSON list of metric, sample, labels and help") from error
     texts = (metric, sample, help_, *labels, *labels.values()) if isinstance(labels, dict) else (None,)
     if not all(isinstance(text, str) for text in texts):
-        raise BadKey("a key whose parts are no texts")
+        raise BadKey("a key whose parts are not strings")
     if len(labels) > LABELS_MAX:
         raise BadKey(f"`{sample[:80]}` has {len(labels)} labels; {LABELS_MAX} are allowed")
     for name, pattern in ((metric, _METRIC), (sample, _METRIC), *((label, _LABEL) for label in labels)):
         if len(name) > NAME_BYTES_MAX or not pattern.fullmatch(name) or name.startswith("__"):
-            raise BadKey(f"`{name[:80]!a}` is no name of a metric or label")
+            raise BadKey(f"`{name[:80]!a}` is not a valid metric or label name")
     if any(len(text.encode("utf-8", "replace")) > TEXT_BYTES_MAX for text in labels.values()):
         raise BadKey(f"`{sample}` has a label of more than {TEXT_BYTES_MAX} bytes")
     clean = {name: text.encode("utf-8", "replace").decode("utf-8") for name, text in labels.items()}
@@ -167,7 +166,7 @@ class Merged:
 
     def __init__(self, admit: Callable[[Key], Labels | None]) -> None:
         """`admit` says what a new series is called here; None: it is refused."""
-        self.meanings: dict[str, Meaning] = {}
+        self.meanings: dict[str, Metadata] = {}
         self.labels: list[Labels] = []
         self._admit = admit
         self._places: dict[Mode, dict[Labels, int]] = defaultdict(dict)
@@ -203,12 +202,12 @@ class Merged:
             try:
                 key = key._replace(labels={**key.labels, "le": str(floatToGoString(key.labels["le"]))})
             except ValueError as error:
-                raise BadKey(f"`{key.sample}` has a bucket that is no number") from error
+                raise BadKey(f"`{key.sample}` has a bucket that is not a number") from error
         labels = self._admit(key)
         if labels is None:
             return -1
         family = key.sample if kind.type == "counter" else key.metric
-        self.meanings.setdefault(family, Meaning(kind.type, key.help))
+        self.meanings.setdefault(family, Metadata(kind.type, key.help))
         place = self._places[mode].get(labels)
         if place is None:
             place = self._places[mode][labels] = self._new(labels)
@@ -234,7 +233,7 @@ class Merged:
         order[:] = [where for _, where in sorted(buckets[1:])]
 
     def fold(self, entries: Entries, *, lost: bool) -> None:
-        """This file is read no more: its last values count on, unless only the living count."""
+        """Fold a closed file's last values into the base, except for live-only gauges."""
         if entries.kind.live:
             return
         for base in (self._base, self._lost) if lost else (self._base,):
@@ -242,7 +241,7 @@ class Merged:
             base.take(entries)
 
     def forget_base(self) -> None:
-        """All files that there still are will be read anew."""
+        """Reset the base before all existing files are read again."""
         self._base = self._lost.copy()
 
     def total(self, files: list[Entries]) -> tuple[Floats, Mask]:

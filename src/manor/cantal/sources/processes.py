@@ -1,17 +1,12 @@
-"""Processes: which there are, how they fare, and series for those that matter, by the names of the client libraries.
+"""The process table, and `process_*` series for the top CPU and memory users.
 
-Theory of operation. `/proc/PID/stat` of every process stays open; one read says that it lives and how it fares. The set
-of processes is those whose kept descriptor still answers, and besides whatever the listing of /proc shows: a listing is
-not atomic and may miss a process, a descriptor does not. All texts of a tick are parsed at once into one matrix with a
-row a process.
+Every `/proc/PID/stat` stays open. A process is alive while its descriptor is readable; listing /proc only finds new
+ones, because a listing is not atomic. All changed files of a tick are parsed together into one matrix.
 
-That read costs the kernel 6 µs, and most processes sleep. `/proc/PID/schedstat` costs 1 µs and says how long and how
-often the process ran: who has not run since says in `stat` what it said before. Others may have changed its parent or
-its memory all the same, so it is read now and then, and always if it has series. (The file is about the first thread
-only: who has several is always read.)
+Reading `stat` takes 6 µs and `schedstat` 1 µs, so `stat` is skipped for single-threaded processes that have not run. It
+is still read every few ticks, and always for processes with series, since parent and memory can change during sleep.
 
-Most new processes are gone a tick later, so what is read once per process (its container, its environment) waits for
-the second tick. It is read again when the process runs another program.
+Most new processes exit within a tick, so cgroup and environment are read at the second tick, and again after exec.
 """
 
 from __future__ import annotations
@@ -28,7 +23,7 @@ from numpy.typing import NDArray
 from manor.cantal.promql.arrays import Floats, Places
 from manor.cantal.sources.containers import Container
 from manor.cantal.sources.machine import KERNEL_TICKS, PAGE_BYTES
-from manor.cantal.sources.readers import NO_COLUMNS, SLOW, Descriptors, KeptFile, Outlet, Tick
+from manor.cantal.sources.readers import NO_COLUMNS, SLOW, CachedFile, Descriptors, SeriesWriter, Tick
 from manor.cantal.store.series import Columns, JoinedColumns, labels_of
 
 FIRST_FIELD: Final = 4  # of the numbers: 1 is the pid, 2 the name, 3 the state letter
@@ -84,25 +79,25 @@ class Process:
 
     pid: int
     start: int  # kernel ticks after boot; with the pid it names the process for good
-    stat: KeptFile
-    schedstat: KeptFile
+    stat: CachedFile
+    schedstat: CachedFile
     started: float = 0.0  # seconds since 1970
     first_seen: int = 0  # number of the pass
-    text: bytes = b""  # of its stat file: who sleeps says the same at each tick
+    text: bytes = b""  # last contents of its stat file
     ran: bytes = b""  # of its schedstat file
     name: str = ""
     state: str = ""  # one letter
-    program: tuple[int, int] = (-1, -1)  # other numbers: another program
+    program: tuple[int, int] = (-1, -1)  # changes on exec
     container: Container | None = None
     cpu_marks: tuple[int, ...] = ()
 
     @classmethod
     def found(cls, root: str, pid: int, fds: Descriptors, number: int) -> Process:
         path = f"{root}/{pid}"
-        return cls(pid, -1, KeptFile(f"{path}/stat", fds), KeptFile(f"{path}/schedstat", fds), first_seen=number)
+        return cls(pid, -1, CachedFile(f"{path}/stat", fds), CachedFile(f"{path}/schedstat", fds), first_seen=number)
 
     def has_slept(self) -> bool:
-        """Since this was last asked. Raises OSError if it is dead."""
+        """Return whether the process has not run since the last call. Raises OSError if it has exited."""
         before, self.ran = self.ran, self.schedstat.read()
         return before == self.ran
 
@@ -141,7 +136,7 @@ class Processes:
         self._fresh: list[Process] = []  # first seen in the last tick
         self._chosen: list[Process] = []
         self._series = _Series(self._root)
-        self._knows_who_slept = _text(f"{self._root}/1/schedstat", 64) not in ("", "0 0 0\n")  # or it never tells
+        self._knows_who_slept = _text(f"{self._root}/1/schedstat", 64) not in ("", "0 0 0\n")  # needs CONFIG_SCHED_INFO
 
     def scan(self, tick: Tick, boot_time_s: float, container_of: Callable[[str], Container | None]) -> None:
         self.gone, self.looked_at = [], []
@@ -149,7 +144,7 @@ class Processes:
         read = self._read_stats(tick)
         alive, before, changed = read.alive, np.array(read.before, np.intp), np.array(read.changed, np.intp)
         found = parse_stats(read.texts)
-        if len(found.good) != len(read.texts):  # one makes no sense: all is read anew next time
+        if len(found.good) != len(read.texts):  # unparsable ones are rediscovered at the next tick
             alive, before, changed = self._without_odd_ones(read, found)
         numbers = np.zeros(
             (len(alive), found.numbers.shape[1] if len(changed) else self.table.numbers.shape[1]), np.int64
@@ -171,7 +166,7 @@ class Processes:
         self._series.scan(tick, self.table, [p for p in self._chosen if self._known.get(p.pid) is p])
 
     def _recognise(self, process: Process, found: Stats, place: int, boot_time_s: float, tick: Tick) -> Process:
-        """Take what its new text says; it may be another process or run another program by now."""
+        """Update a process from its stat file, detecting PID reuse and exec."""
         numbers, name = found.numbers[place], found.names[place].decode("utf-8", "replace")
         start, program = int(numbers[START]), (int(numbers[START_STACK]), int(numbers[ARG_START]))
         if process.start != start:
@@ -187,7 +182,7 @@ class Processes:
         return process
 
     def _read_stats(self, tick: Tick) -> _Read:
-        """All that answer, new ones last."""
+        """Read the stat files of known processes, then of new ones."""
         read = _Read([], [], [], [])
 
         def take(process: Process, text: bytes, row: int) -> None:
@@ -253,7 +248,7 @@ class Processes:
             found.pids[process.pid] = process.started
 
     def _choose(self) -> None:
-        """Half of those with series used most CPU time lately, half have most memory; a few always have series."""
+        """Choose the processes that get series: half by recent CPU time, half by memory, plus manor's daemons."""
         processes, numbers = self.table.processes, self.table.numbers
         cpu = (numbers[:, UTIME] + numbers[:, STIME]).tolist()
         used = np.array(
@@ -274,7 +269,7 @@ class Processes:
         room = max(0, self._most - len(chosen))
         self._chosen = [*chosen, *[one for one in before if one not in chosen][:room]]
 
-    # -- for people ----------------------------------------------------------------------------------------------------
+    # -- /v1/processes -------------------------------------------------------------------------------------------------
 
     def described(self, *, hide_command_lines: bool) -> list[dict[str, object]]:
         """All processes as documents. What costs more than the table is read now."""
@@ -321,7 +316,7 @@ def _uid(path: str) -> int | None:
 
 
 def _disk_bytes(path: str) -> tuple[int, int] | None:
-    """Read from and written to disks; None if that is not ours to know."""
+    """Return bytes read and written, or None without permission."""
     text = _text(f"{path}/io", 1024)
     facts = dict(line.split(": ") for line in text.splitlines() if ": " in line)
     return (int(facts["read_bytes"]), int(facts["write_bytes"])) if "write_bytes" in facts else None
@@ -338,7 +333,7 @@ class _Series:
 
     def __init__(self, root: str) -> None:
         self._root = root
-        self._outlet, self._open_files = Outlet(), Outlet()
+        self._outlet, self._open_files = SeriesWriter(), SeriesWriter()
         self._known: dict[tuple[Process, str, Container | None], tuple[Columns, Columns]] = {}
         self._columns = self._fd_columns = NO_COLUMNS
         self._disk: dict[Process, tuple[float, tuple[float, float]]] = {}  # by process: CPU time then, bytes
@@ -365,7 +360,7 @@ class _Series:
             self._open_files.put(tick, self._fd_columns, counts, ~np.isnan(counts))
 
     def _disk_bytes(self, chosen: Iterable[Process], cpu: Floats) -> Floats:
-        """Who has not run since has not read or written either."""
+        """Return I/O counters, read again only for processes that have used CPU."""
         found = {}
         for process, now in zip(chosen, cpu.tolist(), strict=True):
             known = self._disk.get(process)

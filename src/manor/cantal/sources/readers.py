@@ -1,9 +1,8 @@
-"""How sources are read: files that stay open, texts that hardly ever change their shape, series that end.
+"""Building blocks of metric sources: cached file descriptors, cached label sets and stale markers.
 
-Files of the kernel are kept open and read again at offset 0, which costs a third of opening them anew; a kept
-descriptor of a dead process fails with ESRCH, so death is noticed without a race against pids used again. The text of
-such a file says other numbers each time but rarely other names: numbers are parsed at every reading, what they mean
-only when the shape has changed. In the steady state nothing happens per series.
+Kernel files stay open and are reread at offset 0, at a third of the cost of reopening. A dead process's descriptor
+fails with ESRCH, which avoids races with PID reuse. Values are parsed on every read, but labels only when the file's
+shape changes, so the steady state does no per-series work.
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ NOT_A_NUMBER: Final = float("nan")
 
 
 class Descriptors:
-    """How many descriptors may still be kept."""
+    """The budget of file descriptors that may stay open."""
 
     def __init__(self, kept_max: int | None = None) -> None:
         self.left = int(resource.getrlimit(resource.RLIMIT_NOFILE)[0] * KEPT_SHARE) if kept_max is None else kept_max
 
     def take(self, count: int = 1) -> bool:
-        """False if there is no room: then the file is opened and closed each time."""
+        """Reserve descriptors. On False the caller must reopen its file for each read."""
         if self.left < count:
             return False
         self.left -= count
@@ -44,7 +43,7 @@ class Descriptors:
         self.left += count
 
 
-class KeptFile:
+class CachedFile:
     """One file. `read` gives its present content or raises OSError (ESRCH, ENODEV when what it is about is gone)."""
 
     __slots__ = ("_descriptors", "_expected", "_fd", "path")
@@ -83,7 +82,7 @@ class KeptFile:
 
 
 class Tick:
-    """What one pass finds, on its way into the store."""
+    """The samples collected by one scan."""
 
     def __init__(self, table: SeriesTable, number: int, time_ms: int) -> None:
         self.table = table
@@ -98,16 +97,16 @@ class Tick:
         self._values.append(values)
 
     def end(self, ids: Ids) -> None:
-        """These series have ended; a sample of the same tick contradicts."""
+        """Mark series stale, unless this tick also has a sample for them."""
         if len(ids):
             self._ended.append(ids)
 
     def is_due(self, phase: int, period: int = SLOW) -> bool:
-        """Whether something slow has its turn; all have it at first."""
+        """Return whether a slow source should be read. All are read at the first tick."""
         return self.number == 1 or (self.number + phase) % period == 0
 
     def found(self) -> tuple[Ids, Floats]:
-        """Everything, ends first."""
+        """Return all ids and values, stale markers first."""
         ended = np.concatenate([NO_IDS, *self._ended])
         ids = np.concatenate([ended, *self._ids])
         values = np.concatenate([np.full(len(ended), ENDED), *self._values])
@@ -115,8 +114,8 @@ class Tick:
         return (ids, values) if known.all() else (ids[known], values[known])
 
 
-class Outlet:
-    """The series that one reading gives together. Those that the next one lacks end."""
+class SeriesWriter:
+    """Writes one source's samples and marks series stale when they disappear."""
 
     __slots__ = ("_columns", "_present")
 
@@ -137,7 +136,7 @@ class Outlet:
         tick.put(kept, values if present is None else values[present])
 
     def end(self, tick: Tick) -> None:
-        """The source has gone."""
+        """Mark all series stale."""
         tick.end(self._ids(tick))
         self._columns, self._present = NO_COLUMNS, None
 
@@ -150,20 +149,20 @@ NO_COLUMNS: Final = Columns(())
 
 
 class Reading(NamedTuple):
-    """What texts say. Equal shapes mean: the same series in the same order. NaN is a number that is not there."""
+    """Parsed values. Equal shapes mean the same series in the same order. NaN means absent."""
 
     shape: Hashable
     numbers: Floats
 
 
 class FileSource(NamedTuple):
-    """One row of a table: files read together, and what they mean. A series that is None is not kept."""
+    """Files that are read together, with their parser and labels. A label set of None drops the value."""
 
     paths: tuple[str, ...]
     parse: Callable[..., Reading]  # a text for each path
     labels: Callable[[Any], Sequence[Labels | None]]
     period: int = 1
-    steady: str = ""  # series whose names begin so fall a little now and then, which means nothing
+    steady: str = ""  # name prefix of counters whose small backward jumps are ignored
     sparse: bool = False  # numbers may be missing
 
 
@@ -171,8 +170,8 @@ STEADY_WITHIN: Final = 3.0
 GONE: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ESRCH, errno.ENOTDIR})
 
 
-class Feed:
-    """A source at work."""
+class SourceReader:
+    """Reads one `FileSource` at each tick."""
 
     __slots__ = (
         "_columns",
@@ -194,9 +193,9 @@ class Feed:
         """`extra` labels are on every series of the source."""
         self._source = source
         self._extra = extra
-        self._files = [KeptFile(os.path.join(root, path), descriptors) for path in source.paths]
+        self._files = [CachedFile(os.path.join(root, path), descriptors) for path in source.paths]
         self._phase = phase
-        self._outlet = Outlet()
+        self._outlet = SeriesWriter()
         self._shape: Hashable = NO_SHAPE
         self._kept: Mask | None = None  # which numbers are samples; None: all
         self._columns = NO_COLUMNS
@@ -205,7 +204,7 @@ class Feed:
         self.failed: str | None = None  # why the text could not be understood
 
     def scan(self, tick: Tick) -> bool:
-        """False if there is no such source (any more). What cannot be understood gives nothing and sets `failed`."""
+        """Read the source; return False if it is gone. A parse error yields no samples and sets `failed`."""
         source = self._source
         if source.period > 1 and self._shape is not NO_SHAPE and not tick.is_due(self._phase, source.period):
             return True

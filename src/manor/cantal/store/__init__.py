@@ -1,6 +1,4 @@
-"""The last hour, sample by sample.
+"""The time series database.
 
-What is kept here: series and their numbers (`series.py`), chunks of 60 ticks (`chunk.py`), the store that strings them
-together (`store.py`) and its files (`directory.py`). This room never knows where a sample came from or what is asked of
-it. Read `store.py` first.
+Start with `store.py`. `series.py` is the label index, `chunk.py` holds the samples, and `directory.py` persists them.
 """

@@ -1,7 +1,7 @@
-"""Chunks: 60 consecutive ticks, open while being written, sealed ever after.
+"""Chunks of 60 consecutive ticks: open while being written, then sealed (compressed and immutable).
 
-Readers never lock. A tick is written into a row no reader has been told of yet; the number of rows grows last. When a
-chunk needs more columns its arrays are replaced by larger ones, and a reader goes on with those it holds.
+Readers take no locks. The writer fills a row before publishing the new row count, and replaces arrays instead of
+resizing them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FIRST_COLUMNS: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class OpenRows:
-    """What a reader holds of an open chunk: arrays that are not written to any more as far as `rows` goes."""
+    """A reader's snapshot of an open chunk. The first `rows` rows are immutable."""
 
     rows: int
     all_times: Times
@@ -79,7 +79,7 @@ class OpenChunk:
         self._rows = row + 1
 
     def next(self) -> OpenChunk:
-        """An empty one with room for as many series and some more."""
+        """Return an empty chunk sized for the same series, with some headroom."""
         return OpenChunk(self._width + self._width // 16 + FIRST_COLUMNS)
 
     def shift(self, by_ms: int) -> None:
@@ -87,7 +87,7 @@ class OpenChunk:
         self._times = self._times + by_ms
 
     def reading(self) -> OpenRows:
-        """What can be read now."""
+        """Return a snapshot for readers."""
         rows = self._rows  # asked first: arrays only ever get more rows and columns after this
         return OpenRows(rows, self._times, self._ids[: self._width], self._values, self._present)
 
@@ -147,7 +147,7 @@ class SealedChunk:
             present[found[inside]] = True if there is None else there[here, ticks]
 
     def unpack_block(self, block: int) -> Block:
-        """Shapes (columns of this block, ticks). Raises Damaged."""
+        """Shapes (columns of this block, ticks). Raises CorruptData."""
         return unpack(self.blocks[block])
 
     def shifted(self, by_ms: int) -> SealedChunk:
@@ -158,10 +158,7 @@ BlockReader: TypeAlias = Callable[[SealedChunk, int], Block]
 
 
 def seal(rows: OpenRows, number: int) -> SealedChunk:
-    """Pack what was read of a chunk. Series that came together stay side by side: they are alike.
-
-    A block at a time: copies of the whole chunk would be most of what an agent ever needs.
-    """
+    """Compress a chunk, one block at a time to bound peak memory. Neighbouring ids are similar and pack well."""
     order = np.argsort(rows.ids, kind="stable")
     order = order[np.any(rows.present[: rows.rows, : len(order)], axis=0)[order]]
     blocks = []

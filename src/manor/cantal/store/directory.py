@@ -1,4 +1,4 @@
-"""The storage directory: history that survives a restart.
+"""Persistence of history across restarts.
 
     lock                  held by flock as long as the agent lives
     history/NNNN.chunk    one sealed chunk each, written once
@@ -27,7 +27,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from manor.cantal.compression import Damaged, deflate, inflate
+from manor.cantal.compression import CorruptData, deflate, inflate
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.store.chunk import CHUNK_TICKS, SealedChunk, seal
 from manor.cantal.store.series import SeriesTable
@@ -46,13 +46,13 @@ _log = logging.getLogger(__name__)
 
 
 class StorageUnusable(ManorError):
-    """/var/lib/cantal: used by another agent; every agent needs a storage directory of its own"""
+    """The storage directory is not writable, or is locked by another agent."""
 
     exit_status = 2
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
-    """What the blocks of a file mean."""
+    """The header of a chunk file."""
 
     times: tuple[int, ...]
     labels: tuple[Labels, ...]
@@ -72,30 +72,30 @@ def encode_chunk(chunk: SealedChunk, table: SeriesTable) -> bytes:
 
 
 def decode_chunk(data: bytes, number: int, table: SeriesTable) -> SealedChunk:
-    """Raises Damaged."""
+    """Raises CorruptData."""
     if len(data) < _FRONT.size or not data.startswith(MAGIC):
-        raise Damaged("not a chunk of this version")
+        raise CorruptData("not a chunk of this version")
     _, length, crc = _FRONT.unpack_from(data)
     packed, at = data[_FRONT.size : _FRONT.size + length], _FRONT.size + length
     if len(packed) != length or zlib.crc32(packed) != crc:
-        raise Damaged("the checksum of its head is wrong")
+        raise CorruptData("the checksum of its head is wrong")
     try:
         head = msgspec.msgpack.decode(inflate(packed), type=Head)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Damaged(f"its head makes no sense: {error}") from error
+        raise CorruptData(f"invalid header: {error}") from error
     blocks = []
     for size, expected in head.blocks:
         block = data[at : at + size]
         if len(block) != size or zlib.crc32(block) != expected:
-            raise Damaged("the checksum of a block is wrong")
+            raise CorruptData("the checksum of a block is wrong")
         blocks.append(block)
         at += size
     times = np.array(head.times, np.int64)
     if not 1 <= len(times) <= CHUNK_TICKS or (np.diff(times) <= 0).any() or len(head.periods) != len(head.labels):
-        raise Damaged("its ticks or series are in no order")
+        raise CorruptData("inconsistent timestamps or series")
     ids = [table.intern(labels, period) for labels, period in zip(head.labels, head.periods, strict=True)]
     if ids and min(ids) < 0:
-        raise Damaged("it has more series than there may be")
+        raise CorruptData("it exceeds the series limit")
     return SealedChunk(times, np.array(ids, np.int32), tuple(blocks), number)
 
 
@@ -125,7 +125,7 @@ class StorageDirectory:
             self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             for left in (*path.glob(f"{UNFINISHED}*"), *self._history.glob(f"{UNFINISHED}*")):
-                left.unlink()  # of a life that ended while it wrote
+                left.unlink()  # left by a crash
         except BlockingIOError as error:
             raise StorageUnusable(f"{path}: used by another agent; every agent needs its own directory") from error
         except OSError as error:
@@ -152,17 +152,17 @@ class StorageDirectory:
         kept = [one for i, one in enumerate(found) if i == 0 or one.times[0] > found[i - 1].times[-1]]
         store.restore(kept)
         if kept:
-            self.save(store)  # the open chunk of the last life gets a number of its own
+            self.save(store)  # the previous run's open chunk becomes a numbered one
             if self.error is None:
                 (self._history / OPEN_CHUNK).unlink(missing_ok=True)
 
     def _load(self, path: Path, number: int, store: Store, now: int) -> SealedChunk | None:
         try:
             if path.stat().st_size > CHUNK_FILE_BYTES_MAX:
-                raise Damaged(f"larger than {CHUNK_FILE_BYTES_MAX} bytes")
+                raise CorruptData(f"larger than {CHUNK_FILE_BYTES_MAX} bytes")
             chunk = decode_chunk(path.read_bytes(), number, store.table)
             if chunk.times[-1] > now:
-                raise Damaged("it is from the future")
+                raise CorruptData("it is from the future")
         except (OSError, ValueError) as error:
             _log.warning("storage.chunk_skipped file=%s %s", path, error)
             self._spoilt.add(path)
@@ -197,7 +197,7 @@ class StorageDirectory:
         self.last_save = LastSave(round(time.time() * 1000), size)
 
     def rewrite_all(self) -> None:
-        """The ticks were moved: at the next save write every chunk anew."""
+        """Rewrite every chunk at the next save, after a clock step."""
         self._saved = set()
 
     def _remove_old(self, contents: Contents) -> None:

@@ -1,8 +1,7 @@
-"""Series and the numbers they are known by.
+"""The series index: maps label sets to integer ids, and label matchers to series.
 
-A series is a set of labels. The first time it is seen it gets a small number, its id; from then on it is moved about as
-that number. Ids of forgotten series are given out again, but only after a while, when nobody can be reading what they
-meant before. Who keeps ids holds a `Columns`, which asks anew when series have been forgotten.
+Ids of expired series are reused, after a grace period for running queries. Writers cache ids in a `Columns`, which
+refreshes them whenever series have expired.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from manor.cantal.promql.syntax import NAME, Matcher, Matching
 
 Ids: TypeAlias = NDArray[np.int32]
 NO_IDS: Final[Ids] = np.zeros(0, np.int32)
-REFUSED: Final = -1  # the id of a series for which there was no room
-RESTING_ROUNDS: Final = 3  # of forgetting, two minutes each, before an id means something else
+REFUSED: Final = -1  # returned when the series limit is reached
+RESTING_ROUNDS: Final = 3  # expiry rounds, two minutes each, before an id is reused
 REMEMBERED_MATCHERS_MAX: Final = 256  # more than a busy dashboard has
 
 
@@ -31,21 +30,21 @@ def distinct(ids: NDArray[Any]) -> Ids:
     return np.flatnonzero(np.bincount(ids)).astype(np.int32)
 
 
-class Meaning(NamedTuple):
-    """What is known of a metric, by the name of its family."""
+class Metadata(NamedTuple):
+    """The type and help text of a metric family."""
 
     type: str  # counter, gauge, histogram, summary, untyped
     help: str = ""
 
 
 def labels_of(name: str, pairs: Mapping[str, str] | None = None, /, **more: str) -> Labels:
-    """The labels of one series; those without text do not exist."""
+    """Build a sorted label set, dropping empty values."""
     found = {NAME: sys.intern(name), **(pairs or {}), **more}
     return tuple(sorted((sys.intern(label), _text(text)) for label, text in found.items() if text))
 
 
 def _text(text: str) -> str:
-    """Names of files and groups may be any bytes; what is no text could neither be stored nor answered."""
+    """Replace invalid UTF-8, which file and cgroup names may contain."""
     return text if text.isascii() else text.encode("utf-8", "replace").decode()
 
 
@@ -54,10 +53,10 @@ class SeriesTable:
 
     def __init__(self, series_max: int, constant: Mapping[str, str] | None = None) -> None:
         """`constant` labels are on every series, whatever its source says."""
-        self.generation = 0  # another number: ids kept from before may mean something else now
+        self.generation = 0  # incremented when cached ids become invalid
         self.refused: Counter[str] = Counter()  # by reason
-        self.owned: Counter[Hashable] = Counter()  # series by whom they are charged to
-        self.meanings: dict[str, Meaning] = {}
+        self.owned: Counter[Hashable] = Counter()  # series counts by quota owner
+        self.meanings: dict[str, Metadata] = {}
         self._series_max = series_max
         self._constant = tuple((constant or {}).items())
         self._by_id: list[Labels | None] = []
@@ -179,14 +178,14 @@ class SeriesTable:
         return mask
 
     def texts(self, name: str) -> list[str]:
-        """All texts of a label."""
+        """Return all values of a label."""
         return [text for text, ids in list(self._having.get(name, {}).items()) if ids]
 
     def all_ids(self) -> Ids:
         return np.flatnonzero(self._all()).astype(np.int32)
 
     def forget(self, ids: Iterable[int]) -> None:
-        """These have no samples any more."""
+        """Remove series that no longer have samples."""
         gone = set(ids)
         touched: dict[tuple[str, str], None] = {}
         for one in gone:
@@ -213,7 +212,7 @@ class SeriesTable:
 
 
 class Columns:
-    """Series somebody samples again and again, and their ids."""
+    """A fixed list of series with their cached ids."""
 
     def __init__(self, labels: Sequence[Labels], period: int = 1, owners: tuple[Hashable, ...] = ()) -> None:
         self.labels = tuple(labels)
@@ -232,7 +231,7 @@ class Columns:
 
 
 class JoinedColumns(Columns):
-    """Those of several one after the other; each of them is kept, so that a change costs only what is new."""
+    """A concatenation of `Columns`, which keep their own caches."""
 
     def __init__(self, parts: Sequence[Columns]) -> None:
         super().__init__(())

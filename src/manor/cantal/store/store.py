@@ -1,9 +1,9 @@
-"""The store: the last hour of everything, in memory, without loss. Start reading here.
+"""The in-memory store of recent samples.
 
 One thread writes (the scanner: `table.intern`, `append`), any thread reads (`view`), and one worker seals what is full
 (`seal_full`). A tick of the whole machine is one array of ids and one of values; nothing happens per series.
 
-A view is what a query sees: fixed at one moment, while ticks go on arriving. It is a `Source` of the PromQL engine.
+A `View` is a query's consistent snapshot, and implements the PromQL engine's `Source`.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Store:
         self.table = table
         self.interval_ms = interval_ms
         self.keep_history_ms = keep_history_ms
-        self.moved_ms = 0  # by so much all ticks were moved since the start
+        self.moved_ms = 0  # total shift due to clock steps
         self._lock = Lock()  # held for moments: exchanging chunks, taking a view
         self._chunks: tuple[SealedChunk | OpenRows, ...] = ()  # all but the open one, oldest first
         self._open = OpenChunk()
@@ -100,7 +100,7 @@ class Store:
             self.moved_ms += by_ms
 
     def restore(self, chunks: Iterable[SealedChunk]) -> None:
-        """Begin with what an earlier life of this agent stored, oldest first, ids of `table`."""
+        """Load chunks saved before a restart, oldest first."""
         with self._lock:
             assert not self._chunks
             self._chunks = tuple(chunks)
@@ -127,7 +127,7 @@ class Store:
         return sealed
 
     def _drop_before(self, oldest: int) -> None:
-        """Let chunks go that lie wholly outside the window, and forget series that were in no other."""
+        """Drop chunks older than the retention, and series that appear in no other chunk."""
         dropped: list[Ids] = []
         while self._chunks and self._chunks[0].times[-1] < oldest:
             dropped.append(self._chunks[0].ids)
@@ -153,7 +153,7 @@ class Store:
         return int(times[-1]) if len(times) else 0
 
     def view(self, patience_ms: int | None = None) -> View:
-        """What is there now. `patience_ms` is how old a newest sample may be, if not by its series' own rhythm."""
+        """Take a snapshot. `patience_ms` overrides the per-series lookback delta."""
         with self._lock:
             chunks: tuple[SealedChunk | OpenRows, ...] = (*self._chunks, self._open.reading())
         times = np.concatenate([chunk.times for chunk in chunks])
