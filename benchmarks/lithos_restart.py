@@ -28,7 +28,7 @@ from benchmarks import children
 from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
 from benchmarks.rootfs import make_rootfs
 from manor.kernel import cgroups
-from manor.lithos.instance.container_exec import ask
+from manor.lithos.instance.container_exec import request_exec
 from manor.lithos.process_config import read_status
 
 LIVED_S = 1.1
@@ -188,7 +188,7 @@ def exec_probe(directory: Path) -> Callable[[], object]:
     files = next(path for path in (directory / "run/containers").glob("bench+same.0+*") if path.is_dir())
 
     def probe() -> None:
-        with open(os.devnull) as nothing, ask(files, ["/bin/true"], [], [nothing.fileno()] * 3) as connection:
+        with open(os.devnull) as nothing, request_exec(files, ["/bin/true"], [], [nothing.fileno()] * 3) as connection:
             connection.setblocking(True)
             assert connection.recv(100) == b"0"
 

@@ -9,8 +9,8 @@ from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import InstanceName, Span
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.validation.resolve import settle
-from manor.lithos.validation.results import Finding, Instance, Wanted
+from manor.lithos.validation.resolve import resolve_instance
+from manor.lithos.validation.results import DesiredState, Finding, Instance
 
 IMAGE = Path("/images/first")
 
@@ -40,7 +40,7 @@ def settled(
     sandbox: SandboxConfig | None = None,
     **options: Any,
 ) -> tuple[Instance | None, list[Finding]]:
-    return settle(InstanceName.parse(name), of or entry(), sandbox or limits(), container(**options), IMAGE)
+    return resolve_instance(InstanceName.parse(name), of or entry(), sandbox or limits(), container(**options), IMAGE)
 
 
 def instance(name: str = "shop/web.0", *, of: ProcessEntry | None = None, **options: Any) -> Instance:
@@ -53,5 +53,5 @@ def errors(findings: list[Finding]) -> list[str]:
     return [finding.text for finding in findings if not finding.warning]
 
 
-def wanted(*instances: Instance, **options: Any) -> Wanted:
-    return Wanted(instances={str(one.name): one for one in instances}, **options)
+def wanted(*instances: Instance, **options: Any) -> DesiredState:
+    return DesiredState(instances={str(one.name): one for one in instances}, **options)

@@ -24,7 +24,7 @@ from manor.lithos.supervisor import (
     SLOW_START_S,
     Supervisor,
 )
-from manor.lithos.validation.results import Address, Broken, Instance, Wanted
+from manor.lithos.validation.results import Address, Broken, DesiredState, Instance
 from tests.lithos.desired_state import entry, instance, wanted
 
 KILLED = Ending(signal=signal.SIGKILL)
@@ -35,7 +35,7 @@ NOTIFY = Probe(notify="systemd", deadline=10.0)
 class World:
     """A supervisor, its clock, and what it asked for: what it asks for works, unless a test says otherwise."""
 
-    def __init__(self, aims: Wanted, *, starts_at_once: int = 8, now: float = 100.0, **options: Any) -> None:
+    def __init__(self, aims: DesiredState, *, starts_at_once: int = 8, now: float = 100.0, **options: Any) -> None:
         self.now = now
         self.core = Supervisor(aims, now=now, boot_id="boot", starts_at_once=starts_at_once, **options)
         self.actions: list[e.Action] = []
@@ -259,7 +259,7 @@ def living(of: Instance, **fields: Any) -> Record:
     return msgspec.structs.replace(record, **fields)
 
 
-def adopted(aims: Wanted, record: Record) -> tuple[World, list[e.Action]]:
+def adopted(aims: DesiredState, record: Record) -> tuple[World, list[e.Action]]:
     world = World(aims)
     return world, [*world.tell(e.Found(record)), *world.tick()]
 
@@ -275,7 +275,7 @@ def test_a_container_with_another_config_is_replaced_without_a_pause() -> None:
     old, new = instance(of=entry(image="old")), instance(of=entry(image="new"), restart_timeout=30.0)
     world, actions = adopted(wanted(new), living(old, restart_min=90.0))
     assert signals(actions) == [signal.SIGTERM]
-    assert 'Upgrading "shop/web.0"' in [one.text for one in actions if isinstance(one, e.Say)]
+    assert 'Upgrading "shop/web.0"' in [one.text for one in actions if isinstance(one, e.Log)]
     assert counts(world.end("shop/web.0", TERMED)) == {"deaths": 1}
     assert launches(world.tick()) == ["shop/web.0"]
     world.launch()
@@ -354,7 +354,7 @@ def test_a_delay_that_began_before_goes_on() -> None:
         (wanted(kept=None), False),
     ],
 )
-def test_what_becomes_of_a_running_container(aims: Wanted, stopped: bool) -> None:
+def test_what_becomes_of_a_running_container(aims: DesiredState, stopped: bool) -> None:
     assert bool(signals(adopted(aims, living(instance()))[1])) is stopped
 
 
@@ -504,7 +504,7 @@ def test_an_awaited_entry_that_does_not_exist_is_waited_for_a_minute() -> None:
     assert launches(world.tick(MISSING_AWAITED_S - 1)) == []
     actions = world.tick(1.5)
     assert launches(actions) == ["shop/web.0"]
-    assert ["which does not exist" in one.text for one in actions if isinstance(one, e.Say)] == [True]
+    assert ["which does not exist" in one.text for one in actions if isinstance(one, e.Log)] == [True]
 
 
 def test_dependents_are_stopped_first_for_a_bounded_time() -> None:
@@ -638,7 +638,7 @@ def test_one_container_per_name_and_no_early_start_whatever_happens(story: list[
         elif what == "probe":
             take(world.tell(e.ProbeDone(container, "refused")))
         elif what == "trouble":
-            take(world.tell(e.Troubled(container, "a bug")))
+            take(world.tell(e.InternalError(container, "a bug")))
     take(world.tell(e.StopAll()))
     for name in list(launching):
         launched(name)

@@ -107,32 +107,32 @@ def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: 
 
     Raises LaunchFailed, or OSError for a source that cannot be opened; then nothing of it is left.
     """
-    wires = _Wires(max(around.passed, default=2) + ABOVE_PROGRAM)
+    descriptors = _Descriptors(max(around.passed, default=2) + ABOVE_PROGRAM)
     report, said = os.pipe()
     try:
-        info = around.info if around.info is not None else wires.own(os.memfd_create("info"))
-        inner = _init_words(plan, stdio, around, wires)
+        info = around.info if around.info is not None else descriptors.own(os.memfd_create("info"))
+        inner = _init_arguments(plan, stdio, around, descriptors)
         if around.allowed is not None:
-            inner += wires.leave()
+            inner += descriptors.leave()
         options = [
             *_namespace_options(plan),
-            "--info-fd", wires.through(info),
-            *_mount_options(plan, wires, inner, init),
+            "--info-fd", descriptors.through(info),
+            *_mount_options(plan, descriptors, inner, init),
             "--chdir", "/",
         ]  # fmt: skip
         words = [
-            *_before_words(plan, around, wires, info, init),
-            BWRAP, "--args", wires.words(options), "--", INIT_INSIDE, *inner, "--", *plan["argv"],
+            *_host_arguments(plan, around, descriptors, info, init),
+            BWRAP, "--args", descriptors.words(options), "--", INIT_INSIDE, *inner, "--", *plan["argv"],
         ]  # fmt: skip
-        empty = wires.empty() if stdio[0] is None else stdio[0]
+        empty = descriptors.empty() if stdio[0] is None else stdio[0]
         outer_stdio = (empty, empty if stdio[1] is None else stdio[1], said)
-        first = wires.spawn(words, {**dict(enumerate(outer_stdio)), **around.passed})
+        first = descriptors.spawn(words, {**dict(enumerate(outer_stdio)), **around.passed})
         os.close(said)
         said = -1
         if around.ids is not None:
-            wires.write_maps(first, around.ids)
+            descriptors.write_maps(first, around.ids)
         if around.allowed is not None:
-            wires.give_leave(allowed=around.allowed())
+            descriptors.release_start(allowed=around.allowed())
         pid, pidfd = _wait(first, report, info, around)
         if plan.get("group") == "terminal":
             report, kept = -1, report
@@ -140,7 +140,7 @@ def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: 
             kept = -1
         return Container(pid, pidfd, kept)
     finally:
-        wires.close()
+        descriptors.close()
         for fd in (report, said):
             if fd >= 0:
                 os.close(fd)
@@ -169,7 +169,7 @@ def open_source(source: Source) -> int:
     return fd
 
 
-class _Wires:
+class _Descriptors:
     """Descriptors on their way into the container: each gets a number above all that the program will have."""
 
     def __init__(self, first: int) -> None:
@@ -244,7 +244,7 @@ class _Wires:
         waits, self._leave = map(self.own, os.pipe())
         return ["--leave", self.through(waits)]
 
-    def give_leave(self, *, allowed: bool) -> None:
+    def release_start(self, *, allowed: bool) -> None:
         """Without it the container ends, and the report tells nothing."""
         if allowed:
             os.write(self._leave, b"1")
@@ -305,21 +305,21 @@ def _write(path: str, text: str) -> None:
         os.close(fd)
 
 
-def _before_words(plan: Plan, around: Surroundings, wires: _Wires, info: int, init: str) -> list[str]:
+def _host_arguments(plan: Plan, around: Surroundings, descriptors: _Descriptors, info: int, init: str) -> list[str]:
     """How groups, network and stage are entered on the host; empty when there are none."""
     words: list[str] = []
     for fd in around.groups:
-        words += ["--group", wires.through(fd)]
+        words += ["--group", descriptors.through(fd)]
     if around.born_in is not None:
-        words += ["--born-in", wires.through(around.born_in), "--pid", wires.through(info)]
+        words += ["--born-in", descriptors.through(around.born_in), "--pid", descriptors.through(info)]
     if around.ids is not None:
-        words += wires.stage()
+        words += descriptors.stage()
     if around.joins is not None:
-        words += ["--join", wires.through(around.joins)]
+        words += ["--join", descriptors.through(around.joins)]
     if around.network is not None:
-        words += ["--network", wires.through(around.network)]
+        words += ["--network", descriptors.through(around.network)]
     for place, options, sources in plan.get("overlays", ()):
-        numbers = [wires.number() for _ in sources]
+        numbers = [descriptors.number() for _ in sources]
         for number, (base, beneath) in zip(numbers, sources, strict=True):
             words += ["--directory", number, base, beneath or "."]
         words += ["--overlay", place, options.format(*(f"/proc/self/fd/{number}" for number in numbers))]
@@ -335,10 +335,10 @@ def _namespace_options(plan: Plan) -> list[str]:
     return options
 
 
-def _mount_options(plan: Plan, wires: _Wires, inner: list[str], init: str) -> list[str]:
+def _mount_options(plan: Plan, descriptors: _Descriptors, inner: list[str], init: str) -> list[str]:
     """Options of bubblewrap; what init has to move is added to its words."""
     kind, source, _, _, _ = plan["mounts"][0]
-    options = _bind(kind, source, "/", wires)
+    options = _bind(kind, source, "/", descriptors)
     stage = "/proc" if plan.get("system") else "/dev"  # a tmpfs that bubblewrap can make mount points in
     if plan.get("system"):
         options += ["--tmpfs", "/proc"]
@@ -353,34 +353,36 @@ def _mount_options(plan: Plan, wires: _Wires, inner: list[str], init: str) -> li
         elif kind == "link":
             options += ["--symlink", str(source), at]
         elif kind == "file":
-            options += ["--perms", f"{mode:04o}", "--file", wires.content(str(source).encode()), at]
+            options += ["--perms", f"{mode:04o}", "--file", descriptors.content(str(source).encode()), at]
         else:
             tmpfs = ["--size", str(size), "--perms", f"{mode:04o}", "--tmpfs", at]
-            options += tmpfs if kind == "tmpfs" else _bind(kind, source, at, wires)
+            options += tmpfs if kind == "tmpfs" else _bind(kind, source, at, descriptors)
             if not above:
                 inner += ["--move", at, place]
                 staged[place] = at
     if init and not any(mount[0] == "device" and mount[2] == "/dev" for mount in plan["mounts"]):
-        fd = wires.own(os.open(init, os.O_PATH | os.O_CLOEXEC))
-        options += ["--ro-bind-fd", wires.through(fd), INIT_INSIDE]
+        fd = descriptors.own(os.open(init, os.O_PATH | os.O_CLOEXEC))
+        options += ["--ro-bind-fd", descriptors.through(fd), INIT_INSIDE]
     return options
 
 
-def _bind(kind: str, source: object, place: str, wires: _Wires) -> list[str]:
+def _bind(kind: str, source: object, place: str, descriptors: _Descriptors) -> list[str]:
     assert isinstance(source, tuple)
     if kind == "device":  # bubblewrap takes these by name only; they are the launcher's own
         return ["--dev-bind", os.path.join(*source) if source[1] else source[0], place]
-    fd = wires.own(open_source(source))
-    return ["--ro-bind-fd" if kind == "read-only" else "--bind-fd", wires.through(fd), place]
+    fd = descriptors.own(open_source(source))
+    return ["--ro-bind-fd" if kind == "read-only" else "--bind-fd", descriptors.through(fd), place]
 
 
-def _init_words(plan: Plan, stdio: Sequence[int | None], around: Surroundings, wires: _Wires) -> list[str]:
+def _init_arguments(
+    plan: Plan, stdio: Sequence[int | None], around: Surroundings, descriptors: _Descriptors
+) -> list[str]:
     """How manor-init is called, but for moves."""
-    stderr = stdio[2] if stdio[2] is not None else wires.empty()
-    words = ["--stderr", wires.through(stderr), "--environment", wires.words(plan.get("environment", ()))]
+    stderr = stdio[2] if stdio[2] is not None else descriptors.empty()
+    words = ["--stderr", descriptors.through(stderr), "--environment", descriptors.words(plan.get("environment", ()))]
     for option, fd in (("--line", around.line), ("--life", around.life), ("--control", around.control)):
         if fd is not None:
-            words += [option, wires.through(fd)]
+            words += [option, descriptors.through(fd)]
     for number in around.passed:
         if number > 2:
             words += ["--keep", str(number)]
@@ -391,7 +393,7 @@ def _init_words(plan: Plan, stdio: Sequence[int | None], around: Surroundings, w
     for name in plan.get("pid_variables", ()):
         words += ["--pid-env", name]
     for path in plan.get("filters", ()):
-        words += ["--filter", wires.through(wires.own(os.open(path, os.O_RDONLY | os.O_CLOEXEC)))]
+        words += ["--filter", descriptors.through(descriptors.own(os.open(path, os.O_RDONLY | os.O_CLOEXEC)))]
     for limit in plan.get("limits", ()):
         words += ["--limit", ":".join(map(str, limit))]
     if (user := plan.get("user")) is not None:

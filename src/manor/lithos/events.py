@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from manor.lithos.formats.state import Life, Record
-from manor.lithos.validation.results import Instance, SettledProbe
+from manor.lithos.validation.results import Instance, ResolvedProbe
 
 # --- events. `id` is that of a container; what is told of one that is gone by now changes nothing ---------------------
 
@@ -80,7 +80,7 @@ class Notified:
 
 
 @dataclass(frozen=True, slots=True)
-class Troubled:
+class InternalError:
     """Something done for this container has failed that should not."""
 
     id: str
@@ -98,7 +98,17 @@ class Hold:
 
 
 Event = (
-    Found | Launched | NotLaunched | ProcessChanged | Ended | Removed | ProbeDone | Notified | Troubled | StopAll | Hold
+    Found
+    | Launched
+    | NotLaunched
+    | ProcessChanged
+    | Ended
+    | Removed
+    | ProbeDone
+    | Notified
+    | InternalError
+    | StopAll
+    | Hold
 )
 
 # --- actions ----------------------------------------------------------------------------------------------------------
@@ -137,12 +147,12 @@ class Remove:
 class RunProbe:
     instance: Instance
     record: Record
-    probe: SettledProbe
+    probe: ResolvedProbe
     is_health: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Log:
     """A line for the master's log."""
 
     level: Literal["error", "warn", "info"]
@@ -166,4 +176,4 @@ class Count:
     by: int = 1
 
 
-Action = Launch | WriteRecord | SendSignal | Remove | RunProbe | Say | WriteOutput | Count
+Action = Launch | WriteRecord | SendSignal | Remove | RunProbe | Log | WriteOutput | Count

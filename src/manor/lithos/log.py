@@ -27,7 +27,7 @@ def level_number(name: str) -> int:
     return LEVELS[name.lower().removesuffix("ing")]
 
 
-class _Told(logging.Handler):
+class _BestEffortHandler(logging.Handler):
     """A full disk costs the line, not the supervision; it is told on stderr once per episode."""
 
     _failed = False
@@ -41,13 +41,13 @@ class _Told(logging.Handler):
         return " | ".join(super().format(record).splitlines())
 
 
-class _OwnFile(_Told, RotatingFileHandler):
+class _OwnFile(_BestEffortHandler, RotatingFileHandler):
     def _open(self) -> TextIOWrapper:
         fd = os.open(self.baseFilename, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
         return open(fd, "a", encoding="utf-8", errors="backslashreplace")
 
 
-class _SharedFile(_Told, WatchedFileHandler):
+class _SharedFile(_BestEffortHandler, WatchedFileHandler):
     """Beside the master, which rotates it."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -57,11 +57,11 @@ class _SharedFile(_Told, WatchedFileHandler):
             self.handleError(record)
 
 
-class _Stream(_Told, logging.StreamHandler):  # type: ignore[type-arg]
+class _Stream(_BestEffortHandler, logging.StreamHandler):  # type: ignore[type-arg]
     pass
 
 
-class _Syslog(_Told, SysLogHandler):
+class _Syslog(_BestEffortHandler, SysLogHandler):
     def _connect_unixsocket(self, address: str) -> None:
         super()._connect_unixsocket(address)  # type: ignore[misc]
         self.socket.setblocking(False)  # type: ignore[attr-defined]  # a syslog daemon that hangs must not have everybody hang

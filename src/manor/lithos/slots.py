@@ -13,7 +13,7 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
 from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
-from manor.lithos.validation.results import Address, Broken, Instance, SettledProbe
+from manor.lithos.validation.results import Address, Broken, Instance, ResolvedProbe
 
 ALL_ADDRESSES: Final = ("0.0.0.0", "::")
 
@@ -54,12 +54,12 @@ TRANSITIONS: Final[Mapping[Phase, Mapping[Step, Phase]]] = {
     Phase.KILLED: {Step.PROCESS_CHANGED: Phase.KILLED, Step.ENDED: Phase.WAITING},
 }
 # Tuples: these are asked for each instance whenever one changes, and the hash of an enum is slow.
-ON_ITS_WAY_OUT: Final = (Phase.DRAINING, Phase.STOPPING, Phase.KILLED)
-ALIVE: Final = (Phase.READY, Phase.STARTING, *ON_ITS_WAY_OUT)
+STOPPING_PHASES: Final = (Phase.DRAINING, Phase.STOPPING, Phase.KILLED)
+ALIVE: Final = (Phase.READY, Phase.STARTING, *STOPPING_PHASES)
 
 
 @dataclass(slots=True)
-class ProbeCourse:
+class ProbeState:
     """Where a readiness or health probe stands."""
 
     next_at: float
@@ -86,14 +86,14 @@ class Slot:
     started_before: bool = False
     error: str | None = None
     stop_asked_at: float | None = None  # a stop that waits for its dependents, until then
-    probe: ProbeCourse | None = None
+    probe: ProbeState | None = None
 
     @property
     def alive(self) -> bool:
         return self.phase in ALIVE
 
     @property
-    def active_probe(self) -> SettledProbe | None:
+    def active_probe(self) -> ResolvedProbe | None:
         """The probe that runs now: readiness while starting, health while ready. An older container has none."""
         if self.instance is None or self.upgrading:
             return None
@@ -104,7 +104,7 @@ class Slot:
     def step(self, step: Step, now: float) -> None:
         """AssertionError names what is not in the table: a mistake of ours."""
         assert step in TRANSITIONS[self.phase], f"{self.name}: no `{step.value}` from `{self.phase.value}`"
-        if not (self.phase in ON_ITS_WAY_OUT and step in (Step.TERM, Step.KILL)):  # it is `stopping` all the time
+        if not (self.phase in STOPPING_PHASES and step in (Step.TERM, Step.KILL)):  # it is `stopping` all the time
             self.since = now
         self.phase = TRANSITIONS[self.phase][step]
         self.probe = None
@@ -148,7 +148,7 @@ class Slot:
 
     @property
     def _state(self) -> InstanceState:
-        if self.phase in ON_ITS_WAY_OUT:
+        if self.phase in STOPPING_PHASES:
             unhealthy = self.record is not None and self.record.stop_reason is not None and self.ever_ready
             return "unhealthy" if unhealthy else "stopping"
         if self.phase is Phase.WAITING:

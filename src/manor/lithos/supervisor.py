@@ -24,8 +24,8 @@ from manor.lithos import events as e
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import log_of
 from manor.lithos.formats.state import Ending, InstanceStatus, Life, Record
-from manor.lithos.slots import ON_ITS_WAY_OUT, Phase, ProbeCourse, Slot, Step, counts_as_failure
-from manor.lithos.validation.results import Address, Instance, Wanted, start_line
+from manor.lithos.slots import STOPPING_PHASES, Phase, ProbeState, Slot, Step, counts_as_failure
+from manor.lithos.validation.results import Address, DesiredState, Instance, start_line
 
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist
 HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that are under way
@@ -42,7 +42,7 @@ class Supervisor:
 
     def __init__(
         self,
-        wanted: Wanted,
+        wanted: DesiredState,
         *,
         now: float,
         boot_id: str,
@@ -118,8 +118,8 @@ class Supervisor:
                 return self._probe_done(slot, event, now)
             case e.Notified():
                 return self._notified(slot, event.notice, now)
-            case e.Troubled():
-                return self._troubled(slot, event.reason)
+            case e.InternalError():
+                return self._record_error(slot, event.reason)
 
     def tick(self, now: float) -> Actions:
         """Everything that is due."""
@@ -129,7 +129,7 @@ class Supervisor:
             try:
                 actions += self._due(slot, now)
             except Exception as error:  # one instance's trouble stays its own
-                actions += self._troubled(slot, f"{type(error).__name__}: {error}")
+                actions += self._record_error(slot, f"{type(error).__name__}: {error}")
         for text in [text for text, slot in self._slots.items() if self._is_gone(slot)]:
             del self._slots[text]
         return [*actions, *self._starts(now)]
@@ -170,12 +170,12 @@ class Supervisor:
         record = slot.record
         if record is None or not slot.alive:
             return []
-        if slot.phase not in ON_ITS_WAY_OUT:
+        if slot.phase not in STOPPING_PHASES:
             if slot.stop_asked_at is not None:
                 late = now >= slot.stop_asked_at
                 return self._begin_stop(slot, now) if late or not self._running_dependents(slot) else []
             if (word := self._replaced(slot, record)) is not None:
-                return [e.Say("warn", f'{word} "{slot.name}"'), *self._begin_stop(slot, now)]
+                return [e.Log("warn", f'{word} "{slot.name}"'), *self._begin_stop(slot, now)]
             return self._probe_due(slot, now)
         if slot.phase is Phase.DRAINING and now >= (record.term_at or 0.0):
             return self._send_stop_signal(slot, now)
@@ -199,9 +199,9 @@ class Supervisor:
         nothing_wanted = self.stopping or (slot.instance is None and slot.broken is None)
         return slot.phase is Phase.WAITING and nothing_wanted
 
-    def _troubled(self, slot: Slot, reason: str) -> Actions:
+    def _record_error(self, slot: Slot, reason: str) -> Actions:
         slot.error = reason
-        return [e.Say("error", f'"{slot.name}": {reason}')]
+        return [e.Log("error", f'"{slot.name}": {reason}')]
 
     # --- containers of an earlier master ------------------------------------------------------------------------------
 
@@ -227,7 +227,7 @@ class Supervisor:
             slot.phase = Phase.STARTING
         else:
             slot.phase = Phase.READY
-        actions: Actions = [e.Say("info", f'Adopted "{slot.name}" (pid {record.main_pid or record.init_pid})')]
+        actions: Actions = [e.Log("info", f'Adopted "{slot.name}" (pid {record.main_pid or record.init_pid})')]
         if slot.phase is Phase.STARTING and (slot.instance is None or slot.instance.readiness is None):
             actions += self._became_ready(slot, now)
         return actions
@@ -273,7 +273,7 @@ class Supervisor:
                 elif (instance.name.entry, awaited) not in self._warned_missing:
                     self._warned_missing.add((instance.name.entry, awaited))
                     text = f'"{instance.name}" is to start after "{awaited}", which does not exist; it starts now'
-                    actions.append(e.Say("warn", text))
+                    actions.append(e.Log("warn", text))
             elif not all(member.ever_ready for member in members):
                 waits_for.append(awaited)
         return waits_for, actions
@@ -306,7 +306,7 @@ class Supervisor:
         slot.record = _changed(record, state="running")
         self._count_start(slot)
         pid = record.main_pid or record.init_pid
-        actions: Actions = [e.Say("warn", f'Started "{slot.name}" (pid {pid})'), e.Count(slot.name.entry, "starts")]
+        actions: Actions = [e.Log("warn", f'Started "{slot.name}" (pid {pid})'), e.Count(slot.name.entry, "starts")]
         if slot.instance is None or slot.instance.readiness is None:
             actions += self._became_ready(slot, now)
         else:
@@ -319,7 +319,7 @@ class Supervisor:
         slot.step(Step.ENDED, now)
         slot.record, slot.error = None, event.reason
         text = f'Cannot start "{slot.name}": {event.reason}'
-        actions: Actions = [e.Say("error", text), e.WriteOutput(record, text)]
+        actions: Actions = [e.Log("error", text), e.WriteOutput(record, text)]
         if event.refused:
             slot.not_before = max(slot.not_before, now + REFUSED_AGAIN_S)
         else:
@@ -352,10 +352,10 @@ class Supervisor:
             return self._became_ready(slot, now)  # it says so only once
         if starting and now >= deadline_at:
             last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
-            return self._stop_as_unwell(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
+            return self._stop_unhealthy(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
         if slot.probe is None:
             # A health probe first waits its interval, a readiness probe asks at once.
-            slot.probe = ProbeCourse(now if starting else now + settled.interval_s)
+            slot.probe = ProbeState(now if starting else now + settled.interval_s)
         if now < slot.probe.next_at or slot.probe.in_flight:
             return []
         if settled.probe.notify is not None:
@@ -388,7 +388,7 @@ class Supervisor:
             return []
         if slot.probe.failures < settled.probe.failures:
             return []
-        return [e.Count(slot.name.entry, "unhealthy"), *self._stop_as_unwell(slot, f"unhealthy: {failure}", now)]
+        return [e.Count(slot.name.entry, "unhealthy"), *self._stop_unhealthy(slot, f"unhealthy: {failure}", now)]
 
     def _notified(self, slot: Slot, notice: str, now: float) -> Actions:
         settled = slot.active_probe
@@ -397,14 +397,14 @@ class Supervisor:
         if slot.phase is Phase.STARTING:
             return self._became_ready(slot, now) if notice == "READY=1" else []
         if notice == "WATCHDOG=1":
-            slot.probe = ProbeCourse(now + settled.interval_s)
+            slot.probe = ProbeState(now + settled.interval_s)
         return []
 
-    def _stop_as_unwell(self, slot: Slot, reason: str, now: float) -> Actions:
+    def _stop_unhealthy(self, slot: Slot, reason: str, now: float) -> Actions:
         assert slot.record is not None
         slot.error = reason
         slot.record = _changed(slot.record, stop_reason=reason)
-        return [e.Say("error", f'Stopping "{slot.name}": {reason}'), *self._begin_stop(slot, now)]
+        return [e.Log("error", f'Stopping "{slot.name}": {reason}'), *self._begin_stop(slot, now)]
 
     # --- stopping -----------------------------------------------------------------------------------------------------
 
@@ -416,7 +416,7 @@ class Supervisor:
         alive = [slot for slot in self._slots.values() if slot.alive and slot.record is not None]
         longest_s = max((s.record.kill_timeout + s.record.pre_stop_delay for s in alive if s.record), default=0)
         for slot in alive:
-            if slot.phase not in ON_ITS_WAY_OUT:  # dependents first; when they take too long, all the rest at once
+            if slot.phase not in STOPPING_PHASES:  # dependents first; when they take too long, all the rest at once
                 slot.stop_asked_at = now + longest_s
         return self.tick(now)
 
@@ -451,7 +451,7 @@ class Supervisor:
         slot.error = f"did not stop in {record.kill_timeout:g} s"
         still = f"still alive {record.kill_timeout:g}s after SIG{record.stop_signal}, killing it"
         return [
-            e.Say("error", f'Container "{slot.name}" did not stop in {record.kill_timeout:g} s'),
+            e.Log("error", f'Container "{slot.name}" did not stop in {record.kill_timeout:g} s'),
             e.WriteOutput(record, f'Process "{slot.name}" {still}, uptime {int(now - record.process_started_at)}s'),
             e.SendSignal(record.id, signal.SIGKILL),
         ]
@@ -505,7 +505,7 @@ class Supervisor:
         uptime_s = max(0, int((life.at if life.ending is not None else now) - record.process_started_at))
         slot.record = _changed(record, ends=life.ends)
         actions: Actions = [
-            e.Say("error", f'Container "{slot.name}" (pid: {record.main_pid or record.init_pid}) {ending}'),
+            e.Log("error", f'Container "{slot.name}" (pid: {record.main_pid or record.init_pid}) {ending}'),
             e.WriteOutput(record, f'Process "{slot.name}" {ending}, uptime {uptime_s}s'),
             e.Count(entry, "deaths", deaths),
         ]

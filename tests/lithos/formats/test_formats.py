@@ -23,7 +23,7 @@ from manor.kernel import sd_notify
 from manor.lithos import log as own_log_module
 from manor.lithos import process_config
 from manor.lithos.commands.ps import Paint, size, table, tree_lines, uptime
-from manor.lithos.commands.scan import Shown, Tree, Usage
+from manor.lithos.commands.scan import RunningInstance, Tree, Usage
 from manor.lithos.errors import Fatal, RecordError
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
@@ -337,8 +337,8 @@ def test_ps_draws_a_tree() -> None:
             system_time=0,
         )
 
-    def shown(name: str, init: int, *heads: Usage) -> Shown:
-        return Shown(name=InstanceName.parse(name), init_pid=init, main_pid=None, state="ready", heads=heads)
+    def shown(name: str, init: int, *heads: Usage) -> RunningInstance:
+        return RunningInstance(name=InstanceName.parse(name), init_pid=init, main_pid=None, state="ready", heads=heads)
 
     instances = (
         shown("search/index.0", 4200),

@@ -22,7 +22,7 @@ from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.container import Probe, Tmpfs
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance import health_checks as probes
-from manor.lithos.instance.health_checks import PLACES_OF_SANDBOX, Prober
+from manor.lithos.instance.health_checks import CONCURRENT_PROBES_PER_SANDBOX, Prober
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.master.threads import in_thread
 from tests.lithos.desired_state import instance
@@ -230,7 +230,7 @@ def test_probes_that_hang_take_no_place_of_another_sandbox() -> None:
         hangs = asyncio.Event()
 
         async def in_thread(_: Callable[[], str | None]) -> str | None:
-            if len(begun) <= PLACES_OF_SANDBOX:
+            if len(begun) <= CONCURRENT_PROBES_PER_SANDBOX:
                 await hangs.wait()
             return None
 
@@ -244,7 +244,7 @@ def test_probes_that_hang_take_no_place_of_another_sandbox() -> None:
 
         begun: list[str] = []
         prober = Prober(None, in_thread)  # type: ignore[arg-type]
-        hung = [await probed(f"shop/web.{index}") for index in range(PLACES_OF_SANDBOX)]
+        hung = [await probed(f"shop/web.{index}") for index in range(CONCURRENT_PROBES_PER_SANDBOX)]
         assert all("still running" in str(one.failure) for one in hung)
         assert (await probed("shop/web.9")).waited
         assert await probed("other/web.0") == ProbeDone("other/web.0", None)

@@ -21,7 +21,7 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import OutputReader, log_of, output_files, part, times_of
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.log_rotation import note_time, open_log, rotate_open, write_line
-from manor.lithos.master.file_watcher import LIFE_EVERY_S, FileKeeper
+from manor.lithos.master.file_watcher import LIFE_EVERY_S, FileWatcher
 from manor.lithos.process_config import Line
 from tests.lithos.desired_state import limits
 from tests.lithos.machine import BIN, PATIENCE_S, Machine, shell, wait_until
@@ -168,7 +168,7 @@ def test_processes_that_end_without_pause_are_looked_at_now_and_then(tmp_path: P
     record = msgspec.structs.replace(record, restart_process_only=True)
 
     async def story() -> float:
-        keeper, began = FileKeeper(cgroups.Layout(()), lambda *_: None), time.monotonic()
+        keeper, began = FileWatcher(cgroups.Layout(()), lambda *_: None), time.monotonic()
         keeper.begin(record, SMALL, life, lambda: seen.append(life.read_text()))
         for number in range(1, 501):
             life.write_text(str(number))

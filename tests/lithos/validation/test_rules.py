@@ -24,7 +24,7 @@ from manor.lithos.formats.container import (
 from manor.lithos.formats.field_types import IdMapEntry, Span
 from manor.lithos.formats.processes import ProcessEntry, config_log_document, entry_of_instance
 from manor.lithos.validation.resolve import image_name_problem
-from manor.lithos.validation.results import HostPart
+from manor.lithos.validation.results import HostPath
 from manor.lithos.validation.variables import substitute, value_problem
 from manor.lithos.validation.volumes import host_part
 from tests.lithos.desired_state import entry, errors, instance, limits, settled
@@ -134,9 +134,9 @@ def test_the_longest_virtual_path_wins_component_by_component() -> None:
     offered = limits(
         readonly_paths={"/": "/host", "/data": "/srv/data"}, writable_paths={"/data/deep": "/srv/deep", "/datab": "/no"}
     )
-    assert host_part(Readonly(path="/data/x/y"), offered) == HostPart(base="/srv/data", beneath="x/y")
-    assert host_part(Readonly(path="/database"), offered) == HostPart(base="/host", beneath="database")
-    assert host_part(Persistent(path="/data/deep"), offered) == HostPart(base="/srv/deep", beneath="")
+    assert host_part(Readonly(path="/data/x/y"), offered) == HostPath(base="/srv/data", beneath="x/y")
+    assert host_part(Readonly(path="/database"), offered) == HostPath(base="/host", beneath="database")
+    assert host_part(Persistent(path="/data/deep"), offered) == HostPath(base="/srv/deep", beneath="")
     assert host_part(Persistent(path="/data"), offered) is None
 
 
@@ -144,9 +144,9 @@ def test_a_directory_in_one_that_processes_write_to_is_looked_up_without_links()
     """They could put a link to /etc in its place."""
     writable = {"/data": "/srv/data/", "/uploads": "/srv/data/uploads", "/database": "/srv/database"}
     offered = limits(writable_paths=writable, readonly_paths={"/old": "/srv/data/old"})
-    assert host_part(Persistent(path="/uploads/a"), offered) == HostPart(base="/srv/data", beneath="uploads/a")
-    assert host_part(Readonly(path="/old"), offered) == HostPart(base="/srv/data", beneath="old")
-    assert host_part(Persistent(path="/database"), offered) == HostPart(base="/srv/database", beneath="")
+    assert host_part(Persistent(path="/uploads/a"), offered) == HostPath(base="/srv/data", beneath="uploads/a")
+    assert host_part(Readonly(path="/old"), offered) == HostPath(base="/srv/data", beneath="old")
+    assert host_part(Persistent(path="/database"), offered) == HostPath(base="/srv/database", beneath="")
 
 
 def test_a_volume_that_is_not_offered_names_the_option_to_add() -> None:

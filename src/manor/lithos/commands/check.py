@@ -9,7 +9,7 @@ from pathlib import Path
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
-from manor.lithos.commands.options import add_config, guarded, is_verbose, parser, require_sandbox
+from manor.lithos.commands.options import add_config, is_verbose, parser, require_sandbox, run_reporting_errors
 from manor.lithos.errors import Fatal
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import Alternate
@@ -20,7 +20,7 @@ PROGRAM = "lithos_check"
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    return guarded(PROGRAM, lambda: run(options))
+    return run_reporting_errors(PROGRAM, lambda: run(options))
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:

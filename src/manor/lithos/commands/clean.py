@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.kernel.files import remove_tree
-from manor.lithos.commands.options import add_config, guarded, is_verbose, parser
+from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import LithosError
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.sandbox import SandboxConfig
@@ -29,7 +29,7 @@ DAY_S: Final = 86_400
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    return guarded(PROGRAM, lambda: run(options))
+    return run_reporting_errors(PROGRAM, lambda: run(options))
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:

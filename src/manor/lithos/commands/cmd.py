@@ -17,22 +17,22 @@ from manor.container import terminal
 from manor.container.launch import LaunchFailed
 from manor.kernel import process
 from manor.kernel.rooted_paths import stat_inside
-from manor.lithos.commands.options import add_log_options, guarded, parser, require_sandbox
+from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
 from manor.lithos.errors import Fatal, StartRefused, UsageError
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.state import Ending, Record, RecordStore
 from manor.lithos.instance.container_exec import run_inside
-from manor.lithos.instance.foreground import hold_signals, wait_in_front
+from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
 from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, remove, start
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config
-from manor.lithos.master.file_watcher import FileKeeper
-from manor.lithos.validation.machine_config import ConfiguredSandbox, positioned, read_configured
-from manor.lithos.validation.resolve import settle
+from manor.lithos.master.file_watcher import FileWatcher
+from manor.lithos.validation.machine_config import ConfiguredSandbox, locate_finding, read_configured
+from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Instance
 
 PROGRAM = "lithos_cmd"
@@ -40,7 +40,7 @@ PROGRAM = "lithos_cmd"
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    return guarded(PROGRAM, lambda: run(options))
+    return run_reporting_errors(PROGRAM, lambda: run(options))
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -63,7 +63,7 @@ def run(options: argparse.Namespace) -> int:
     require_root(PROGRAM)
     config, places = read_master_config(options.master)
     if options.inside is not None:
-        return _look_around(places, options.inside, options.words)
+        return _exec_in_instance(places, options.inside, options.words)
     sandbox, name, *arguments = options.words
     instance = _instance(_configured(places, sandbox), name)
     host = prepare(config, places)
@@ -128,9 +128,9 @@ def _instance(configured: ConfiguredSandbox, name: str) -> Instance:
         print(f"warning: {warning}", file=sys.stderr)
     own = InstanceName(configured.name, f"{COMMAND_PREFIX}{name}", os.getpid())
     limits, image = configured.document.value, entry.instances[0].image
-    instance, findings = settle(own, entry.entry, limits, entry.container.value, image)
+    instance, findings = resolve_instance(own, entry.entry, limits, entry.container.value, image)
     if instance is None:
-        raise Fatal("\n".join(str(positioned(f, configured, entry)) for f in findings if not f.warning))
+        raise Fatal("\n".join(str(locate_finding(f, configured, entry)) for f in findings if not f.warning))
     return instance
 
 
@@ -166,9 +166,9 @@ def _wait(instance: Instance, started: Started, shared: terminal.SharedTerminal 
 
     async def follow() -> Ending:
         tasks: set[asyncio.Future[None]] = set()
-        files = FileKeeper(host.layout, lambda _, work: tasks.add(asyncio.ensure_future(work)))
+        files = FileWatcher(host.layout, lambda _, work: tasks.add(asyncio.ensure_future(work)))
         files.begin(record, instance.limits, life, lambda: None)
-        ending = await wait_in_front(started.container, life, record.kill_timeout, shared, late)
+        ending = await wait_in_foreground(started.container, life, record.kill_timeout, shared, late)
         files.close()
         return ending
 
@@ -190,7 +190,7 @@ def exit_status(ending: Ending, normal_exit_codes: Sequence[int]) -> int:
     return 0 if ending.code in normal_exit_codes else ending.code
 
 
-def _look_around(places: Places, name: str, command: Sequence[str]) -> int:
+def _exec_in_instance(places: Places, name: str, command: Sequence[str]) -> int:
     """A program beside the main process, with its environment."""
     if not command[0].startswith("/") and "/" in command[0]:
         raise UsageError(f"`{command[0]}`: write a path from the root, or a name to be found in PATH")
@@ -206,13 +206,13 @@ def _look_around(places: Places, name: str, command: Sequence[str]) -> int:
         environ = Path(f"/proc/{main_pid}/environ").read_bytes().split(b"\0")
         uid = Path(f"/proc/{main_pid}").stat().st_uid
         variables = [os.fsdecode(variable) for variable in environ if variable]
-        found = _found_inside(record.init_pid, command[0], variables)
+        found = _find_program(record.init_pid, command[0], variables)
         return run_inside(places.files_of(record.id), record.init_pid, uid, [found, *command[1:]], variables)
     except OSError as error:
         raise Fatal(f"{name}: {error.strerror}; has it just ended?") from error
 
 
-def _found_inside(init_pid: int, program: str, variables: Sequence[str]) -> str:
+def _find_program(init_pid: int, program: str, variables: Sequence[str]) -> str:
     """As a shell there would find it."""
     if program.startswith("/"):
         return program

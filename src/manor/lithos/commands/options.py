@@ -63,7 +63,7 @@ def is_verbose() -> bool:
         return False
 
 
-def guarded(program: str, work: Callable[[], int]) -> int:
+def run_reporting_errors(program: str, work: Callable[[], int]) -> int:
     """Run a command; an expected failure becomes a line on stderr and an exit status."""
     try:
         return work()

@@ -11,8 +11,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, TypeVar
 
-from manor.lithos.commands.options import guarded, parser
-from manor.lithos.commands.scan import TICKS_PER_S, Shown, Tree, Usage, scan
+from manor.lithos.commands.options import parser, run_reporting_errors
+from manor.lithos.commands.scan import TICKS_PER_S, RunningInstance, Tree, Usage, scan
 from manor.lithos.errors import LithosError
 
 PROGRAM = "lithos_ps"
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    return guarded(PROGRAM, lambda: run(options))
+    return run_reporting_errors(PROGRAM, lambda: run(options))
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -122,7 +122,7 @@ def _with_last(items: Sequence[T]) -> Iterator[tuple[bool, T]]:
         yield index == len(items) - 1, item
 
 
-def _instance(one: Shown, paint: Paint, now: float) -> str:
+def _instance(one: RunningInstance, paint: Paint, now: float) -> str:
     if not one.heads:
         return f"({paint(RED, one.init_pid)}) {one.name} {paint(RED, '<failing>')}"
     if not one.ok:
@@ -133,7 +133,7 @@ def _instance(one: Shown, paint: Paint, now: float) -> str:
     return f"{paint(GREEN, head.pid)} {one.name} {age} {_figures(one.heads, paint)}"
 
 
-def _sums(instances: Iterable[Shown], paint: Paint) -> str:
+def _sums(instances: Iterable[RunningInstance], paint: Paint) -> str:
     return _figures([head for one in instances for head in one.heads], paint)
 
 
@@ -172,7 +172,7 @@ def json_document(trees: Iterable[Tree]) -> dict[str, object]:
     }
 
 
-def _child(one: Shown) -> dict[str, object]:
+def _child(one: RunningInstance) -> dict[str, object]:
     processes = [{name: getattr(head, name) for name in Usage.__dataclass_fields__} for head in one.heads]
     return {
         "name": str(one.name),
@@ -200,7 +200,7 @@ def table(trees: Iterable[Tree], earlier: Mapping[int, int], passed_s: float) ->
     return lines, ticks
 
 
-def _common_unit(instances: Iterable[Shown]) -> tuple[str, int]:
+def _common_unit(instances: Iterable[RunningInstance]) -> tuple[str, int]:
     largest = max((sum(h.mem_rss + h.mem_swap for h in one.heads) for one in instances), default=0)
     return next(((unit, factor) for unit, factor in UNITS if largest >= factor), ("B", 1))
 

@@ -37,7 +37,7 @@ class Usage:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Shown:
+class RunningInstance:
     """One instance or command; heads are the direct children of init with all below them, but for its helpers."""
 
     name: InstanceName
@@ -57,7 +57,7 @@ class Tree:
 
     pid: int | None
     config: str
-    instances: tuple[Shown, ...]
+    instances: tuple[RunningInstance, ...]
 
 
 def scan(only: Path | None) -> list[Tree]:
@@ -130,10 +130,10 @@ def _lives(record: Record, boot_id: str) -> bool:
         return False
 
 
-def _shown(record: Record, states: dict[str, str], booted_at: int) -> Shown:
+def _shown(record: Record, states: dict[str, str], booted_at: int) -> RunningInstance:
     assert record.init_pid is not None
     heads = (usage(pid, booted_at) for pid in process.children(record.init_pid) if not _is_helper(pid))
-    return Shown(
+    return RunningInstance(
         name=InstanceName.parse(record.name),
         init_pid=record.init_pid,
         main_pid=find_main_process(record.init_pid),  # with `restart-process-only` another one than was recorded

@@ -13,7 +13,7 @@ from pathlib import Path
 from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
 from manor.kernel.files import write_whole
-from manor.lithos.commands.options import guarded, is_verbose, parser, require_sandbox
+from manor.lithos.commands.options import is_verbose, parser, require_sandbox, run_reporting_errors
 from manor.lithos.errors import LithosError
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.instance.host import require_root
@@ -27,7 +27,7 @@ PROGRAM = "lithos_switch"
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    return guarded(PROGRAM, lambda: run(options))
+    return run_reporting_errors(PROGRAM, lambda: run(options))
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:

@@ -23,7 +23,7 @@ _TIOCSPTLCK: Final = 0x4004_5431  # asm-generic/ioctls.h
 _TIOCGPTPEER: Final = 0x5441
 
 
-def ask(files: Path, command: Sequence[str], variables: Sequence[str], stdio: Sequence[int]) -> socket.socket:
+def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], stdio: Sequence[int]) -> socket.socket:
     """Have init run it. The connection says the status when it has ended; who closes it, or says more, kills it.
 
     files: the container's directory. Raises OSError: BlockingIOError when too many have asked.
@@ -58,13 +58,13 @@ def run_inside(files: Path, init_pid: int, owner: int, command: Sequence[str], v
         owner: the uid of the main process on the host.
     """
     if not all(os.isatty(fd) for fd in (0, 1)):
-        with ask(files, command, variables, (0, 1, 2)) as connection:
+        with request_exec(files, command, variables, (0, 1, 2)) as connection:
             return asyncio.run(_wait(connection, lambda: None))
     master, slave = _terminal_inside(init_pid, owner)
     before = termios.tcgetattr(0)
     try:
         _copy_size(master)
-        with ask(files, command, variables, (slave, slave, slave)) as connection:
+        with request_exec(files, command, variables, (slave, slave, slave)) as connection:
             os.close(slave)
             tty.setraw(0, termios.TCSADRAIN)  # what is typed already is for the program
             status = asyncio.run(_wait(connection, lambda: _relay(master)))

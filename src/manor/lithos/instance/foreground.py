@@ -15,16 +15,16 @@ from manor.container.terminal import SharedTerminal
 from manor.kernel import pidfds, process
 from manor.lithos.formats.state import Ending, finished, read_life
 
-PASSED_ON: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-DEADLY: Final = (signal.SIGINT, signal.SIGTERM)
+FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+TERMINATING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def hold_signals() -> None:
     """Before a container is started: what comes now must neither kill us nor get lost, but wait."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, {*PASSED_ON, signal.SIGTTOU})
+    signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED_SIGNALS, signal.SIGTTOU})
 
 
-async def wait_in_front(
+async def wait_in_foreground(
     container: Container, life: Path, kill_timeout_s: float, terminal: SharedTerminal | None, late: Callable[[], None]
 ) -> Ending:
     """How it ended. Signals are passed on meanwhile; after a deadly one the kill timeout runs, then `late`."""
@@ -42,7 +42,7 @@ async def wait_in_front(
 
     def pass_on(number: signal.Signals) -> None:
         send(number)
-        if number in DEADLY and not timers:
+        if number in TERMINATING_SIGNALS and not timers:
             timers.append(loop.call_later(kill_timeout_s, kill))
 
     def follow(shared: SharedTerminal) -> None:
@@ -52,9 +52,9 @@ async def wait_in_front(
     loop.add_reader(container.pidfd, ended.set)
     if terminal is not None:
         loop.add_reader(container.report, follow, terminal)
-    for number in PASSED_ON:
+    for number in FORWARDED_SIGNALS:
         loop.add_signal_handler(number, pass_on, number)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
     try:
         await ended.wait()
     finally:

@@ -15,11 +15,11 @@ from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.container import HttpProbe
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, ask
+from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, request_exec
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.plan import environment
 
-PLACES_OF_SANDBOX: Final = 2  # for `exec` and `file`: what hangs delays its own sandbox only
+CONCURRENT_PROBES_PER_SANDBOX: Final = 2  # for `exec` and `file`: what hangs delays its own sandbox only
 LOOPBACK: Final = "127.0.0.1"
 TCP_TABLES: Final = ("tcp", "tcp6")
 TCP_ESTABLISHED: Final = "01"
@@ -54,7 +54,7 @@ class Prober:
 
     async def _run_with_place(self, asked: RunProbe) -> ProbeDone:
         probe, container_id = asked.probe.probe, asked.record.id
-        place = self._places.setdefault(asked.instance.name.sandbox, asyncio.Semaphore(PLACES_OF_SANDBOX))
+        place = self._places.setdefault(asked.instance.name.sandbox, asyncio.Semaphore(CONCURRENT_PROBES_PER_SANDBOX))
         try:
             async with asyncio.timeout(probe.timeout):
                 await place.acquire()
@@ -89,7 +89,7 @@ class Prober:
             try:
                 variables = environment(asked.instance, term="dumb", secrets={})
                 files = self._host.places.files_of(asked.record.id)
-                connection = opened.enter_context(ask(files, command, variables, (empty, output, output)))
+                connection = opened.enter_context(request_exec(files, command, variables, (empty, output, output)))
             except OSError as error:
                 return error.strerror
             finally:

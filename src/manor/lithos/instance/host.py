@@ -61,7 +61,7 @@ def prepare(config: MasterConfig, places: Places) -> Host:
         raise Fatal(f"{error.strerror}; mount the cgroups") from error
     _allow_open_files()
     _make_directories(places)
-    with held(places):
+    with host_lock(places):
         _make_devices(places)
     return host
 
@@ -130,7 +130,7 @@ def is_on_tmpfs(path: Path) -> bool:
 
 
 @contextlib.contextmanager
-def held(places: Places) -> Iterator[None]:
+def host_lock(places: Places) -> Iterator[None]:
     """One process at a time makes or removes what is shared: a lithos_cmd may begin while a master ends.
 
     The lock is on a directory that nobody else can open: who can open a file can lock it, and keep us waiting for ever.
@@ -175,7 +175,7 @@ def _make_devices(places: Places) -> None:
 def take_down(host: Host) -> bool:
     """Remove what all containers share; False, and nothing done, while a lithos_cmd uses it."""
     places = host.places
-    with held(places):
+    with host_lock(places):
         left = list(places.records.iterdir())
         if not all(path.name.startswith(UNFINISHED) for path in left):
             return False

@@ -105,16 +105,16 @@ def start(request: Request, host: Host) -> Started:
             launching = True
             container = launch_container(container_plan(instance, prepared), stdio, around)
     except OSError as error:
-        end_all(record, host)
+        kill_leftovers(record, host)
         reason = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error)
         raise (LaunchFailed if launching else StartRefused)(reason) from error
     except BaseException:
-        end_all(record, host)
+        kill_leftovers(record, host)
         raise
     return Started(with_pids(record, container.pid), container, lacking)
 
 
-def end_all(record: Record, host: Host) -> None:
+def kill_leftovers(record: Record, host: Host) -> None:
     """Kill what a start that failed has left; mostly there is nothing."""
     with contextlib.suppress(OSError):
         cgroups.kill_all(record.cgroup or host.cgroup_path(InstanceName.parse(record.name).cgroup), at=host.layout)

@@ -27,7 +27,7 @@ LIFE_EVERY_S: Final = 0.1
 
 
 @dataclass(slots=True)
-class _Kept:
+class _WatchedLog:
     """The log of one container that runs."""
 
     log: Path
@@ -38,7 +38,7 @@ class _Kept:
     timer: asyncio.TimerHandle | None = None
 
 
-class FileKeeper:
+class FileWatcher:
     """The files of all containers that run. spawn: begins work that may take long, by container id."""
 
     def __init__(self, layout: cgroups.Layout, spawn: Callable[[str, Coroutine[Any, Any, None]], None]) -> None:
@@ -47,7 +47,7 @@ class FileKeeper:
         self._watches: inotify.Watches | None = None
         self._told = False
         self._by_watch: dict[int, Callable[[], None]] = {}
-        self._logs: dict[str, _Kept] = {}
+        self._logs: dict[str, _WatchedLog] = {}
         self._lives: dict[str, int | asyncio.TimerHandle] = {}
 
     def begin(self, record: Record, limits: SandboxConfig, life: Path, life_changed: Callable[[], None]) -> None:
@@ -55,7 +55,7 @@ class FileKeeper:
         if record.restart_process_only:
             self._watch_life(record.id, life, life_changed)
         if record.output not in (None, JOURNAL):
-            kept = self._logs[record.id] = _Kept(Path(str(record.output)), limits, record.cgroup)
+            kept = self._logs[record.id] = _WatchedLog(Path(str(record.output)), limits, record.cgroup)
             self._look(record.id, kept)
 
     def end(self, container_id: str) -> None:
@@ -122,7 +122,7 @@ class FileKeeper:
         watch = self._watch(life, inotify.MODIFY | inotify.ONESHOT, fired)
         self._lives[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
 
-    def _look(self, container_id: str, kept: _Kept) -> None:
+    def _look(self, container_id: str, kept: _WatchedLog) -> None:
         """Note the time if it has grown, and look again; else wait until it does."""
         if kept.watch is not None:
             self._by_watch.pop(kept.watch, None)  # it has fired, and is gone
@@ -137,14 +137,14 @@ class FileKeeper:
             self._forget(kept.watch)
             self._look(container_id, kept)
 
-    def _look_again(self, container_id: str, kept: _Kept) -> None:
+    def _look_again(self, container_id: str, kept: _WatchedLog) -> None:
         kept.timer = None
         if is_large(kept.log, kept.limits.output_size):
             self._spawn(container_id, self._rotate(container_id, kept))
         else:
             self._look(container_id, kept)
 
-    async def _rotate(self, container_id: str, kept: _Kept) -> None:
+    async def _rotate(self, container_id: str, kept: _WatchedLog) -> None:
         stop = partial(cgroups.freeze, kept.cgroup, at=self._layout)
         go_on = partial(cgroups.thaw, kept.cgroup, at=self._layout)
         try:
@@ -157,7 +157,7 @@ class FileKeeper:
         if self._logs.get(container_id) is kept:
             kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
 
-    def _note(self, kept: _Kept) -> bool:
+    def _note(self, kept: _WatchedLog) -> bool:
         """True if the log has changed since it was last looked at."""
         if self._length(kept) == kept.noted:
             return False
@@ -169,7 +169,7 @@ class FileKeeper:
         return True
 
     @staticmethod
-    def _length(kept: _Kept) -> int:
+    def _length(kept: _WatchedLog) -> int:
         try:
             return kept.log.stat().st_size
         except OSError:

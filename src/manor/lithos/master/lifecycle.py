@@ -22,7 +22,7 @@ from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read
 from manor.lithos.instance.host import Host, is_on_tmpfs, join_group, leave_group, prepare, require_root, take_down
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.sockets import SharedSockets
-from manor.lithos.instance.start import end_all, is_alive, with_pids
+from manor.lithos.instance.start import is_alive, kill_leftovers, with_pids
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import PROCESS_NAME, read_master_config
 from manor.lithos.master.lock import MasterLock
@@ -31,10 +31,10 @@ from manor.lithos.master.publish import Metrics, append_config
 from manor.lithos.validation.machine_config import Configured, read_configured, wanted
 from manor.lithos.validation.report import find_programs
 from manor.lithos.validation.resolve import has_secrets
-from manor.lithos.validation.results import Wanted
+from manor.lithos.validation.results import DesiredState
 
 
-class Life:
+class MasterProcess:
     """Made, then `live`; if that says so, `prepare_execution` and execute the program again."""
 
     def __init__(self, config: MasterConfig, places: Places, *, log_stderr: bool, log_level: str | None) -> None:
@@ -63,7 +63,7 @@ class Life:
         """Supervise; False after a clean stop, True when the process is to execute itself again."""
         host = self._host
         configured = read_configured(self._places)
-        _tell(configured, self._places)
+        _log_problems(configured, self._places)
         for address in self._sockets.find_inherited():
             log.info("Inherited the socket %s", address)
         self._notices.find_inherited()
@@ -174,7 +174,7 @@ class Life:
                 is_alive(*one)
                 for one in ((record.init_pid, record.init_start_time), (record.owner_pid, record.owner_start_time))
             ):
-                end_all(record, self._host)
+                kill_leftovers(record, self._host)
                 yield msgspec.structs.replace(record, state="ended")
 
     def _groups(self) -> set[str]:
@@ -182,7 +182,7 @@ class Life:
         above = (hierarchy / self._host.config.cgroup_name for hierarchy in self._host.layout.hierarchies)
         return {path.name for directory in above for path in directory.glob("*:*.scope")}
 
-    def _clear_groups(self, groups: set[str], aims: Wanted) -> None:
+    def _clear_groups(self, groups: set[str], aims: DesiredState) -> None:
         """Kill what runs in a group of no container. The group stays while its instance is configured."""
         records = RecordStore(self._places.records).read_all()[0]
         groups -= {InstanceName.parse(record.name).cgroup for record in records}
@@ -202,7 +202,7 @@ def _has_bridge(configured: Configured) -> bool:
     return any(document is not None and document.value.network == "bridged" for document in documents)
 
 
-def _tell(configured: Configured, places: Places) -> None:
+def _log_problems(configured: Configured, places: Places) -> None:
     """Every problem once per life of the master, and the processes files into their history."""
     if configured.error is not None:
         log.error("%s; nothing is started or stopped", configured.error)

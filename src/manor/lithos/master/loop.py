@@ -32,14 +32,14 @@ from manor.lithos.instance.host import Host
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.sockets import SharedSockets, open_listening
-from manor.lithos.instance.start import Request, Started, end_all, find_main_process, is_alive, remove, start
+from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, kill_leftovers, remove, start
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
-from manor.lithos.master.file_watcher import FileKeeper
+from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.master.publish import Metrics, StatusPublisher
 from manor.lithos.master.threads import in_thread
 from manor.lithos.supervisor import Supervisor
-from manor.lithos.validation.results import Instance, Wanted
+from manor.lithos.validation.results import DesiredState, Instance
 
 STARTS_AT_ONCE_MAX: Final = 8
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
@@ -63,7 +63,7 @@ class Master:
     def __init__(
         self,
         host: Host,
-        wanted: Wanted,
+        wanted: DesiredState,
         *,
         metrics: Metrics,
         sockets: SharedSockets,
@@ -101,7 +101,7 @@ class Master:
         self._launching: set[asyncio.Future[Any]] = set()
         self._removing: dict[str, asyncio.Lock] = {}  # by sandbox
         self._late: dict[str, asyncio.Future[Started]] = {}  # starts that hang, by container
-        self._told_lacking: set[str] = set()
+        self._reported_lacking: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._restart_wanted = False
@@ -114,7 +114,7 @@ class Master:
         """
         loop = asyncio.get_running_loop()
         self._ended = asyncio.Event()
-        self._files = FileKeeper(self._host.layout, self._spawn)
+        self._files = FileWatcher(self._host.layout, self._spawn)
         self._prober = Prober(self._host, in_thread)
         for number in STOP_SIGNALS:
             loop.add_signal_handler(number, self._stop)
@@ -126,7 +126,7 @@ class Master:
             try:
                 self._adopt(record)
             except Exception as error:
-                self._trouble(record.id, error)
+                self._report_error(record.id, error)
         self._all_known = True
         self._metrics.count_start()
         self._advance()
@@ -198,7 +198,7 @@ class Master:
         try:
             self._perform(self._supervisor.receive(event, process.boottime()))
         except Exception as error:
-            self._trouble(getattr(event, "id", ""), error)
+            self._report_error(getattr(event, "id", ""), error)
         self._advance()
 
     def _advance(self) -> None:
@@ -212,7 +212,7 @@ class Master:
                 log.info("Closed the socket %s", address)
             self._status.touch()
         except Exception as error:
-            self._trouble("", error)
+            self._report_error("", error)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -233,7 +233,7 @@ class Master:
                 self._perform_one(action)
             except Exception as error:
                 record = getattr(action, "record", None)
-                self._trouble(record.id if record is not None else getattr(action, "id", ""), error)
+                self._report_error(record.id if record is not None else getattr(action, "id", ""), error)
 
     def _perform_one(self, action: e.Action) -> None:
         match action:
@@ -254,7 +254,7 @@ class Master:
                     in_thread(partial(self._notices.close, record.id))  # see `_hear`
             case e.RunProbe():
                 self._spawn(action.record.id, self._probe(action))
-            case e.Say(level, text):
+            case e.Log(level, text):
                 log.log(LEVELS[level], text)
             case e.WriteOutput(record, text):
                 try:
@@ -273,16 +273,16 @@ class Master:
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                self._trouble(container_id, error)
+                self._report_error(container_id, error)
 
         task.add_done_callback(done)
 
-    def _trouble(self, container_id: str, error: BaseException) -> None:
+    def _report_error(self, container_id: str, error: BaseException) -> None:
         """An error where none should be: told, and over."""
-        text = in_words(error)
+        text = describe_error(error)
         log.error("%s: %s: %s", container_id or "lithos_tree", type(error).__name__, text, exc_info=error)
         with contextlib.suppress(Exception):
-            self._perform(self._supervisor.receive(e.Troubled(container_id, text), process.boottime()))
+            self._perform(self._supervisor.receive(e.InternalError(container_id, text), process.boottime()))
 
     # --- containers ---------------------------------------------------------------------------------------------------
 
@@ -297,7 +297,7 @@ class Master:
             for address in self._sockets.recover(record):
                 log.info('Recovered the socket %s from "%s"', address, record.name)
         except Exception as error:
-            self._trouble(record.id, error)
+            self._report_error(record.id, error)
         if record.init_pid is None:
             self._spawn(record.id, self._give_up(record))
         elif (pidfd := open_if_alive(record)) is not None:
@@ -310,7 +310,7 @@ class Master:
 
     async def _give_up(self, record: Record) -> None:
         """Its master died while it was started."""
-        await in_thread(partial(end_all, record, self._host))
+        await in_thread(partial(kill_leftovers, record, self._host))
         self._feed(e.NotLaunched(record.id, "its master died while it was started", refused=False))
 
     async def _launch(self, instance: Instance, record: Record) -> None:
@@ -331,7 +331,7 @@ class Master:
             await asyncio.wait({started}, timeout=START_WITHIN_S)
             if not started.done():
                 self._late[record.id] = started
-                started.add_done_callback(self._came_too_late)
+                started.add_done_callback(self._kill_late_start)
                 raise LaunchFailed(f"it hangs: not started within {START_WITHIN_S:g} s")
             result = started.result()
         except Exception as error:
@@ -344,8 +344,8 @@ class Master:
                     os.close(open_log(str(record.output), record.name, instance.limits, instance.identity.on_host))
             self._feed(e.NotLaunched(record.id, text, refused=not isinstance(error, LaunchFailed)))
         else:
-            for name in sorted(set(result.lacking) - self._told_lacking):
-                self._told_lacking.add(name)
+            for name in sorted(set(result.lacking) - self._reported_lacking):
+                self._reported_lacking.add(name)
                 log.warning("the control groups of this machine cannot hold `%s`; it has no effect", name)
             self._watch(result.record, result.container.pidfd)
             self._feed(e.Launched(result.record))
@@ -357,7 +357,7 @@ class Master:
             self._reap()
 
     @staticmethod
-    def _came_too_late(started: asyncio.Future[Started]) -> None:
+    def _kill_late_start(started: asyncio.Future[Started]) -> None:
         if not started.cancelled() and started.exception() is None:
             with contextlib.suppress(ProcessLookupError):
                 send_signal(started.result().container.pidfd, signal.SIGKILL)
@@ -415,7 +415,7 @@ class Master:
                     await in_thread(partial(remove, record, self._host, retired=retired))
                 break
             except Exception as error:
-                log.error("Cannot remove what %s has left: %s", record.id, in_words(error))
+                log.error("Cannot remove what %s has left: %s", record.id, describe_error(error))
                 if self._supervisor.stopping:
                     break  # the next master tries again
                 await asyncio.sleep(REMOVE_AGAIN_S)
@@ -459,9 +459,9 @@ class Master:
 
     def _notified(self, container_id: str, descriptor: int) -> None:
         asyncio.get_running_loop().remove_reader(descriptor)
-        self._spawn(container_id, self._hear(container_id, descriptor))
+        self._spawn(container_id, self._read_notifications(container_id, descriptor))
 
-    async def _hear(self, container_id: str, descriptor: int) -> None:
+    async def _read_notifications(self, container_id: str, descriptor: int) -> None:
         """Look, then look away for a while: who sends without pause waits in the kernel.
 
         In a thread: descriptors may come with a message, and nobody knows how long it takes to close them.
@@ -473,7 +473,7 @@ class Master:
             asyncio.get_running_loop().add_reader(descriptor, self._notified, container_id, descriptor)
 
 
-def in_words(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     return f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else str(error)
 
 

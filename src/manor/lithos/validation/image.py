@@ -16,7 +16,7 @@ from manor.container.launch import open_source
 from manor.kernel.rooted_paths import open_inside, stat_inside
 from manor.lithos.formats.container import Persistent, Readonly, Statedir, Tmpfs, reserved_place
 from manor.lithos.formats.field_types import normal
-from manor.lithos.validation.results import Finding, HostPart, Instance, PlannedVolume, container
+from manor.lithos.validation.results import Finding, HostPath, Instance, PlannedVolume, container
 from manor.lithos.validation.volumes import volume_above
 
 NEEDED_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
@@ -121,7 +121,7 @@ def _is_own_directory(image: Path, path: str) -> bool:
         os.close(fd)
 
 
-def _is_in(host: HostPart, beneath: str) -> bool:
+def _is_in(host: HostPath, beneath: str) -> bool:
     """Is there a directory below a volume's own, on a way without links?"""
     try:
         fd = open_source((host.base, f"{host.beneath}/{beneath}"))

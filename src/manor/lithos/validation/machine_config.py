@@ -18,8 +18,8 @@ from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, entry_of_instance
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record
-from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, settle
-from manor.lithos.validation.results import Broken, Finding, In, Instance, Wanted
+from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, resolve_instance
+from manor.lithos.validation.results import Broken, DesiredState, Finding, Instance, SourceFile
 
 
 @dataclass(slots=True)
@@ -137,11 +137,11 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
         return configured
     for index in range(1 if is_command else entry.instances):
         name = InstanceName(sandbox.name, name.process, index)
-        instance, findings = settle(name, entry, limits, configured.container.value, image)
+        instance, findings = resolve_instance(name, entry, limits, configured.container.value, image)
         if index == 0 or instance is None:
             for finding in findings:
                 target = configured.warnings if finding.warning else configured.errors
-                if (found := positioned(finding, sandbox, configured)) not in target:
+                if (found := locate_finding(finding, sandbox, configured)) not in target:
                     target.append(found)
         if instance is None:
             break
@@ -149,15 +149,15 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
     return configured
 
 
-def positioned(finding: Finding, sandbox: ConfiguredSandbox, entry: ConfiguredEntry) -> Problem:
+def locate_finding(finding: Finding, sandbox: ConfiguredSandbox, entry: ConfiguredEntry) -> Problem:
     """A finding at its place; one about a container config also says which entry it is about."""
     document: Document[SandboxConfig] | Document[ProcessesConfig] | Document[ContainerConfig] | None = {
-        In.SANDBOX: sandbox.document,
-        In.PROCESSES: sandbox.processes,
-        In.CONTAINER: entry.container,
+        SourceFile.SANDBOX: sandbox.document,
+        SourceFile.PROCESSES: sandbox.processes,
+        SourceFile.CONTAINER: entry.container,
     }[finding.file]
     assert document is not None
-    text = finding.text if finding.file is In.PROCESSES else f"{finding.text} (for `{entry.name.entry}`)"
+    text = finding.text if finding.file is SourceFile.PROCESSES else f"{finding.text} (for `{entry.name.entry}`)"
     return document.problem(finding.path, text)
 
 
@@ -238,10 +238,10 @@ def cycle_through(start: str, waits: Mapping[str, Sequence[str]]) -> list[str]:
 # --- for the supervisor -----------------------------------------------------------------------------------------------
 
 
-def wanted(configured: Configured, records: Iterable[Record]) -> Wanted:
+def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
     """What errors stop and what they leave alone: nothing that runs is ever stopped by an error in a file."""
     if configured.error is not None:
-        return Wanted(kept=None)
+        return DesiredState(kept=None)
     instances: dict[str, Instance] = {}
     broken: dict[str, Broken] = {}
     kept = set()
@@ -257,7 +257,7 @@ def wanted(configured: Configured, records: Iterable[Record]) -> Wanted:
                 for index in range(entry.entry.instances):
                     name = InstanceName(sandbox.name, entry.name.process, index)
                     broken[str(name)] = Broken(entry.entry.image, entry.entry.config, str(entry.errors[0]))
-    return Wanted(instances=instances, broken=broken, kept=frozenset(kept))
+    return DesiredState(instances=instances, broken=broken, kept=frozenset(kept))
 
 
 def _by_records(sandbox: str, limits: SandboxConfig, records: Iterable[Record]) -> Iterator[tuple[str, Instance]]:
@@ -271,7 +271,9 @@ def _by_records(sandbox: str, limits: SandboxConfig, records: Iterable[Record]) 
             if image_name_problem(entry.image, limits.image_dir_levels) is not None:
                 continue
             image = Path(limits.image_dir, entry.image)
-            instance, _ = settle(name, entry, limits, process_config.read_container(image, entry.config).value, image)
+            instance, _ = resolve_instance(
+                name, entry, limits, process_config.read_container(image, entry.config).value, image
+            )
         except (ValueError, ConfigError):
             continue  # it runs on like the rest of its sandbox, and is not started again
         if instance is not None:

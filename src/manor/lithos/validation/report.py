@@ -19,10 +19,10 @@ from manor.lithos.validation.machine_config import (
     Alternate,
     ConfiguredEntry,
     ConfiguredSandbox,
-    positioned,
+    locate_finding,
     read_configured,
 )
-from manor.lithos.validation.resolve import own_findings
+from manor.lithos.validation.resolve import standalone_findings
 from manor.lithos.validation.results import Finding, sandbox
 from manor.lithos.validation.secrets import secret_findings
 
@@ -122,7 +122,7 @@ def _host_problems(one: ConfiguredSandbox, entry: ConfiguredEntry) -> Iterator[t
             secret_findings(instance.container, instance.limits),
         ):
             for finding in findings:
-                yield positioned(finding, one, entry), finding.warning
+                yield locate_finding(finding, one, entry), finding.warning
 
 
 def check_container_file(path: Path) -> tuple[list[str], list[str]]:
@@ -133,6 +133,6 @@ def check_container_file(path: Path) -> tuple[list[str], list[str]]:
         document = process_config.load_container_file(path, warn=warnings.append)
     except ConfigError as error:
         return [str(problem) for problem in error.problems], [str(problem) for problem in warnings]
-    for finding in own_findings(document.value):
+    for finding in standalone_findings(document.value):
         (warnings if finding.warning else problems).append(document.problem(finding.path, finding.text))
     return [str(problem) for problem in problems], [str(problem) for problem in warnings]

@@ -25,13 +25,13 @@ from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation import variables
 from manor.lithos.validation.ports import descriptor_findings, is_port, ports
-from manor.lithos.validation.results import Finding, Identity, Instance, Port, SettledProbe, container, sandbox
+from manor.lithos.validation.results import Finding, Identity, Instance, Port, ResolvedProbe, container, sandbox
 from manor.lithos.validation.volumes import planned_volumes
 
 DEFAULT_INTERVAL_S: Final = {"readiness": 1.0, "health": 5.0}
 
 
-def settle(
+def resolve_instance(
     name: InstanceName, entry: ProcessEntry, limits: SandboxConfig, config: ContainerConfig, image: Path
 ) -> tuple[Instance | None, list[Finding]]:
     """One instance, with warnings; or None, with at least one error."""
@@ -40,7 +40,7 @@ def settle(
     findings = [
         *_kind_findings(entry, config),
         *variables.value_findings(config, entry.variables, entry_name),
-        *own_findings(config),
+        *standalone_findings(config),
         *_secret_findings(config, limits),
     ]
     who, who_findings = identity(config, limits)
@@ -65,8 +65,8 @@ def settle(
         pid_variables=tuple(key for key, text in config.environ.items() if variables.is_pid(text)),
         ports=port_list,
         volumes=volumes,
-        readiness=_settled_probe("readiness", config.readiness, fill_in),
-        health=_settled_probe("health", config.health, fill_in),
+        readiness=_resolve_probe("readiness", config.readiness, fill_in),
+        health=_resolve_probe("health", config.health, fill_in),
         after=tuple(full_name(name.sandbox, reference) for reference in entry.after),
     )
     return made, findings
@@ -77,7 +77,7 @@ def full_name(sandbox_name: str, reference: str) -> str:
     return reference if "/" in reference else f"{sandbox_name}/{reference}"
 
 
-def own_findings(config: ContainerConfig) -> list[Finding]:
+def standalone_findings(config: ContainerConfig) -> list[Finding]:
     """What a container config says wrong by itself, whoever uses it: `lithos_check --check-container` shows these."""
     return [*variables.reference_findings(config), *descriptor_findings(config), *_option_findings(config)]
 
@@ -190,8 +190,8 @@ def _probe_findings(
             yield container(path, f"port {text} is shared by {entry.instances} instances, any may answer; use `notify`")
 
 
-def _settled_probe(option: str, probe: Probe | None, fill_in: Callable[[str], str]) -> SettledProbe | None:
+def _resolve_probe(option: str, probe: Probe | None, fill_in: Callable[[str], str]) -> ResolvedProbe | None:
     if probe is None:
         return None
     port = None if probe.port is None else int(fill_in(probe.port))
-    return SettledProbe(probe=probe, port=port, interval_s=probe.interval or DEFAULT_INTERVAL_S[option])
+    return ResolvedProbe(probe=probe, port=port, interval_s=probe.interval or DEFAULT_INTERVAL_S[option])

@@ -18,7 +18,7 @@ from manor.lithos.formats.sandbox import SandboxConfig
 # --- findings ---------------------------------------------------------------------------------------------------------
 
 
-class In(Enum):
+class SourceFile(Enum):
     """The file a finding points into."""
 
     SANDBOX = "sandbox"
@@ -30,22 +30,22 @@ class In(Enum):
 class Finding:
     """An error, or with `warning` something a person should know."""
 
-    file: In
+    file: SourceFile
     path: OptionPath
     text: str
     warning: bool = False
 
 
 def container(path: OptionPath | str, text: str, *, warning: bool = False) -> Finding:
-    return Finding(In.CONTAINER, (path,) if isinstance(path, str) else path, text, warning)
+    return Finding(SourceFile.CONTAINER, (path,) if isinstance(path, str) else path, text, warning)
 
 
 def processes(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
-    return Finding(In.PROCESSES, path, text, warning)
+    return Finding(SourceFile.PROCESSES, path, text, warning)
 
 
 def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
-    return Finding(In.SANDBOX, path, text, warning)
+    return Finding(SourceFile.SANDBOX, path, text, warning)
 
 
 # --- instances --------------------------------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ class Port:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HostPart:
+class HostPath:
     """`beneath` is looked up below `base` without following any symbolic link."""
 
     base: str
@@ -117,12 +117,12 @@ class PlannedVolume:
 
     mount_point: str
     volume: Volume
-    host: HostPart | None = None
+    host: HostPath | None = None
     owner: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SettledProbe:
+class ResolvedProbe:
     """A probe with its variables filled in. port is for tcp and http."""
 
     probe: Probe
@@ -151,8 +151,8 @@ class Instance:
     pid_variables: tuple[str, ...]
     ports: tuple[Port, ...]
     volumes: tuple[PlannedVolume, ...]
-    readiness: SettledProbe | None
-    health: SettledProbe | None
+    readiness: ResolvedProbe | None
+    health: ResolvedProbe | None
     after: tuple[str, ...]
 
 
@@ -174,7 +174,7 @@ class Broken:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
+class DesiredState:
     """What should run on this machine, as the files say at one moment.
 
     Attributes:

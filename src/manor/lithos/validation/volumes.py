@@ -12,7 +12,7 @@ from manor.kernel.id_map import IdNotMapped, to_outside
 from manor.lithos.formats.container import ContainerConfig, Persistent, Readonly, Statedir, Volume
 from manor.lithos.formats.field_types import is_below, normal
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.validation.results import Finding, HostPart, Identity, PlannedVolume, container
+from manor.lithos.validation.results import Finding, HostPath, Identity, PlannedVolume, container
 
 
 def planned_volumes(
@@ -39,7 +39,7 @@ def planned_volumes(
     return tuple(planned), findings
 
 
-def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPart | None:
+def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPath | None:
     """Where the host has what a volume shows; None when the sandbox does not offer it."""
     tables = [limits.writable_paths]
     if isinstance(volume, Readonly):
@@ -50,15 +50,15 @@ def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPart 
     return None
 
 
-def _below_what_is_writable(part: HostPart, limits: SandboxConfig) -> HostPart:
+def _below_what_is_writable(part: HostPath, limits: SandboxConfig) -> HostPath:
     """A directory that lies in another one which processes write to may be a link by now: no link is followed there."""
     path = normal(part.base)
     above = [base for base in map(normal, limits.writable_paths.values()) if is_below(path, base)]
     base = min(above, key=len, default=path)
-    return HostPart(base=base, beneath=f"{path.removeprefix(base)}/{part.beneath}".strip("/"))
+    return HostPath(base=base, beneath=f"{path.removeprefix(base)}/{part.beneath}".strip("/"))
 
 
-def _longest_prefix(table: Mapping[str, str], path: str) -> HostPart | None:
+def _longest_prefix(table: Mapping[str, str], path: str) -> HostPath | None:
     best: tuple[str, str] | None = None
     for key, base in table.items():
         prefix = normal(key)
@@ -66,7 +66,7 @@ def _longest_prefix(table: Mapping[str, str], path: str) -> HostPart | None:
             best = (prefix, base)
     if best is None:
         return None
-    return HostPart(base=best[1], beneath=path.removeprefix(best[0]).strip("/"))
+    return HostPath(base=best[1], beneath=path.removeprefix(best[0]).strip("/"))
 
 
 def volume_above(planned: tuple[PlannedVolume, ...], path: str, *, or_at: bool = False) -> PlannedVolume | None:
