@@ -269,8 +269,6 @@ NAMES: Final[dict[str, str]] = {
     "vagga.warm_start.runner:forget_signals": "unblock_signals",
     "vagga.warm_start.runner:hand_over": "exec_runner",
     "vagga.warm_start.runner:hold": "lock_in_use",
-    "lithos.master.publish:NOTIFY_WITHIN_S": "kernel.sd_notify:NOTIFY_WITHIN_S",
-    "kernel.threads:know_structs": "preload_msgspec_types",
     "lithos.validation.resolve:settle": "resolve_instance",
     "lithos.validation.resolve:own_findings": "standalone_findings",
     "lithos.validation.results:SettledProbe": "ResolvedProbe",

@@ -88,6 +88,25 @@ class Parsed:
         value = next((value for key, value in entries if option_name(key.text) == option_name(name)), None)
         return (value.text, value.at) if isinstance(value, Scalar) and not value.null else None
 
+    def inherit(self, base: Parsed, merged: tuple[str, ...]) -> None:
+        """Take the top-level options that this file lacks from `base`. The mappings named in `merged` merge by key."""
+        self._report.problems.extend(base._report.problems)
+        if not isinstance(base.root, Mapping) or not isinstance(self.root, Mapping):
+            self._report.error(base.root.at, "a base file must be a mapping of options")
+            return
+        inherited = {option_name(key.text): (key, value) for key, value in base.root.entries}
+        entries = []
+        for key, value in self.root.entries:
+            _, below = inherited.pop(option_name(key.text), (None, None))
+            if option_name(key.text) in merged and isinstance(value, Mapping) and isinstance(below, Mapping):
+                own = {name.text for name, _ in value.entries}
+                both = [*value.entries, *(entry for entry in below.entries if entry[0].text not in own)]
+                value = Mapping(value.file, value.line, value.column, value.tag, both)
+            entries.append((key, value))
+        root = Mapping(self.root.file, self.root.line, self.root.column, self.root.tag, [*entries, *inherited.values()])
+        root.own = self.root.own
+        self.root = root
+
     def load(self, into: type[T]) -> Document[T]:
         """Read it as a struct.
 

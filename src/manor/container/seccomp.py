@@ -6,20 +6,25 @@ Source: seccomp.h of libseccomp 2.5; OCI runtime specification 1.0.2, config-lin
 
 from __future__ import annotations
 
+import codecs
 import ctypes
 import errno
 import functools
 import hashlib
 import os
 import platform
+import re
 import termios
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.files import read_at_most
 from manor.kernel.files import write_whole
+from manor.kernel.process import kernel_version
 
 _ACTIONS: Final = {
     "SCMP_ACT_KILL": 0x00000000, "SCMP_ACT_KILL_THREAD": 0x00000000, "SCMP_ACT_KILL_PROCESS": 0x80000000,
@@ -33,6 +38,10 @@ _OPERATIONS: Final = {
 _OPTIMIZE: Final = 8  # SCMP_FLTATR_CTL_OPTIMIZE; 2 makes a tree of the calls instead of a list
 _UNKNOWN_CALL: Final = -1  # __NR_SCMP_ERROR
 _SIZE_MAX: Final = 1 << 20
+_INSTRUCTIONS_MAX: Final = 4096  # BPF_MAXINSNS, of 8 bytes each
+_DOCKER_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+
+_Errno = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]  # higher bits would change the action
 
 TIOCLINUX: Final = 0x541C  # pastes text on a virtual console (ioctl_console(2))
 
@@ -52,20 +61,50 @@ class _Argument(_Part, frozen=True):
     value_two: int = 0
 
 
+class _Condition(_Part, frozen=True):
+    """Docker's `includes` or `excludes` of a rule."""
+
+    arches: tuple[str, ...] | None = None
+    caps: tuple[str, ...] | None = None
+    min_kernel: Annotated[str, msgspec.Meta(pattern=r"^(\d+\.\d+)?$")] | None = None
+
+    def evaluate(self, capabilities: set[str]) -> list[bool]:
+        """Return one result per test that the condition contains."""
+        results = [name.removeprefix("CAP_") in capabilities for name in self.caps or ()]
+        if self.arches:
+            results.append(_DOCKER_ARCHITECTURES.get(platform.machine(), platform.machine()) in self.arches)
+        if self.min_kernel:
+            results.append(kernel_version() >= tuple(map(int, self.min_kernel.split("."))))
+        return results
+
+
 class _Rule(_Part, frozen=True):
-    names: tuple[str, ...]
     action: str
-    errno_ret: int | None = None
+    names: tuple[str, ...] | None = None
+    name: str = ""  # in older Docker profiles
+    errno_ret: _Errno | None = None
     args: tuple[_Argument, ...] | None = None
+    includes: _Condition | None = None
+    excludes: _Condition | None = None
+
+    def __post_init__(self) -> None:
+        if bool(self.name) == (self.names is not None):
+            raise ValueError("a rule needs either `names` or `name`")
+
+
+class _ArchitectureGroup(_Part, frozen=True):
+    architecture: str
+    sub_architectures: tuple[str, ...] | None = None
 
 
 class Profile(_Part, frozen=True):
-    """`linux.seccomp` of an OCI config."""
+    """`linux.seccomp` of an OCI config, with Docker's extensions."""
 
     default_action: str
-    default_errno_ret: int | None = None
+    default_errno_ret: _Errno | None = None
     architectures: tuple[str, ...] = ()
     syscalls: tuple[_Rule, ...] = ()
+    arch_map: tuple[_ArchitectureGroup, ...] | None = None
 
 
 # Nobody inside may type into a terminal that is shared with the caller. Only the lower 32 bits of the request count for
@@ -95,19 +134,54 @@ def filter_file(profile: Profile | dict[str, Any], directory: Path) -> str:
 
 
 def read_profile(path: Path) -> Profile:
-    """Raises BadProfile."""
+    """Read a JSON profile in OCI or Docker format. Raises BadProfile."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Profile)
+        text = read_at_most(path, _SIZE_MAX + 1).removeprefix(codecs.BOM_UTF8)
+        if len(text) > _SIZE_MAX:
+            raise ValueError("larger than 1 MiB")
+        return msgspec.json.decode(text, type=Profile)
     except OSError as error:
         raise BadProfile(f"{path}: {error.strerror}; name a JSON profile in OCI form") from error
-    except msgspec.MsgspecError as error:
-        raise BadProfile(f"{path}:1:1: {error}; give a JSON profile in OCI form") from error
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        offset = re.search(r"\(byte (\d+)\)$", str(error))
+        lines = text[: int(offset[1]) if offset else 0].split(b"\n")
+        raise BadProfile(
+            f"{path}:{len(lines)}:{len(lines[-1]) + 1}: {error}; give a JSON profile in OCI form"
+        ) from error
+
+
+def check_profile(path: Path, capabilities: Iterable[str]) -> None:
+    """Raise BadProfile unless the file can be read and compiled."""
+    profile = read_profile(path)
+    try:
+        compiled(resolve_profile(profile, capabilities))
+    except BadProfile as error:
+        raise BadProfile(f"{path}: {error}") from None
+
+
+def resolve_profile(profile: Profile, capabilities: Iterable[str]) -> Profile:
+    """Evaluate Docker's extensions for this machine and these capabilities (names without `CAP_`).
+
+    As in Docker, a rule applies if every test of its `includes` passes and no test of its `excludes` does.
+    """
+    held, architectures = set(capabilities), list(profile.architectures)
+    rules = tuple(
+        msgspec.structs.replace(rule, includes=None, excludes=None)
+        for rule in profile.syscalls
+        if all((rule.includes or _Condition()).evaluate(held))
+        and not any((rule.excludes or _Condition()).evaluate(held))
+    )
+    for group in profile.arch_map or ():
+        if group.architecture == f"SCMP_ARCH_{platform.machine().upper()}":
+            architectures += [group.architecture, *(group.sub_architectures or ())]
+    return msgspec.structs.replace(profile, syscalls=rules, architectures=tuple(architectures), arch_map=None)
 
 
 def compiled(profile: Profile) -> bytes:
     """The program for the kernel. Calls that this libseccomp does not know are left out."""
-    library = _library()
-    context = ctypes.c_void_p(library.seccomp_init(_action(profile.default_action, profile.default_errno_ret)))
+    library, profile = _library(), resolve_profile(profile, ())
+    default = _action(profile.default_action, profile.default_errno_ret)
+    context = ctypes.c_void_p(library.seccomp_init(default))
     if not context:
         raise BadProfile(f"`{profile.default_action}` cannot be the default action of a system call filter")
     try:
@@ -118,9 +192,12 @@ def compiled(profile: Profile) -> bytes:
             _check(library.seccomp_arch_add(context, token), name, allowed=errno.EEXIST)
         _check(library.seccomp_attr_set(context, _OPTIMIZE, 2), "optimize")
         for rule in profile.syscalls:
-            _add(library, context, rule)
+            if _action(rule.action, rule.errno_ret).value != default.value:  # libseccomp rejects redundant rules
+                _add(library, context, rule)
         with open(os.memfd_create("filter"), "w+b") as file:
             _check(library.seccomp_export_bpf(context, file.fileno()), "export")
+            if os.fstat(file.fileno()).st_size > 8 * _INSTRUCTIONS_MAX:
+                raise BadProfile(f"the filter exceeds the kernel's {_INSTRUCTIONS_MAX} instructions; remove rules")
             return os.pread(file.fileno(), _SIZE_MAX, 0)
     finally:
         library.seccomp_release(context)
@@ -130,7 +207,7 @@ def _add(library: ctypes.CDLL, context: ctypes.c_void_p, rule: _Rule) -> None:
     action = _action(rule.action, rule.errno_ret)
     arguments = [_compare(argument) for argument in rule.args or ()]
     array = (_Compare * max(1, len(arguments)))(*arguments)
-    for name in rule.names:
+    for name in rule.names or (rule.name,):
         number = library.seccomp_syscall_resolve_name(name.encode())
         if number != _UNKNOWN_CALL:
             result = library.seccomp_rule_add_array(context, action, number, len(arguments), array)

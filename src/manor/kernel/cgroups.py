@@ -260,6 +260,18 @@ def _write_limit(group: Path, files: _LimitFiles) -> None:
             os.close(fd)
 
 
+def oom_kills(path: str, *, at: Layout) -> int | None:
+    """Count the cgroup's processes killed by the OOM killer, for its limit or the machine's. None if unknown."""
+    if (hierarchy := at.hierarchy("memory")) is None:
+        return None
+    file = "memory.events" if hierarchy == at.unified else "memory.oom_control"
+    try:
+        words = (_group(hierarchy, path) / file).read_bytes().split()
+        return int(words[words.index(b"oom_kill") + 1])
+    except (OSError, ValueError):
+        return None
+
+
 def processes(path: str, *, recursive: bool = False, at: Layout | None = None) -> list[int]:
     """Pids in the group (and in those below it), in any hierarchy; empty when there is no such group."""
     found: set[int] = set()

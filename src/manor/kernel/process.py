@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -104,3 +105,9 @@ def descendants(pid: int | None = None) -> Iterator[int]:
     while waiting:  # no recursion: somebody may have made thousands of generations
         yield (found := waiting.pop())
         waiting += reversed(children(found))
+
+
+def kernel_version() -> tuple[int, int]:
+    """The running kernel's major and minor version."""
+    major, minor = re.findall(r"\d+", os.uname().release)[:2]
+    return int(major), int(minor)

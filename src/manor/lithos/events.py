@@ -172,7 +172,7 @@ class Count:
     """More `starts`, `deaths`, `failures` or `unhealthy` of an entry."""
 
     entry: str
-    counter: Literal["starts", "deaths", "failures", "unhealthy"]
+    counter: Literal["starts", "deaths", "failures", "unhealthy", "oom_kills"]
     by: int = 1
 
 

@@ -13,7 +13,10 @@ is a ConfigError with all problems. What one file alone cannot say (is the user 
 
 from __future__ import annotations
 
+import glob
+import os
 import posixpath
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -22,18 +25,29 @@ import msgspec
 
 from manor.config.dialect import LITHOS
 from manor.config.errors import Position
-from manor.config.loader import ConfigError, Document, Problem, load, load_file
+from manor.config.loader import ConfigError, Document, Parsed, Problem, load, load_file, parse, read_bounded
 from manor.kernel.rooted_paths import read_inside
+from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig, SecretEnviron
 from manor.lithos.formats.field_types import InstanceName, is_plain_name, is_process_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import Line, OutputReader, Written, output_files
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.sandbox import (
+    DEFAULT_SANDBOX_KEY,
+    DEFAULT_SANDBOX_PUBLIC_KEY,
+    DEFAULT_SANDBOX_TEXT,
+    ROLE_PLACEHOLDER,
+    SandboxConfig,
+    default_sandbox_problems,
+)
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 
 __all__ = [
     "DEFAULT_MASTER_CONFIG",
+    "DEFAULT_SANDBOX_KEY",
+    "DEFAULT_SANDBOX_PUBLIC_KEY",
+    "DEFAULT_SANDBOX_TEXT",
     "ConfigError",
     "ContainerConfig",
     "InstanceName",
@@ -47,22 +61,31 @@ __all__ = [
     "ProcessesConfig",
     "SandboxConfig",
     "Written",
+    "active_sandbox_names",
+    "bind_secret",
+    "encrypt_secret",
     "is_plain_name",
     "is_process_name",
     "load_container_file",
     "output_files",
     "parse_processes",
     "read_container",
+    "read_default_sandbox",
     "read_master",
     "read_processes",
     "read_sandbox",
     "read_status",
     "sandbox_names",
+    "sandbox_of",
+    "volume_names",
 ]
 
 Warn = Callable[[Problem], None]
 
 SANDBOX_SUFFIX: Final = ".yaml"
+DELIVERED_OBJECTS: Final = ".objects"
+EXTENDS_DEPTH_MAX: Final = 8
+MERGED_OPTIONS: Final = ("environ", "secret-environ", "volumes", "variables", "tcp-ports")
 
 
 def read_master(path: Path = DEFAULT_MASTER_CONFIG) -> Document[MasterConfig]:
@@ -81,10 +104,61 @@ def sandbox_names(directory: Path) -> list[str]:
 def read_sandbox(path: Path, *, warn: Warn | None = None) -> Document[SandboxConfig]:
     """The name of a sandbox is that of its file, and must be one that instances can bear."""
     name = path.name.removesuffix(SANDBOX_SUFFIX)
+    _require_sandbox_name(name, path)
+    document = load_file(path, SandboxConfig, LITHOS, warn=warn)
+    return msgspec.structs.replace(document, value=document.value.for_role(name))
+
+
+def read_default_sandbox(path: Path, *, warn: Warn | None = None) -> Document[SandboxConfig]:
+    """Read the default sandbox, leaving `@{role}` in its paths."""
+    document = load_file(path, SandboxConfig, LITHOS, warn=warn)
+    if problems := [document.problem(*problem) for problem in default_sandbox_problems(document.value)]:
+        raise ConfigError(problems)
+    return document
+
+
+def sandbox_of(places: Places, role: str, *, warn: Warn | None = None) -> Document[SandboxConfig]:
+    """Read a role's own sandbox file, or else the default sandbox. Raises ConfigError if there is neither."""
+    _require_sandbox_name(role, places.sandbox_file(role))
+    path = places.effective_sandbox_file(role)
+    if path != places.default_sandbox:
+        return read_sandbox(path, warn=warn)
+    document = read_default_sandbox(path, warn=warn)
+    return msgspec.structs.replace(document, value=document.value.for_role(role))
+
+
+def active_sandbox_names(places: Places) -> list[str]:
+    """List the sandbox files, and the roles with a processes file or images in the default sandbox. Raises OSError."""
+    names = sandbox_names(places.sandboxes)
+    if not places.default_sandbox.exists():
+        return names
+    roles = sandbox_names(places.processes) if places.processes.is_dir() else []
+    try:
+        parts = read_default_sandbox(places.default_sandbox, warn=lambda _: None).value.image_dir.split(
+            ROLE_PLACEHOLDER
+        )
+    except ConfigError:  # `sandbox_of` reports it for each role
+        parts = []
+    pattern = re.compile("([^/]+)".join(map(re.escape, parts)))
+    for path in glob.glob("*".join(map(glob.escape, parts))):
+        # Other sandboxes may keep their images in the same parent; an image directory is one that delivery created.
+        if (found := pattern.fullmatch(path)) and os.path.isdir(os.path.join(path, DELIVERED_OBJECTS)):
+            roles.append(found[1])
+    return sorted({*names, *filter(is_plain_name, roles)})
+
+
+def volume_names(sandbox: SandboxConfig) -> list[str]:
+    """List the sandbox's named volumes on this machine. Needs no root. Raises OSError."""
+    try:
+        return sorted(filter(is_plain_name, os.listdir(sandbox.volumes_dir))) if sandbox.volumes_dir else []
+    except FileNotFoundError:
+        return []
+
+
+def _require_sandbox_name(name: str, path: Path) -> None:
     if not is_plain_name(name):
         text = f"sandbox name `{name}` is longer than 64 characters, or has others than letters, digits, `_.-`"
         raise ConfigError([Problem(Position(str(path), 1, 1), f"{text}; rename the file", "Validation Error")])
-    return load_file(path, SandboxConfig, LITHOS, warn=warn)
 
 
 def read_processes(path: Path, *, warn: Warn | None = None) -> Document[ProcessesConfig]:
@@ -107,14 +181,34 @@ def read_container(image: Path, config: str, *, warn: Warn | None = None) -> Doc
 
     No symbolic link and no `..` leads out of the image.
     """
-    document = load(_read_inside(image, config, "the entry's `config`"), config, ContainerConfig, LITHOS, warn=warn)
+
+    def read_base(name: str, extended_by: str) -> tuple[bytes, str]:
+        file = posixpath.normpath(posixpath.join(posixpath.dirname(extended_by), name))
+        return _read_inside(image, file, f"`extends` in {extended_by}"), file
+
+    text = _read_inside(image, config, "the entry's `config`")
+    document = _parse_with_bases(text, config, read_base, warn).load(ContainerConfig)
     if (beside := document.value.secret_environ_file) is None:
         return document
-    file = posixpath.normpath(posixpath.join(posixpath.dirname(config), beside))
+    file = posixpath.normpath(posixpath.join(posixpath.dirname(document.at("secret_environ_file").file), beside))
     secrets = load(_read_inside(image, file, "`secret-environ-file`"), file, SecretEnviron, LITHOS, warn=warn)
     return msgspec.structs.replace(
         document, value=msgspec.structs.replace(document.value, secret_environ=secrets.value)
     )
+
+
+def _parse_with_bases(
+    text: bytes, file: str, read_base: Callable[[str, str], tuple[bytes, str]], warn: Warn | None, depth: int = 0
+) -> Parsed:
+    """Parse a container config and merge in the chain of files that it `extends`."""
+    parsed = parse(text, file, LITHOS, warn=warn)
+    name, at = parsed.option("extends") or (None, None)
+    if name is not None and at is not None and "\0" not in name:
+        if depth == EXTENDS_DEPTH_MAX:
+            what = f"`extends` forms a cycle or is nested more than {EXTENDS_DEPTH_MAX} deep; remove this one"
+            raise ConfigError([Problem(at, what, "Validation Error")])
+        parsed.inherit(_parse_with_bases(*read_base(name, file), read_base, warn, depth + 1), MERGED_OPTIONS)
+    return parsed
 
 
 def _read_inside(image: Path, file: str, named_by: str) -> bytes:
@@ -126,5 +220,11 @@ def _read_inside(image: Path, file: str, named_by: str) -> bytes:
 
 
 def load_container_file(path: Path, *, warn: Warn | None = None) -> Document[ContainerConfig]:
-    """A container config outside of any image."""
-    return load_file(path, ContainerConfig, LITHOS, warn=warn)
+    """Read a container config outside an image. An absolute `extends` is looked up beside the file, by its name."""
+
+    def read_base(name: str, extended_by: str) -> tuple[bytes, str]:
+        base = Path(extended_by).parent / (posixpath.basename(name) if name.startswith("/") else name)
+        return read_bounded(base, str(base), LITHOS), str(base)
+
+    parsed = _parse_with_bases(read_bounded(path, str(path), LITHOS), str(path), read_base, warn)
+    return msgspec.structs.replace(parsed.load(ContainerConfig), files=(path,))

@@ -14,6 +14,7 @@ from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
 from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
 from manor.lithos.validation.results import Address, Broken, Instance, ResolvedProbe
+from manor.lithos.validation.sandbox_changes import describe_pending
 
 ALL_ADDRESSES: Final = ("0.0.0.0", "::")
 
@@ -83,6 +84,7 @@ class Slot:
     ever_ready: bool = False
     unheard: bool = False  # it may have said that it is ready while there was no master
     restarts: int = 0
+    oom_kills: int = 0
     started_before: bool = False
     error: str | None = None
     stop_asked_at: float | None = None  # a stop that waits for its dependents, until then
@@ -144,7 +146,18 @@ class Slot:
             output=None if log in (None, JOURNAL) else log,
             next_start=round((self.not_before + to_epoch_s) * 1000) if waits else None,
             error=self.error,
+            oom_kills=self.oom_kills,
+            pending=self.pending,
         )
+
+    @property
+    def pending(self) -> str | None:
+        """How the running container differs from its sandbox, unless it is about to be replaced anyway."""
+        if self.record is None or self.upgrading or self.phase in STOPPING_PHASES:
+            return None
+        if self.instance is not None:
+            return describe_pending(self.record.sandbox_settings, self.instance.sandbox_settings)
+        return None if self.broken is None else f"runs with its earlier config and cannot restart: {self.broken.reason}"
 
     @property
     def _state(self) -> InstanceState:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -80,7 +81,9 @@ class Supervisor:
     def _remember(self, slot: Slot, before: InstanceStatus | None) -> None:
         if before is None:
             return
-        slot.restarts = before.restarts
+        slot.restarts, slot.oom_kills = before.restarts, before.oom_kills
+        if slot.instance is not None and before.oom_kills and before.image == slot.instance.entry.image:
+            slot.error = before.error
         slot.started_before = before.state not in ("waiting", "broken") or bool(before.restarts or before.error)
         if before.next_start is not None and slot.instance is not None:
             latest = self._began_at + slot.instance.container.restart_timeout  # whatever the clock of the wall did
@@ -228,6 +231,12 @@ class Supervisor:
         else:
             slot.phase = Phase.READY
         actions: Actions = [e.Log("info", f'Adopted "{slot.name}" (pid {record.main_pid or record.init_pid})')]
+        if slot.instance is not None and slot.instance.sandbox_settings and not record.sandbox_settings:
+            # An older release started it. Assume the current sandbox, so that later changes are noticed.
+            slot.record = _changed(record, sandbox_settings=dict(slot.instance.sandbox_settings))
+            actions.append(e.WriteRecord(slot.record))
+        if slot.instance is not None and slot.pending is not None:
+            actions.append(e.Log("warn", f'"{slot.name}": {slot.pending}'))
         if slot.phase is Phase.STARTING and (slot.instance is None or slot.instance.readiness is None):
             actions += self._became_ready(slot, now)
         return actions
@@ -296,6 +305,7 @@ class Supervisor:
             stop_signal=config.stop_signal,
             normal_exit_codes=config.normal_exit_codes,
             image=str(instance.image),
+            sandbox_settings=dict(instance.sandbox_settings),
             cgroup=f"{self._cgroup}/{instance.name.cgroup}",
             output=log_of(instance.name, instance.limits.output_to, self._output),
             ports={str(port.address): port.fd for port in instance.ports if port.shared},
@@ -499,16 +509,21 @@ class Supervisor:
         ending = life.ending or Ending(signal=signal.SIGKILL)
         if deaths <= 0:
             return []
+        if slot.phase is Phase.KILLED:  # the SIGKILL was ours
+            ending = replace(ending, out_of_memory=False)
         entry = slot.name.entry
         if record.term_sent_at is None:
             slot.error = str(ending)
         uptime_s = max(0, int((life.at if life.ending is not None else now) - record.process_started_at))
-        slot.record = _changed(record, ends=life.ends)
+        slot.record = _changed(record, ends=life.ends, oom_count=life.oom_count)
         actions: Actions = [
             e.Log("error", f'Container "{slot.name}" (pid: {record.main_pid or record.init_pid}) {ending}'),
             e.WriteOutput(record, f'Process "{slot.name}" {ending}, uptime {uptime_s}s'),
             e.Count(entry, "deaths", deaths),
         ]
+        if ending.out_of_memory:
+            slot.oom_kills += 1
+            actions.append(e.Count(entry, "oom_kills"))
         if counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
             actions.append(e.Count(entry, "failures", deaths))
         return actions

@@ -201,7 +201,7 @@ def test_a_log_line_is_one_line_and_levels_are_kept(tmp_path: Path, own_log: log
     assert (tmp_path / "master.log").stat().st_mode & 0o777 == 0o640
     open_log(MasterConfig(), tmp_path, level="Debug", to_stderr=False, is_master=True)
     own_log.warning("where")
-    assert re.search(r"\[WARN\]\[test_lithos_files\.py:\d+\] where\n", (tmp_path / "master.log").read_text())
+    assert re.search(r"\[WARN\]\[test_formats\.py:\d+\] where\n", (tmp_path / "master.log").read_text())
 
 
 def test_a_log_rotates_and_a_command_beside_the_master_follows(tmp_path: Path, own_log: logging.Logger) -> None:

@@ -483,8 +483,8 @@ INJECTED = """
 import random
 from manor.lithos.formats import state
 from manor.lithos import supervisor
-from manor.lithos.instance import probes
-from manor.lithos.master import keeper
+from manor.lithos.instance import health_checks as probes
+from manor.lithos.master import file_watcher as keeper
 
 chance = random.Random(78)
 
@@ -499,7 +499,7 @@ def faulty(owner, name):
 
 for owner, name in (
     (loop, "start"), (loop, "remove"), (loop, "write_line"), (loop, "read_life"), (state.RecordStore, "write"),
-    (keeper.FileKeeper, "begin"), (keeper.FileKeeper, "end"), (probes.Prober, "run"), (keeper, "note_time"),
+    (keeper.FileWatcher, "begin"), (keeper.FileWatcher, "end"), (probes.Prober, "run"), (keeper, "note_time"),
     (supervisor.Supervisor, "_due"), (supervisor.Supervisor, "_probe_done"), (supervisor.Supervisor, "_launched"),
     (supervisor.Supervisor, "_ended"),
 ):

@@ -20,7 +20,7 @@ from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.bootstrap import read_master_config
-from manor.lithos.process_config import read_processes, read_sandbox, sandbox_names
+from manor.lithos.process_config import active_sandbox_names, read_processes, sandbox_of
 
 PROGRAM = "lithos_clean"
 UNLISTABLE, UNDELETABLE = 2, 3  # exit statuses beside those of all commands
@@ -122,12 +122,16 @@ def _is_recent(path: Path, within_s: float) -> bool:
 def read_images(places: Places, options: argparse.Namespace, now: float) -> dict[Path, Images]:
     """By image directory. Raises ManorError when the config of a sandbox cannot be read: nothing is safe then."""
     try:
-        names = sandbox_names(places.sandboxes)
+        names = active_sandbox_names(places)
     except OSError as error:
         raise LithosError(f"cannot read {places.sandboxes}: {error.strerror}") from error
     sharing: dict[Path, dict[str, SandboxConfig]] = {}
     for name in names:
-        limits = read_sandbox(places.sandbox_file(name)).value
+        if not places.sandbox_file(name).exists() and not places.processes_file(name).exists():
+            continue  # a new role in the default sandbox, whose first image is being delivered
+        limits = sandbox_of(places, name).value
+        if not places.sandbox_file(name).exists() and not Path(limits.image_dir).exists():
+            continue  # it has never run on this machine
         sharing.setdefault(Path(limits.image_dir), {})[name] = limits
     records, errors = RecordStore(places.records).read_all()
     if errors:

@@ -22,12 +22,12 @@ from manor.lithos.errors import Fatal, StartRefused, UsageError
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.output import JOURNAL, log_of
-from manor.lithos.formats.state import Ending, Record, RecordStore
+from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.container_exec import run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
-from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, remove, start
+from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, remove, start, with_oom_cause
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.file_watcher import FileWatcher
@@ -173,6 +173,9 @@ def _wait(instance: Instance, started: Started, shared: terminal.SharedTerminal 
         return ending
 
     ending = asyncio.run(follow())
+    ending = with_oom_cause(Life(1, 1, ending, process.boottime()), record, host).ending or ending
+    if ending.out_of_memory:
+        print(f"{PROGRAM}: {name} {ending}", file=sys.stderr)
     log.warning('Container "%s" (pid: %s) %s', name, record.main_pid or record.init_pid, ending)
     if record.output is not None:
         uptime_s = int(process.boottime() - record.started_at)

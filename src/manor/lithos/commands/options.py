@@ -51,7 +51,7 @@ def require_sandbox(places: Places, name: str) -> None:
     """A name on a command line is no path. Raises Fatal, too when there is no such sandbox."""
     if not is_plain_name(name):
         raise Fatal(f"`{name}` cannot be the name of a sandbox; see {places.sandboxes}")
-    if not places.sandbox_file(name).exists():
+    if not places.effective_sandbox_file(name).exists():
         raise Fatal(f"there is no sandbox `{name}`; make {places.sandbox_file(name)}")
 
 

@@ -130,7 +130,8 @@ def _instance(one: RunningInstance, paint: Paint, now: float) -> str:
     head = one.heads[0]
     age_s = max(0, int(now - head.start_time))
     age = paint(RED, uptime(age_s)) if age_s < YOUNG_S else uptime(age_s)
-    return f"{paint(GREEN, head.pid)} {one.name} {age} {_figures(one.heads, paint)}"
+    pending = f" {paint(RED, one.pending)}" if one.pending else ""
+    return f"{paint(GREEN, head.pid)} {one.name} {age} {_figures(one.heads, paint)}{pending}"
 
 
 def _sums(instances: Iterable[RunningInstance], paint: Paint) -> str:

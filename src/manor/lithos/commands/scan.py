@@ -12,7 +12,7 @@ from manor.config.errors import ManorError
 from manor.kernel import process
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
-from manor.lithos.formats.state import Record, RecordStore, read_status
+from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read_status
 from manor.lithos.instance.start import find_main_process
 from manor.lithos.master.bootstrap import PROCESS_NAME
 from manor.lithos.process_config import read_master
@@ -45,6 +45,7 @@ class RunningInstance:
     main_pid: int | None
     state: str | None
     heads: tuple[Usage, ...]
+    pending: str | None = None
 
     @property
     def ok(self) -> bool:
@@ -113,12 +114,12 @@ def _tree(pid: int | None, config: Path) -> Tree:
     return Tree(pid=pid, config=str(config), instances=tuple(sorted(shown, key=lambda one: one.name)))
 
 
-def _states(places: Places) -> dict[str, str]:
+def _states(places: Places) -> dict[str, InstanceStatus]:
     try:
         status = read_status(places.status_file)
     except (OSError, ValueError, ManorError):
         return {}
-    return {one.name: one.state for one in status.instances} if status is not None else {}
+    return {one.name: one for one in status.instances} if status is not None else {}
 
 
 def _lives(record: Record, boot_id: str) -> bool:
@@ -130,14 +131,16 @@ def _lives(record: Record, boot_id: str) -> bool:
         return False
 
 
-def _shown(record: Record, states: dict[str, str], booted_at: int) -> RunningInstance:
+def _shown(record: Record, states: dict[str, InstanceStatus], booted_at: int) -> RunningInstance:
     assert record.init_pid is not None
+    status = states.get(record.name)
     heads = (usage(pid, booted_at) for pid in process.children(record.init_pid) if not _is_helper(pid))
     return RunningInstance(
         name=InstanceName.parse(record.name),
         init_pid=record.init_pid,
         main_pid=find_main_process(record.init_pid),  # with `restart-process-only` another one than was recorded
-        state=states.get(record.name),
+        state=status.state if status else None,
+        pending=status.pending if status else None,
         heads=tuple(head for head in heads if head is not None),
     )
 

@@ -12,6 +12,7 @@ import msgspec
 from manor.config.units import AbsolutePath, Check, Duration, Mode, Pattern, Range, Size
 from manor.lithos.formats.field_types import (
     NO_LIMIT,
+    PLAIN_NAME,
     Id,
     IpAddress,
     OptionPath,
@@ -101,7 +102,15 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True, tag="Secrets"):
     files: dict[Annotated[str, Pattern(r"(?!\.{1,2}$)[^/\0]{1,255}", "write a file name without `/`")], Secret]
 
 
-Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets
+class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
+    """`!Volume {name: data}`: a directory in the sandbox's `volumes-dir`. Without a name it belongs to one instance."""
+
+    name: Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters, digits and `_.-`")] | None = None
+    read_only: bool = False
+    seed: bool = True
+
+
+Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | DataVolume
 
 RESERVED_PLACES: Final = ("/proc", "/sys", "/dev")
 
@@ -205,6 +214,13 @@ def _variable_problem(name: str) -> str | None:
     return None
 
 
+def _exposed_port_problem(text: str) -> str | None:
+    found = re.fullmatch(r"([0-9]{1,5})(/tcp|/udp)?", text)
+    return None if found and 1 <= int(found[1]) <= 65535 else f"`{text[:80]}` is not a port; write `5432` or `53/udp`"
+
+
+SUPPLEMENTARY_GROUPS_MAX: Final = 62  # manor-init takes 64 ids, including the user and primary group
+
 EnvironmentName = Annotated[str, Check(_variable_problem)]
 SecretEnviron = dict[EnvironmentName, Secret]
 
@@ -212,6 +228,7 @@ SecretEnviron = dict[EnvironmentName, Secret]
 class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """A file such as /config/web.yaml in an image."""
 
+    extends: Text | None = None
     kind: Literal["Daemon", "Command", "CommandOrDaemon"] = "Daemon"
     variables: dict[str, VariableType] = {}
     executable: AbsolutePath
@@ -222,8 +239,13 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     workdir: AbsolutePath = "/"
     user_id: Id | None = None
     group_id: Id | None = None
+    supplementary_groups: tuple[Id, ...] = ()
+    writable_root: bool = False
+    writable_root_size: Annotated[Size, Range(2**20, NO_LIMIT)] | None = None
+    pid_1: bool = False
     volumes: dict[Annotated[str, Check(_mount_point_problem)], Volume] = {}
     tcp_ports: dict[str, TcpPort] = {}
+    expose: tuple[Annotated[str, Check(_exposed_port_problem)], ...] = ()
     memory_limit: Annotated[int, Range(1, NO_LIMIT)] | None = None
     memory_high: Annotated[int, Range(1, NO_LIMIT)] | None = None
     cpu_shares: Annotated[int, Range(2, 262_144)] = 1024
@@ -246,11 +268,26 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
         for name in self.variables:
             if ":" in name:
                 yield ("variables", name), f"variable `{name}` has a colon, which is kept for built-in variables"
+        if len(self.supplementary_groups) > SUPPLEMENTARY_GROUPS_MAX:
+            yield ("supplementary_groups",), f"too many groups; list at most {SUPPLEMENTARY_GROUPS_MAX}"
+        if self.pid_1 and self.restart_process_only:
+            yield ("pid_1",), "PID 1 cannot be restarted in the same container; remove `restart-process-only`"
         seen: set[str] = set()
         for path in self.volumes:
             if normal(path) in seen:
                 yield ("volumes", path), f"mount point `{path}` is given twice"
             seen.add(normal(path))
+
+    @property
+    def named_volumes(self) -> tuple[str, ...]:
+        """The names of its `!Volume`s, sorted."""
+        return tuple(sorted({v.name for v in self.volumes.values() if isinstance(v, DataVolume) and v.name}))
+
+    @property
+    def exposed_ports(self) -> tuple[tuple[int, str], ...]:
+        """`expose` as (port, "tcp" or "udp"), sorted."""
+        parts = (text.partition("/") for text in self.expose)
+        return tuple(sorted({(int(port), protocol or "tcp") for port, _, protocol in parts}))
 
     @property
     def socket_activated(self) -> tuple[str, ...]:

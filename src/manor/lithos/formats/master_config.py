@@ -10,9 +10,12 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from manor.config.units import AbsolutePath, Check, Pattern
-from manor.lithos.formats.field_types import OptionPath
+from manor.lithos.formats.field_types import ID_MAX, OptionPath, Span, span_up_to
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 
 DEFAULT_MASTER_CONFIG: Final = Path("/etc/lithos/master.yaml")
+# 4096 ranges, above those that useradd puts in /etc/subuid and below 2**31, which some programs read as negative.
+DEFAULT_ID_POOL: Final = Span(0x4000_0000, 0x4FFF_FFFF)
 PREFIX_MIN, PREFIX_MAX = 8, 28
 
 LogLevel = Annotated[
@@ -50,10 +53,16 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_level: LogLevel = "warn"
     syslog_facility: Facility | None = None
     cgroup_name: str = "lithos.slice"
+    id_pool: Annotated[Span, span_up_to(ID_MAX)] = DEFAULT_ID_POOL
     bridge: LinkName = "lithos0"
     bridge_addresses: Annotated[str, Check(_network_problem)] = "10.214.0.0/16"
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        if self.id_pool.low < OWN_IDS_COUNT or self.id_pool.high - self.id_pool.low + 1 < OWN_IDS_COUNT:
+            yield (
+                ("id_pool",),
+                f"the pool needs at least {OWN_IDS_COUNT} ids, from {OWN_IDS_COUNT} up; widen or move it",
+            )
         parts = self.cgroup_name.split("/")
         if "" in parts or ".." in parts or "." in parts:
             yield ("cgroup_name",), f"`{self.cgroup_name}` is no group below the root; write names joined by `/`"
@@ -81,6 +90,25 @@ class Places(msgspec.Struct, frozen=True, kw_only=True):
             state=runtime / config.state_dir,
             logs=Path(config.log_dir),
         )
+
+    @property
+    def default_sandbox(self) -> Path:
+        """The sandbox of roles without a sandbox file. It is enabled if this file exists."""
+        return self.config_file.with_name("default-sandbox.yaml")
+
+    @property
+    def default_public_key(self) -> Path:
+        return self.config_file.with_name("default-sandbox.pub")
+
+    @property
+    def id_ranges(self) -> Path:
+        """Which sandbox has which range of `id-pool`."""
+        return self.runtime / "ids"
+
+    @property
+    def layers(self) -> Path:
+        """Cached overlay layers with the owners and modes of delivered images."""
+        return self.runtime / "layers"
 
     @property
     def pid_file(self) -> Path:
@@ -125,6 +153,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True):
 
     def sandbox_file(self, sandbox: str) -> Path:
         return self.sandboxes / f"{sandbox}.yaml"
+
+    def effective_sandbox_file(self, sandbox: str) -> Path:
+        """The sandbox's own file, or the default sandbox if that exists and the own file does not."""
+        own = self.sandbox_file(sandbox)
+        return own if own.exists() or own.is_symlink() or not self.default_sandbox.exists() else self.default_sandbox
 
     def processes_file(self, sandbox: str) -> Path:
         return self.processes / f"{sandbox}.yaml"

@@ -22,6 +22,28 @@ from manor.lithos.formats.field_types import (
 )
 
 OUTPUT_BYTES_MIN: Final = 65_536
+OWN_IDS_COUNT: Final = 65_536
+
+ROLE_PLACEHOLDER: Final = "@{role}"
+PER_ROLE_OPTIONS: Final = ("image_dir", "used_images_list", "volumes_dir")
+
+DEFAULT_SANDBOX_KEY: Final = "/etc/lithos/keys/default-sandbox.key"
+DEFAULT_SANDBOX_PUBLIC_KEY: Final = "/etc/lithos/default-sandbox.pub"
+DEFAULT_SANDBOX_TEXT: Final = f"""\
+# Applies to every role without a file in sandboxes/. To allow one role more, copy this to sandboxes/ROLE.yaml.
+image-dir: /var/lib/lithos/containers/{ROLE_PLACEHOLDER}
+used-images-list: /var/lib/verwalter/used-images/{ROLE_PLACEHOLDER}.txt
+volumes-dir: /var/lib/manor/volumes/{ROLE_PLACEHOLDER}
+own-ids: true
+network: bridged
+secrets-private-key: {DEFAULT_SANDBOX_KEY}
+role-bound-secrets: true
+# Limits of each instance
+memory-limit: 4Gi
+writable-root-size: 1Gi
+pids-limit: 2048
+output-size: 10Mi
+"""
 
 
 class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +55,8 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     auto_clean: bool = True
     readonly_paths: dict[PlainAbsolute, PlainAbsolute] = {}
     writable_paths: dict[PlainAbsolute, PlainAbsolute] = {}
+    volumes_dir: PlainAbsolute | None = None
+    own_ids: bool = False
     allow_users: IdRanges = ()
     default_user: Id | None = None
     allow_groups: IdRanges = ()
@@ -45,9 +69,12 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     hosts_file: AbsolutePath = "/etc/hosts"
     additional_hosts: dict[Annotated[str, Pattern(r"\S+", "write a host name without blanks")], IpAddress] = {}
     secrets_private_key: AbsolutePath | None = None
+    role_bound_secrets: bool = False
     output_to: Literal["files", "journal"] = "files"
     output_size: Annotated[Size, Range(OUTPUT_BYTES_MIN, NO_LIMIT)] = 10 * 2**20
     output_count: Annotated[int, Range(0, 100)] = 5
+    memory_limit: Annotated[Size, Range(1, NO_LIMIT)] | None = None
+    writable_root_size: Annotated[Size, Range(2**20, NO_LIMIT)] = 2**30
     pids_limit: Annotated[int, Range(1, NO_LIMIT)] | None = 2048
     seccomp_profile: Annotated[
         str, Pattern(r"default|unconfined|/.+", "write default, unconfined or an absolute path")
@@ -60,6 +87,8 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
         if bool(self.uid_map) != bool(self.gid_map):
             given, missing = ("uid-map", "gid-map") if self.uid_map else ("gid-map", "uid-map")
             yield (given.replace("-", "_"),), f"`{given}` stands without `{missing}`; give both"
+        if self.own_ids and self.uid_map:
+            yield ("own_ids",), "`own-ids` creates its own id maps; remove `uid-map` and `gid-map`"
         if self.capabilities == "all":
             return
         names = self.capabilities if isinstance(self.capabilities, list | tuple) else [None]
@@ -70,11 +99,25 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
             if _capability(name) not in CAPABILITIES:
                 yield ("capabilities", index), f"unknown capability `{name}`; see capabilities(7)"
 
+    def for_role(self, role: str) -> SandboxConfig:
+        """Return a copy with `@{role}` replaced in the per-role paths."""
+        paths = {option: path for option in PER_ROLE_OPTIONS if (path := getattr(self, option)) is not None}
+        return msgspec.structs.replace(self, **{o: path.replace(ROLE_PLACEHOLDER, role) for o, path in paths.items()})
+
     @property
     def kept_capabilities(self) -> tuple[str, ...]:
         """Names without `CAP_`, sorted."""
         names = set(CAPABILITIES) if self.capabilities == "all" else {_capability(name) for name in self.capabilities}
         return tuple(sorted(names))
+
+
+def default_sandbox_problems(config: SandboxConfig) -> Iterable[tuple[OptionPath, str]]:
+    """Find settings that would let the roles in the default sandbox reach each other's data."""
+    for option in PER_ROLE_OPTIONS:
+        if (path := getattr(config, option)) is not None and ROLE_PLACEHOLDER not in path:
+            yield (option,), f"all roles would share {path}; put `{ROLE_PLACEHOLDER}` in `{option.replace('_', '-')}`"
+    if config.secrets_private_key is not None and not config.role_bound_secrets:
+        yield ("secrets_private_key",), "all roles share this key; add `role-bound-secrets: true`"
 
 
 def _capability(name: str) -> str:

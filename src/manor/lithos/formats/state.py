@@ -71,6 +71,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     address: str | None = None
     cgroup: str = ""
     output: str | None = None
+    oom_count: int | None = None
+    sandbox_settings: dict[str, str] = {}
     unknown: dict[str, Any] = {}
 
 
@@ -155,12 +157,14 @@ class Ending:
     code: int | None = None
     signal: int | None = None
     core_dumped: bool = False
+    out_of_memory: bool = False
 
     def __str__(self) -> str:
+        cause = " (out of memory)" if self.out_of_memory else ""
         if self.signal is None:
-            return f"exited with code {self.code}"
+            return f"exited with code {self.code}{cause}"
         dumped = " (core dumped)" if self.core_dumped else ""
-        return f"killed by signal {_signal_name(self.signal)}[{self.signal}]{dumped}"
+        return f"killed by signal {_signal_name(self.signal)}[{self.signal}]{dumped}{cause}"
 
 
 def _signal_name(number: int) -> str:
@@ -178,6 +182,7 @@ class Life:
     ends: int
     ending: Ending | None
     at: float
+    oom_count: int | None = None  # the OOM counter of its cgroup
 
 
 def read_life(path: Path) -> Life | None:
@@ -241,6 +246,8 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     output: str | None = None
     error: str | None = None
     next_start: int | None = None
+    oom_kills: int = 0
+    pending: str | None = None
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,7 +13,7 @@ import resource
 import signal
 import socket
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +29,7 @@ from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import Persistent, Secrets, Statedir
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
-from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF, Prepared, container_plan
@@ -38,7 +38,7 @@ from manor.lithos.validation.image import image_findings, is_regular_in_image
 from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
 from manor.lithos.validation.resolve import has_secrets
 from manor.lithos.validation.results import Instance, PlannedVolume, start_line
-from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, read_keys, secret_variables
+from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, sandbox_keys, secret_variables
 from manor.lithos.validation.volumes import volume_above
 
 CONTROL_BACKLOG: Final = 8
@@ -86,6 +86,7 @@ def start(request: Request, host: Host) -> Started:
             _refuse_if_impossible(instance)
             record = msgspec.structs.replace(record, image=str(instance.image.resolve()))
             lacking, groups, born_in = opened.enter_context(_group(instance, record.cgroup, host))
+            record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=host.layout))
             prepared = _prepare(request, record, host)
             around = Surroundings(
                 passed={fd: ours for fd, ours in request.sockets.items() if fd != 0},
@@ -143,6 +144,18 @@ def with_pids(record: Record, init_pid: int) -> Record:
     )
 
 
+def with_oom_cause(life: Life, record: Record, host: Host) -> Life:
+    """Mark an exit as an OOM kill if it was a SIGKILL and the cgroup's OOM counter has risen since the last start."""
+    count, ending = cgroups.oom_kills(record.cgroup, at=host.layout) if record.cgroup else None, life.ending
+    if ending is None and life.ends > record.ends:  # restarted in place already, which overwrote the status
+        ending = Ending(signal=signal.SIGKILL)
+    if count is None or record.oom_count is None or count <= record.oom_count or ending is None:
+        return replace(life, oom_count=count)
+    # A shell whose child was killed exits with 128 + the signal.
+    killed = ending.signal == signal.SIGKILL or ending.code == 128 + signal.SIGKILL
+    return replace(life, oom_count=count, ending=replace(ending, out_of_memory=killed))
+
+
 def is_alive(pid: int | None, start_time: int | None) -> bool:
     """Is it that process, and not one that only waits to be reaped?"""
     if pid is None:
@@ -179,7 +192,7 @@ def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str
     config, tasks, layout = instance.container, instance.limits.pids_limit, host.layout
     groups = cgroups.make(path, CONTROLLERS, at=layout)
     limits = cgroups.Limits(
-        memory=config.memory_limit,
+        memory=instance.memory_limit,
         memory_high=config.memory_high,
         cpu_shares=None if config.cpu_shares == USUAL_CPU_SHARES else config.cpu_shares,
         cpu_quota=config.cpu_quota,
@@ -245,9 +258,8 @@ def _write_secrets(instance: Instance, files: Path) -> dict[str, str]:
         return {}
     if not is_on_tmpfs(files):
         raise StartRefused(f"{files} is not on tmpfs, where secrets would reach a disk; change `runtime-dir`")
-    assert limits.secrets_private_key is not None
     try:
-        keys = read_keys(limits.secrets_private_key)
+        keys = sandbox_keys(limits, instance.name.sandbox)
         for number, planned in enumerate(instance.volumes):
             if isinstance(planned.volume, Secrets):
                 _write_secret_files(files / f"secrets/{number}", planned.volume, planned.owner, keys)
@@ -350,7 +362,8 @@ def _filters(request: Request, directory: Path) -> list[str]:
         if profile == "default":
             wanted.append(seccomp.filter_file(seccomp_allowlist.DEFAULT_PROFILE, directory))
         elif profile != "unconfined":
-            wanted.append(seccomp.filter_file(seccomp.read_profile(Path(profile)), directory))
+            resolved = seccomp.resolve_profile(seccomp.read_profile(Path(profile)), request.instance.capabilities)
+            wanted.append(seccomp.filter_file(resolved, directory))
     except seccomp.BadProfile as error:
         raise StartRefused(f"`seccomp-profile`: {error}") from error
     if request.interactive:

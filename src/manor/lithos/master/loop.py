@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from manor.container.launch import LaunchFailed, send_signal
 from manor.kernel import cgroups, pidfds, process
 from manor.kernel.files import remove_tree
@@ -32,7 +34,16 @@ from manor.lithos.instance.host import Host
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.sockets import SharedSockets, open_listening
-from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, kill_leftovers, remove, start
+from manor.lithos.instance.start import (
+    Request,
+    Started,
+    find_main_process,
+    is_alive,
+    kill_leftovers,
+    remove,
+    start,
+    with_oom_cause,
+)
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
 from manor.lithos.master.file_watcher import FileWatcher
@@ -288,6 +299,8 @@ class Master:
 
     def _adopt(self, record: Record) -> None:
         """Tell of an earlier master's container; if it has ended, that follows just as if we had watched it."""
+        if record.oom_count is None and record.cgroup:  # started by an older release
+            record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=self._host.layout))
         self._feed(e.Found(record, heard=self._notices.descriptor(record.id) is not None))
         if record.state == "ended":
             return
@@ -388,6 +401,8 @@ class Master:
     def _feed_end(self, container_id: str) -> None:
         """How it has ended its init has noted; there is nothing else to ask, whoever has started it."""
         life = finished(read_life(self._life_of(container_id)), process.boottime())
+        if (record := self._supervisor.record_of(container_id)) is not None:
+            life = with_oom_cause(life, record, self._host)
         self._feed(e.Ended(container_id, life))
 
     def _life_changed(self, container_id: str) -> None:
@@ -398,7 +413,7 @@ class Master:
         if (life := read_life(self._life_of(container_id))) is None:
             return
         main_pid = find_main_process(record.init_pid) if life.starts > life.ends else None
-        self._feed(e.ProcessChanged(container_id, life, main_pid))
+        self._feed(e.ProcessChanged(container_id, with_oom_cause(life, record, self._host), main_pid))
 
     async def _remove(self, record: Record, *, retired: bool) -> None:
         """One at a time for each sandbox, so that a million files of one hold up nobody else."""

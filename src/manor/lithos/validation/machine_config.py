@@ -6,7 +6,7 @@ read_configured(places) -> Configured -> wanted(configured, records) -> what the
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from manor.config.errors import Position
@@ -20,6 +20,7 @@ from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record
 from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, resolve_instance
 from manor.lithos.validation.results import Broken, DesiredState, Finding, Instance, SourceFile
+from manor.lithos.validation.sandbox_changes import start_time_settings
 
 
 @dataclass(slots=True)
@@ -80,16 +81,20 @@ def read_configured(places: Places, alternate: Alternate | None = None, *, only:
     """Read every file; nothing raises, every problem is kept where it belongs. only: the processes of one sandbox."""
     configured = Configured()
     try:
-        names = process_config.sandbox_names(places.sandboxes)
+        names = process_config.active_sandbox_names(places)
     except OSError as error:
         what = f"cannot read the directory of sandboxes: {error.strerror}"
         text = f"{what}; check `sandboxes-dir` of {places.config_file}"
         configured.error = Problem(Position(str(places.sandboxes), 1, 1), text, "Decode Error")
         return configured
+    if alternate is not None and alternate.sandbox not in names and places.default_sandbox.exists():
+        names.append(alternate.sandbox)
+    if only is not None and only not in names:
+        names.append(only)
     for name in names:
         sandbox = configured.sandboxes[name] = ConfiguredSandbox(name)
         try:
-            sandbox.document = process_config.read_sandbox(places.sandbox_file(name), warn=sandbox.warnings.append)
+            sandbox.document = process_config.sandbox_of(places, name, warn=sandbox.warnings.append)
         except ConfigError as error:
             sandbox.errors += error.problems
             continue
@@ -145,7 +150,8 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
                     target.append(found)
         if instance is None:
             break
-        configured.instances.append(instance)
+        settings = configured.instances[0].sandbox_settings if index else start_time_settings(instance)
+        configured.instances.append(replace(instance, sandbox_settings=settings))
     return configured
 
 
@@ -163,17 +169,19 @@ def locate_finding(finding: Finding, sandbox: ConfiguredSandbox, entry: Configur
 
 def _check_keys(sandboxes: Iterable[ConfiguredSandbox]) -> None:
     """A key that two sandboxes share would let each read the other's secrets."""
-    owners: dict[Path, ConfiguredSandbox] = {}
+    users: dict[Path, list[ConfiguredSandbox]] = {}
     for sandbox in sandboxes:
-        key = None if sandbox.document is None else sandbox.document.value.secrets_private_key
-        if key is None:
-            continue
-        other = owners.setdefault(Path(key).resolve(), sandbox)
-        if other is sandbox:
-            continue
-        for one, another in ((sandbox, other), (other, sandbox)):
+        if sandbox.document is not None and (key := sandbox.document.value.secrets_private_key) is not None:
+            users.setdefault(Path(key).resolve(), []).append(sandbox)
+    for path, sharing in users.items():
+        for one in sharing:
             assert one.document is not None
-            text = f"the key {key} is named by sandbox `{another.name}` too; make one for each"
+            other = next((other for other in sharing if other is not one), None)
+            if other is None or one.document.value.role_bound_secrets:
+                continue
+            text = (
+                f"the key {path} is named by sandbox `{other.name}` too; make one for each, or set `role-bound-secrets`"
+            )
             problem = one.document.problem(("secrets_private_key",), text)
             one.objections.append(problem)
             for entry in one.entries.values():

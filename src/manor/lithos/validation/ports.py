@@ -10,6 +10,7 @@ from manor.lithos.formats.container import SYSTEMD_VARIABLES, ContainerConfig, T
 from manor.lithos.formats.field_types import contains, shown
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.results import Address, Finding, Port, container, processes
+from manor.lithos.validation.variables import AT_SIGN, references
 
 FIRST_ACTIVATED_FD: Final = 3
 
@@ -23,7 +24,7 @@ def ports(
     for key, options in config.tcp_ports.items():
         number = fill_in(key).strip()
         if not is_port(number):
-            if "@{" not in number:
+            if "@{" not in number or AT_SIGN in references(key):
                 findings.append(container(("tcp_ports", key), f"`{number}` is not a port; write a number 1..65535"))
         else:
             findings += _allowed(int(number), limits, container(("tcp_ports", key), ""))

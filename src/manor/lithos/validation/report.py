@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.loader import ConfigError, Problem
+from manor.container import seccomp
 from manor.container.launch import BWRAP, INIT
 from manor.lithos import process_config
 from manor.lithos.errors import Fatal, NotFound
@@ -65,10 +66,15 @@ def check(places: Places, alternate: Alternate | None, say: Callable[[str], None
         file = places.sandbox_file(alternate.sandbox)
         report.errors.append(f"there is no sandbox `{alternate.sandbox}`; make {file}")
     for one in configured.sandboxes.values():
-        say(f"sandbox {one.name}: {places.sandbox_file(one.name)}")
+        say(f"sandbox {one.name}: {places.effective_sandbox_file(one.name)}")
         errors, warnings = _check_sandbox(one, say)
         report.sandboxes[one.name] = list(dict.fromkeys(map(str, errors)))
         report.warnings += dict.fromkeys(map(str, warnings))
+    if alternate is None and places.default_sandbox.exists():  # even while no role uses it
+        try:
+            process_config.read_default_sandbox(places.default_sandbox)
+        except ConfigError as error:
+            report.errors += [line for line in map(str, error.problems) if line not in report.all_errors]
     return report
 
 
@@ -91,9 +97,14 @@ def _check_sandbox(one: ConfiguredSandbox, say: Callable[[str], None]) -> tuple[
 
 def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
     for option in ("allow_users", "allow_groups"):
-        if not getattr(limits, option):
+        if not getattr(limits, option) and not limits.own_ids:
             name = option.replace("_", "-")
             yield sandbox((option,), f"`{name}` is empty; nothing can start, so list the ids that may be used")
+    if limits.seccomp_profile.startswith("/"):
+        try:
+            seccomp.check_profile(Path(limits.seccomp_profile), limits.kept_capabilities)
+        except seccomp.BadProfile as error:
+            yield sandbox(("seccomp_profile",), str(error), warning=isinstance(error.__cause__, PermissionError))
     if not Path(limits.image_dir).is_dir():
         yield sandbox(("image_dir",), f"`image-dir` {limits.image_dir} is no directory", warning=True)
     if limits.network == "bridged":
@@ -119,7 +130,7 @@ def _host_problems(one: ConfiguredSandbox, entry: ConfiguredEntry) -> Iterator[t
     for instance in entry.instances[:1]:
         for findings in (
             image_findings(instance, starting=False),
-            secret_findings(instance.container, instance.limits),
+            secret_findings(instance.container, instance.limits, one.name),
         ):
             for finding in findings:
                 yield locate_finding(finding, one, entry), finding.warning

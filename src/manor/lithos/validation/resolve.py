@@ -10,11 +10,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.formats.container import ContainerConfig, Probe, Readonly, Secrets
+from manor.lithos.formats.container import ContainerConfig, DataVolume, Probe, Readonly, Secrets
 from manor.lithos.formats.field_types import (
     COMMAND_PREFIX,
+    ID_MAX,
     IdMapEntry,
     InstanceName,
+    OptionPath,
     Span,
     contains,
     is_below,
@@ -22,13 +24,17 @@ from manor.lithos.formats.field_types import (
     shown,
 )
 from manor.lithos.formats.processes import ProcessEntry
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT, SandboxConfig
 from manor.lithos.validation import variables
 from manor.lithos.validation.ports import descriptor_findings, is_port, ports
 from manor.lithos.validation.results import Finding, Identity, Instance, Port, ResolvedProbe, container, sandbox
 from manor.lithos.validation.volumes import planned_volumes
 
 DEFAULT_INTERVAL_S: Final = {"readiness": 1.0, "health": 5.0}
+
+# Validation allocates nothing, so `own-ids` gets this unprivileged placeholder until `instance/own_ids.py` replaces it.
+_UNALLOCATED_IDS: Final = (IdMapEntry(inside=0, outside=ID_MAX - OWN_IDS_COUNT, count=OWN_IDS_COUNT),)
+_ALL_OWN_IDS: Final = (Span(0, OWN_IDS_COUNT - 1),)
 
 
 def resolve_instance(
@@ -42,13 +48,14 @@ def resolve_instance(
         *variables.value_findings(config, entry.variables, entry_name),
         *standalone_findings(config),
         *_secret_findings(config, limits),
+        *_limit_findings(config, limits),
     ]
     who, who_findings = identity(config, limits)
     port_list, port_findings = ports(config, limits, entry.variables, fill_in, entry_name)
     findings += [*who_findings, *port_findings, *_probe_findings(config, port_list, entry, fill_in)]
     if who is None:
         return None, findings
-    volumes, volume_findings = planned_volumes(config, limits, who)
+    volumes, volume_findings = planned_volumes(config, limits, who, name)
     findings += volume_findings
     if any(not finding.warning for finding in findings):
         return None, findings
@@ -99,17 +106,21 @@ def image_name_problem(image: str, levels: int) -> str | None:
 
 def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity | None, list[Finding]]:
     """The identity of a process, or None with at least one error among the findings."""
-    uid = _chosen(config.user_id, limits.default_user, limits.allow_users)
-    gid = _chosen(config.group_id, limits.default_group, limits.allow_groups) or 0
+    users, groups, uid_map, gid_map = limits.allow_users, limits.allow_groups, limits.uid_map, limits.gid_map
+    uid = _chosen(config.user_id, limits.default_user, users)
+    gid = _chosen(config.group_id, limits.default_group, groups) or 0
+    if limits.own_ids:
+        uid, users, groups = uid or 0, users or _ALL_OWN_IDS, groups or _ALL_OWN_IDS
+        uid_map = gid_map = _UNALLOCATED_IDS
     findings = [
-        *_id_findings("user", uid, limits.allow_users, limits.uid_map),
-        *_id_findings("group", gid, limits.allow_groups, limits.gid_map),
+        *_id_findings("user", uid, users, uid_map, ("user_id",)),
+        *_id_findings("group", gid, groups, gid_map, ("group_id",)),
     ]
+    for index, group in enumerate(config.supplementary_groups):
+        findings += _id_findings("group", group, groups, gid_map, ("supplementary_groups", index))
     if findings or uid is None:
         return None, findings
-    uid_map = tuple(entry.to_range() for entry in limits.uid_map)
-    gid_map = tuple(entry.to_range() for entry in limits.gid_map)
-    return Identity(uid, gid, uid_map, gid_map), findings
+    return Identity(uid, gid, tuple(e.to_range() for e in uid_map), tuple(e.to_range() for e in gid_map)), findings
 
 
 def _chosen(wanted: int | None, default: int | None, allowed: Sequence[Span]) -> int | None:
@@ -119,9 +130,8 @@ def _chosen(wanted: int | None, default: int | None, allowed: Sequence[Span]) ->
 
 
 def _id_findings(
-    kind: str, number: int | None, allowed: Sequence[Span], id_map: Sequence[IdMapEntry]
+    kind: str, number: int | None, allowed: Sequence[Span], id_map: Sequence[IdMapEntry], option: OptionPath
 ) -> Iterator[Finding]:
-    option = f"{kind}_id"
     if number is None:
         yield container((), f"no {kind} id; give `{kind}-id` here or `default-{kind}` in the sandbox")
         return
@@ -152,6 +162,18 @@ def _secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator
         yield sandbox((), "there are secrets and no key to decrypt them; add `secrets-private-key`")
 
 
+def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
+    """Refuse what exceeds the sandbox, naming the line that would allow it."""
+    for option in ("writable_root", "pid_1"):
+        if getattr(config, option) and not limits.own_ids:
+            yield container(option, f"`{option.replace('_', '-')}` needs `own-ids: true` in the sandbox; add it there")
+    for option in ("memory_limit", "writable_root_size"):
+        requested, most = getattr(config, option), getattr(limits, option)
+        if requested is not None and most is not None and requested > most:
+            line = f"{option.replace('_', '-')}: {requested}"
+            yield container(option, f"the sandbox allows {most} bytes; request less, or set `{line}` in the sandbox")
+
+
 def _option_findings(config: ContainerConfig) -> Iterator[Finding]:
     if config.kind == "Daemon" and config.interactive:
         yield container("interactive", "`interactive` is for Commands and is ignored here", warning=True)
@@ -168,7 +190,10 @@ def _option_findings(config: ContainerConfig) -> Iterator[Finding]:
 def _is_on_writable_volume(config: ContainerConfig, path: str) -> bool:
     points = [(normal(key), volume) for key, volume in config.volumes.items()]
     above = [(key, volume) for key, volume in points if is_below(normal(path), key)]
-    return bool(above) and not isinstance(max(above, key=lambda item: len(item[0]))[1], Readonly | Secrets)
+    if not above:
+        return config.writable_root
+    volume = max(above, key=lambda item: len(item[0]))[1]
+    return not (volume.read_only if isinstance(volume, DataVolume) else isinstance(volume, Readonly | Secrets))
 
 
 def _probe_findings(

@@ -8,12 +8,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
+from typing import Final
 
 from manor.kernel.id_map import IdMap, to_outside
 from manor.lithos.formats.container import ContainerConfig, Probe, Volume
 from manor.lithos.formats.field_types import InstanceName, OptionPath
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
+
+# Docker's default set without MKNOD.
+OWN_ROOT_CAPABILITIES: Final = (
+    "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "NET_RAW", "SETFCAP",
+    "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+)  # fmt: skip
 
 # --- findings ---------------------------------------------------------------------------------------------------------
 
@@ -154,6 +161,21 @@ class Instance:
     readiness: ResolvedProbe | None
     health: ResolvedProbe | None
     after: tuple[str, ...]
+    sandbox_settings: Mapping[str, str] = field(default_factory=dict)  # see `sandbox_changes.py`
+
+    @property
+    def memory_limit(self) -> int | None:
+        return self.container.memory_limit or self.limits.memory_limit
+
+    @property
+    def writable_root_size(self) -> int:
+        return self.container.writable_root_size or self.limits.writable_root_size
+
+    @property
+    def capabilities(self) -> tuple[str, ...]:
+        """Names without `CAP_`. With `own-ids`, root also gets the usual ones, in its own user namespace."""
+        is_own_root = self.limits.own_ids and self.identity.uid == 0
+        return (*self.limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if is_own_root else ()))
 
 
 def start_line(name: str, command: Sequence[str]) -> str:

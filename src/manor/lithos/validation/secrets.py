@@ -10,9 +10,10 @@ import os
 import stat
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from manor.lithos.formats.bound_secrets import bind_secret
 from manor.lithos.formats.container import ContainerConfig, Secret, Secrets
 from manor.lithos.formats.field_types import OptionPath
 from manor.lithos.formats.sandbox import SandboxConfig
@@ -36,6 +37,13 @@ class Keys:
 
     identities: tuple[Any, ...]
     public: tuple[str, ...]
+    role: str | None = None  # if set, only secrets bound to this role are accepted
+
+
+def sandbox_keys(limits: SandboxConfig, role: str) -> Keys:
+    """Read the keys of a sandbox that has a key file. Raises BadSecret."""
+    assert limits.secrets_private_key is not None
+    return replace(read_keys(limits.secrets_private_key), role=role if limits.role_bound_secrets else None)
 
 
 def read_keys(path: str) -> Keys:
@@ -111,16 +119,21 @@ def decrypt(secret: Secret, keys: Keys) -> bytes:
     import pyrage
 
     texts = (secret,) if isinstance(secret, str) else secret
+    header = b"" if keys.role is None else bind_secret(keys.role, b"")
+    problem = f"none of the keys fits; encrypt it for {' or '.join(keys.public)}"
     for text in texts:
         armored = text.strip()
         if not armored.startswith(f"{ARMOR_BEGIN}\n"):
             raise BadSecret("this is no age file; write it as a block with |")
         try:
-            return bytes(pyrage.decrypt(armored.encode() + b"\n", keys.identities))
+            plain = bytes(pyrage.decrypt(armored.encode() + b"\n", keys.identities))
+            if plain.startswith(header):
+                return plain.removeprefix(header)
+            problem = f"it was not encrypted for role `{keys.role}`; encrypt it with `role={keys.role}` as first line"
         except pyrage.DecryptError as error:
             if "No matching keys" not in str(error):
                 raise BadSecret("this age file is damaged; write it as a block with |, all of it") from None
-    raise BadSecret(f"none of the keys fits; encrypt it for {' or '.join(keys.public)}")
+    raise BadSecret(problem)
 
 
 def secret_variables(config: ContainerConfig, keys: Keys) -> dict[str, str]:
@@ -143,12 +156,12 @@ def _as_variable(plain: bytes) -> str:
         raise BadSecret("it is no UTF-8; put it into a !Secrets volume") from None
 
 
-def secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
+def secret_findings(config: ContainerConfig, limits: SandboxConfig, role: str = "") -> Iterator[Finding]:
     """What the checker says. Who may not read the key file is told so, and nothing is decrypted."""
     if not has_secrets(config) or limits.secrets_private_key is None:
         return
     try:
-        keys = read_keys(limits.secrets_private_key)
+        keys = sandbox_keys(limits, role)
     except BadSecret as error:
         not_allowed = isinstance(error.__cause__, PermissionError)
         yield sandbox(("secrets_private_key",), str(error), warning=not_allowed)

@@ -22,6 +22,7 @@ REFERENCE: Final = re.compile(r"@\{([^}]*)\}")
 NAME_BUILT_IN: Final = "lithos:name"
 CONFIG_BUILT_IN: Final = "lithos:config_filename"
 PID_BUILT_IN: Final = "lithos:pid"
+AT_SIGN: Final = "@"  # `@{@}{` is a literal `@{`
 
 _NAME: Final = re.compile(r"[0-9a-zA-Z_-]+")
 
@@ -68,7 +69,7 @@ def value_findings(config: ContainerConfig, given: Mapping[str, str], entry: str
 
 def reference_findings(config: ContainerConfig) -> Iterator[Finding]:
     """Every reference resolves, and `@{lithos:pid}` stands alone."""
-    known = {*config.variables, NAME_BUILT_IN, CONFIG_BUILT_IN}
+    known = {*config.variables, NAME_BUILT_IN, CONFIG_BUILT_IN, AT_SIGN}
     for path, text in _texts(config):
         in_environ = path[0] == "environ"
         if in_environ and is_pid(text):
@@ -81,7 +82,9 @@ def reference_findings(config: ContainerConfig) -> Iterator[Finding]:
                 )
             elif name not in known:
                 declared = ", ".join(sorted(config.variables)) or "none"
-                yield container(path, f"unknown variable `{name}`; declared are: {declared}")
+                yield container(
+                    path, f"unknown variable `{name}`; declared are: {declared}; a literal `@{{` is `@{{@}}{{`"
+                )
 
 
 def _texts(config: ContainerConfig) -> Iterator[tuple[OptionPath, str]]:
@@ -104,5 +107,5 @@ def is_pid(text: str) -> bool:
 def substitution(config: ContainerConfig, given: Mapping[str, str], instance: str, file: str) -> Callable[[str], str]:
     """The function that fills in the values of one instance."""
     declared = {name: given[name] for name in config.variables if name in given}
-    values = {**declared, NAME_BUILT_IN: instance, CONFIG_BUILT_IN: file}
+    values = {AT_SIGN: AT_SIGN, **declared, NAME_BUILT_IN: instance, CONFIG_BUILT_IN: file}
     return lambda text: substitute(text, values)

@@ -7,16 +7,17 @@ directory stands for it: the key that is the longest prefix, component by compon
 from __future__ import annotations
 
 from collections.abc import Mapping
+from urllib.parse import quote
 
 from manor.kernel.id_map import IdNotMapped, to_outside
-from manor.lithos.formats.container import ContainerConfig, Persistent, Readonly, Statedir, Volume
-from manor.lithos.formats.field_types import is_below, normal
+from manor.lithos.formats.container import ContainerConfig, DataVolume, Persistent, Readonly, Statedir, Volume
+from manor.lithos.formats.field_types import InstanceName, is_below, normal
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.results import Finding, HostPath, Identity, PlannedVolume, container
 
 
 def planned_volumes(
-    config: ContainerConfig, limits: SandboxConfig, who: Identity
+    config: ContainerConfig, limits: SandboxConfig, who: Identity, name: InstanceName | None = None
 ) -> tuple[tuple[PlannedVolume, ...], list[Finding]]:
     """All volumes in order of mounting, shorter mount points first."""
     planned: list[PlannedVolume] = []
@@ -27,16 +28,33 @@ def planned_volumes(
             host = host_part(volume, limits)
             if host is None:
                 options = "`readonly-paths` or `writable-paths`" if isinstance(volume, Readonly) else "`writable-paths`"
-                findings.append(
-                    container(
-                        ("volumes", key), f"volume `{key}`: `{volume.path}` is not in {options} of the sandbox; add it"
-                    )
-                )
+                table = "readonly-paths" if isinstance(volume, Readonly) else "writable-paths"
+                line = f"{table}: {{ {volume.path}: HOST_DIRECTORY }}"
+                text = f"volume `{key}`: `{volume.path}` is not in {options} of the sandbox; add it: `{line}`"
+                findings.append(container(("volumes", key), text))
                 continue
+        elif isinstance(volume, DataVolume):
+            if volume.name is None and name is not None and name.is_command and config.writable_root:
+                continue  # nothing of a command outlives its run, so the writable root serves
+            if not limits.own_ids or limits.volumes_dir is None:
+                text = f"volume `{key}`: `!Volume` needs `own-ids: true` and `volumes-dir` in the sandbox; add them"
+                findings.append(container(("volumes", key), text))
+                continue
+            host = HostPath(base=limits.volumes_dir, beneath=volume.name or _anonymous_path(name, key))
+            if volume.name is None:
+                text = f"volume `{key}` is anonymous: its data survives restarts, but not a move or an update"
+                line = f"volumes: {{ {key}: !Volume {{ name: data }} }}"
+                findings.append(container(("volumes", key), f"{text}; to keep it, add `{line}`", warning=True))
         owner, owner_findings = _owner(key, volume, who)
         findings += owner_findings
         planned.append(PlannedVolume(mount_point=normal(key), volume=volume, host=host, owner=owner))
     return tuple(planned), findings
+
+
+def _anonymous_path(name: InstanceName | None, mount_point: str) -> str:
+    assert name is not None, "an anonymous volume belongs to an instance"
+    owner = name.process if name.is_command else f"{name.process}.{name.index}"
+    return f".anonymous/{owner}/{quote(normal(mount_point), safe='')}"
 
 
 def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPath | None:
