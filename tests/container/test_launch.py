@@ -557,3 +557,15 @@ def test_the_launcher_imports_next_to_nothing() -> None:
     loaded = shown.stdout.split()
     assert "manor.container.launch" in loaded
     assert {"ctypes", "enum", "json", "signal", "typing", "subprocess"}.isdisjoint(loaded)
+
+
+def test_a_failure_between_fork_and_exec_is_reported(containers: Containers) -> None:
+    invalid = containers.directory / "invalid.bpf"
+    invalid.write_bytes(b"\xff" * 8)
+    with pytest.raises(LaunchFailed, match="filter: Invalid argument"):
+        containers.start(containers.plan("true", filters=(str(invalid),)))
+
+
+def test_a_cancelled_start_says_so(containers: Containers) -> None:
+    with pytest.raises(LaunchFailed, match="cancelled the start"):
+        containers.start(containers.plan("true"), Surroundings(allowed=lambda: False))

@@ -126,7 +126,7 @@ if child == 0:
     os.execv("/bin/cat", ["cat", "/proc/self/uid_map", "/proc/self/gid_map"])
 os.read(made[0], 1)
 one = (id_map.IdRange(*map(int, sys.argv[2].split(":"))),)
-id_map.write_maps(child, one, one)
+id_map.apply_maps(child, one, one)
 os.write(go[1], b"x")
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """

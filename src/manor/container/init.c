@@ -1,52 +1,53 @@
-/* manor-init: process 1 of every container; and, with --before, the last thing that runs on the host before one.
+/* manor-init: PID 1 of every container. With --before, the last program that runs on the host before bubblewrap.
  *
  *     manor-init [OPTION]... -- EXECUTABLE ARGUMENT...
- *     manor-init --before [--group FD]... [--born-in FD] [--stage READY GO | --join FD] [--network FD]
+ *     manor-init --before [--group FD]... [--born-in FD --pid FD] [--stage READY GO | --join FD] [--network FD]
  *                [--directory NUMBER BASE BENEATH]... [--overlay PLACE OPTIONS]... -- PROGRAM ARGUMENT...
  *
- * Process 1 of a pid namespace is special: signals it has no handler for do not reach it, orphans become its children,
- * and when it ends the kernel kills all that is left. So a program that knows nothing of this is started below one that
- * does. bubblewrap has made the namespaces and most mounts; this program does the rest, gives up what the container must
- * not have, starts the main process, passes on what comes from outside, reaps, and ends with the main process's status:
- * its exit code, or 128+N when signal N killed it.
+ * PID 1 is special: it gets no signals that it has no handler for, it inherits orphans, and when it exits the kernel
+ * kills the rest of the namespace. Ordinary programs therefore run below this one. bubblewrap has created the
+ * namespaces and most mounts; this program finishes the mounts, drops privileges, starts the main process, forwards
+ * signals, copies output to the log, reaps zombies, and exits with the main process's status (128+N for signal N).
  *
- * Theory of operation. All signals are blocked from the first line on and read from a descriptor: a blocked signal is
- * queued even for process 1, there are no handlers, and so nothing is ever interrupted. A signal counts when a process
- * outside of the container has sent it. Those of programs inside are dropped (a program that signals its own process
- * group would get them back without end), and so are those of a terminal: whoever they are for gets them himself.
- * Of two equal signals that wait the kernel keeps the first only, so one from inside can swallow one from outside.
- * Real-time signals are all kept: a supervisor sends 64 - N for signal N.
- * Nothing is read that the container can write; nobody inside can trace this process or look into it; once the main
- * process runs, no memory is allocated any more, but by the forks that run probes.
+ * All signals are blocked and read from a signalfd: a blocked signal is queued even for PID 1, and nothing is ever
+ * interrupted. Only signals from outside the container are forwarded. Those from inside would loop when a program
+ * signals its own process group, and those from a terminal reach their target directly. The kernel merges equal
+ * pending signals, so one from inside could mask one from outside; real-time signals are never merged, so a supervisor
+ * sends 64 - N for signal N.
+ * Nothing that the container writes is parsed, and it cannot trace this process. Once the main process runs, only the
+ * forks that run health checks allocate memory.
  *
- * Options of process 1:
- *     --move FROM TO      move a mount to its place; done in order, now that the host cannot be reached by any link
- *     --system            make proc, devpts and sysfs, private and with covers over what tells of the host or changes it
- *     --stderr FD         what becomes stderr; the one we were born with is the *report*: a zero byte says that the main
- *                         process runs, a text without one why it does not. With --terminal one `s` follows each time
- *                         the main process has been stopped.
- *     --leave FD          wait for a byte from this pipe before the main process is started; end if none comes
- *     --keep FD           the main process gets this descriptor (may be repeated); all others above 2 are closed
- *     --ignore NUMBER     the main process is to ignore this signal, as its caller does (may be repeated)
- *     --closed FD         the main process is to find this stream closed (may be repeated)
- *     --environment FD    file with NAME=VALUE entries that end with a zero byte: the whole environment
- *     --pid-env NAME      one more variable: the main process's pid as it sees it (may be repeated)
- *     --filter FD         file with a compiled system call filter (may be repeated)
- *     --directory PATH    where the main process starts
+ * Options of PID 1:
+ *     --move FROM TO      move a mount into place; done here, in order, where no symlink can reach the host
+ *     --system            mount private proc, devpts and sysfs, and mask the paths that expose or change the host
+ *     --stderr FD         becomes stderr. The original stderr is the *report* pipe: a NUL byte says that the main process
+ *                         runs, any other text why it does not. With --terminal, an `s` follows whenever it is suspended.
+ *     --copy PIPE LOG     copy this pipe to LOG (at most twice)
+ *     --tee FD            copy the last --copy pipe to FD as well
+ *     --leave FD          wait for a byte on this pipe before starting the main process; fail at end of file
+ *     --keep FD           pass this descriptor to the main process (repeatable); all others above 2 are closed
+ *     --ignore NUMBER     start the main process with this signal ignored (repeatable)
+ *     --closed FD         start the main process with this standard stream closed (repeatable)
+ *     --environment FD    the whole environment, as NUL-terminated NAME=VALUE entries
+ *     --pid-env NAME      set this variable to the main process's PID (repeatable)
+ *     --filter FD         a compiled seccomp filter (repeatable)
+ *     --directory PATH    working directory
  *     --umask MODE        octal
- *     --limit N:SOFT:HARD resource limit number N (may be repeated)
- *     --ids UIDS GIDS     one more user namespace with these maps, in the kernel's form
- *     --user UID:GID[:GID]...  who to be; the further ones are supplementary groups
- *     --capabilities HEX  what is kept, by whatever user; all else is out of reach for good
- *     --same-group        the main process stays in our process group instead of leading its own
- *     --terminal          the main process's group gets the terminal that is stdin
- *     --wait-all          end only when no process is left; signals go to all
- *     --line FD           end, and take everything along, when the other end of this pipe is closed
- *     --life FD           file in which the state of the main process is kept, see note()
- *     --control FD        listening socket for programs to be run beside the main process, see serve()
- *     --restart SECONDS   start the main process again, not earlier than this after its last start
+ *     --limit N:SOFT:HARD resource limit number N (repeatable)
+ *     --ids UIDS GIDS     create a nested user namespace with these maps, in the format of /proc/PID/uid_map
+ *     --users FD          join this user namespace instead
+ *     --user UID:GID[:GID]...  user, group and supplementary groups
+ *     --capabilities HEX  capabilities to keep, for any user; the rest leave the bounding set
+ *     --pid-1             make the main process PID 1 of a nested PID namespace (not with --ids or --restart)
+ *     --same-group        keep the main process in our process group
+ *     --terminal          make its process group the foreground group of the terminal on stdin
+ *     --wait-all          exit only when no process is left; forward signals to all
+ *     --line FD           exit, killing the container, when the other end of this pipe closes
+ *     --life FD           file in which to record starts and exits, see note()
+ *     --control FD        listening socket for exec requests, see serve()
+ *     --restart SECONDS   restart the main process, at least this long after its last start
  *
- * Exit status of its own: 127 the executable was not found, 126 it could not be executed, 125 anything else.
+ * Own exit statuses: 127 executable not found, 126 not executable, 125 anything else. Each comes with a message.
  */
 
 #define _GNU_SOURCE
@@ -90,6 +91,22 @@ enum {
     REQUEST_MAX = 65536,   /* bytes of what is asked over --control */
     CAPABILITIES_MAX = 63, /* how many numbers to try: the kernel tells the last one by EINVAL */
     SIGNAL_MAX = 64,       /* the last real-time signal */
+    STREAMS_MAX = 2,       /* stdout and stderr */
+    COPY_BYTES = 65536,    /* the default capacity of a pipe, so that one read does not split a write */
+    LOG_WAIT_MS = 5000,    /* how long a stalled journald may delay the container's exit */
+};
+
+struct sink {
+    int fd, can_block;
+    size_t written; /* of the stream's buffer */
+};
+
+/* An output pipe of the container. The first sink is the log, the second comes from --tee. */
+struct stream {
+    int source, sink_count;
+    struct sink sinks[2];
+    size_t length;
+    char buffer[COPY_BYTES];
 };
 
 struct list {
@@ -99,9 +116,11 @@ struct list {
 
 static struct list moves, keep, closed, ignored, pid_names, limits;
 static struct sock_fprog filters[FILTERS_MAX];
-static int filter_count;
-static int system_mounts, same_group, terminal, wait_all, own_user;
-static int report = -1, life = -1, control = -1, line = -1, leave = -1, environment_fd = -1;
+static struct stream streams[STREAMS_MAX];
+static int filter_count, stream_count;
+static int system_mounts, same_group, terminal, wait_all, own_user, pid_one;
+static int report = -1, life = -1, control = -1, line = -1, leave = -1, environment_fd = -1, users = -1;
+static int exec_failed = -1; /* in the main process before its exec: tells the parent that the program never ran */
 static long long restart_ms = -1;
 static const char *directory = "/", *uid_map, *gid_map;
 static unsigned int ids[GROUPS_MAX];
@@ -111,19 +130,28 @@ static char **command, **environment;
 
 /* ---- messages ------------------------------------------------------------------------------------------------- */
 
+/* Write to the report while the launcher listens, else to the log. Never to an output pipe: we are its only reader. */
 static void say(const char *what, const char *why)
 {
     char text[512];
-    int length = snprintf(text, sizeof text, "%.400s: %.100s\n", what, why);
-    if (write(report >= 0 ? report : STDERR_FILENO, text, (size_t)length) < 0) {
-        return; /* nobody is left to be told */
+    size_t length = (size_t)snprintf(text, sizeof text, "%.400s: %.100s\n", what, why);
+    if (write(report, text, length) < 0 && write(stream_count ? streams[0].sinks[0].fd : STDERR_FILENO, text, length) < 0) {
+        return; /* there is nowhere left to report it */
     }
 }
 
-static void fail(const char *what)
+static _Noreturn void die(int status, const char *what, const char *why)
 {
-    say(what, strerror(errno));
-    _exit(EXIT_OWN);
+    say(what, why);
+    if (exec_failed >= 0 && write(exec_failed, "", 1) < 0) {
+        say("manor-init", strerror(errno));
+    }
+    _exit(status);
+}
+
+static _Noreturn void fail(const char *what)
+{
+    die(EXIT_OWN, what, strerror(errno));
 }
 
 static void must(long result, const char *what)
@@ -135,8 +163,7 @@ static void must(long result, const char *what)
 
 static void misused(const char *option)
 {
-    say(option, "manor-init is called wrongly");
-    _exit(EXIT_OWN);
+    die(EXIT_OWN, option, "manor-init is called wrongly");
 }
 
 /* ---- the command line ----------------------------------------------------------------------------------------- */
@@ -227,6 +254,14 @@ static void parse_user(const char *text)
     misused("--user");
 }
 
+static void add_sink(int fd)
+{
+    struct stat status;
+    struct stream *stream = &streams[stream_count - 1];
+    must(fstat(fd, &status), "output");
+    stream->sinks[stream->sink_count++] = (struct sink){.fd = fd, .can_block = !S_ISREG(status.st_mode)};
+}
+
 static void parse_options(char **word)
 {
     for (word++; *word && strcmp(*word, "--") != 0; word++) {
@@ -241,6 +276,16 @@ static void parse_options(char **word)
             must(report = fcntl(STDERR_FILENO, F_DUPFD_CLOEXEC, 3), option);
             must(dup2(fd, STDERR_FILENO), option);
             close(fd);
+        } else if (!strcmp(option, "--copy") && stream_count < STREAMS_MAX) {
+            int fd = streams[stream_count++].source = number_of(&word);
+            must(fcntl(fd, F_SETFL, O_NONBLOCK), option);
+            add_sink(number_of(&word));
+        } else if (!strcmp(option, "--tee") && stream_count && streams[stream_count - 1].sink_count == 1) {
+            add_sink(number_of(&word));
+        } else if (!strcmp(option, "--users")) {
+            users = number_of(&word);
+        } else if (!strcmp(option, "--pid-1")) {
+            pid_one = 1;
         } else if (!strcmp(option, "--leave")) {
             leave = number_of(&word);
         } else if (!strcmp(option, "--keep")) {
@@ -304,7 +349,7 @@ static void enter_stage(int ready, int go)
     must(unshare(CLONE_NEWUSER | CLONE_NEWNS), "user namespace");
     must(mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL), "mounts");
     if (write(ready, "", 1) != 1 || read(go, &byte, 1) != 1) {
-        _exit(EXIT_OWN); /* whoever wanted this is gone, or says himself what is wrong with the maps */
+        die(EXIT_OWN, "user namespace", "the launcher exited before it wrote the id maps");
     }
     close(ready);
     close(go);
@@ -376,7 +421,8 @@ static void before(char **word)
         long pid = syscall(SYS_clone3, &how, sizeof how);
         must(pid, "control group");
         if (pid > 0) {
-            _exit(dprintf(pid_file, "%ld\n", pid) < 0);
+            must(dprintf(pid_file, "%ld\n", pid), "pid file");
+            _exit(0);
         }
         close(told[1]);
         must(read(told[0], &byte, 1), "control group");
@@ -439,6 +485,7 @@ static void arrange_mounts(void)
 {
     if (system_mounts) {
         must(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL), "private mounts");
+        must(mount("sysfs", "/sys", "sysfs", MS_RDONLY | PSEUDO, NULL), "/sys"); /* first: cgroups are moved into it */
     }
     for (int i = 0; i < moves.count; i += 2) {
         must(mount(moves.items[i], moves.items[i + 1], NULL, MS_MOVE, NULL), moves.items[i + 1]);
@@ -450,7 +497,6 @@ static void arrange_mounts(void)
         must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc");
         must(mount("devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, "newinstance,ptmxmode=0666,mode=0620"),
              "/dev/pts");
-        must(mount("sysfs", "/sys", "sysfs", MS_RDONLY | PSEUDO, NULL), "/sys");
     }
     /* Whoever may mount could take the covers away, and needs a /proc without them to mount one of his own. */
     for (const char *const *path = READ_ONLY; *path && !(capabilities >> CAP_SYS_ADMIN & 1); path++) {
@@ -505,7 +551,7 @@ static void enter_user_namespace(void)
     close(entered[0]);
     close(entered[1]);
     if (waitpid(outside, &status, 0) != outside || status != 0) {
-        _exit(EXIT_OWN); /* it has said why */
+        die(EXIT_OWN, "user namespace", "cannot write its id maps");
     }
 }
 
@@ -525,6 +571,10 @@ static void become_user(void)
     if (uid_map) {
         enter_user_namespace(); /* which gives all capabilities once more */
         drop_bounding_set();
+    } else if (users >= 0) {
+        must(setns(users, CLONE_NEWUSER), "user namespace");
+        close(users);
+        drop_bounding_set();
     }
     if (own_user) {
         must(prctl(PR_SET_KEEPCAPS, 1, 0, 0, 0), "capabilities");
@@ -537,9 +587,14 @@ static void become_user(void)
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
     uint32_t low = (uint32_t)capabilities, high = (uint32_t)(capabilities >> 32);
     struct __user_cap_data_struct sets[2] = {{low, low, low}, {high, high, high}};
+    /* Root regains its capabilities at exec anyway, and the users that an entrypoint switches to must inherit none. */
+    int inherit = users < 0 || geteuid() != 0;
+    if (!inherit) {
+        sets[0].inheritable = sets[1].inheritable = 0;
+    }
     must(syscall(SYS_capset, &header, sets), "capabilities");
     for (int number = 0; number <= CAPABILITIES_MAX; number++) {
-        if (capabilities >> number & 1) {
+        if (inherit && capabilities >> number & 1) {
             must(prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, number, 0, 0), "capabilities");
         }
     }
@@ -571,8 +626,14 @@ static int is_kept(int fd)
 /* Close all above stdio but what is kept and what is ours; the latter goes at exec. */
 static void close_descriptors(void)
 {
-    int own[] = {report, life, control, line}, highest = STDERR_FILENO;
-    for (int i = 0; i < 4; i++) {
+    int own[5 + 3 * STREAMS_MAX] = {report, life, control, line, users}, count = 5, highest = STDERR_FILENO;
+    for (int i = 0; i < stream_count; i++) {
+        own[count++] = streams[i].source;
+        for (int j = 0; j < streams[i].sink_count; j++) {
+            own[count++] = streams[i].sinks[j].fd;
+        }
+    }
+    for (int i = 0; i < count; i++) {
         highest = own[i] > highest ? own[i] : highest;
         if (own[i] >= 0) {
             must(fcntl(own[i], F_SETFD, FD_CLOEXEC), "descriptor");
@@ -582,7 +643,11 @@ static void close_descriptors(void)
         highest = atoi(keep.items[i]) > highest ? atoi(keep.items[i]) : highest;
     }
     for (int fd = STDERR_FILENO + 1; fd <= highest; fd++) {
-        if (fd != report && fd != life && fd != control && fd != line && !is_kept(fd)) {
+        int needed = is_kept(fd);
+        for (int i = 0; i < count; i++) {
+            needed |= fd == own[i];
+        }
+        if (!needed) {
             close(fd);
         }
     }
@@ -614,7 +679,7 @@ static void search(char **words, char **variables)
 }
 
 /* In a child: become the program. With stderr as the report, or none, the failure is said there. */
-static void execute(char **words, char **variables, int failed)
+static void execute(char **words, char **variables)
 {
     struct sigaction standard = {.sa_handler = SIG_DFL};
     for (int number = 1; number <= SIGRTMAX; number++) {
@@ -623,9 +688,8 @@ static void execute(char **words, char **variables, int failed)
     for (int i = 0; i < ignored.count; i++) {
         signal(atoi(ignored.items[i]), SIG_IGN);
     }
-    if (chdir(directory) < 0) {
-        say(directory, strerror(errno));
-    } else {
+    const char *what = directory;
+    if (chdir(directory) == 0) {
         for (int i = 0; i < filter_count; i++) {
             must(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filters[i]), "system call filter");
         }
@@ -633,13 +697,9 @@ static void execute(char **words, char **variables, int failed)
         sigemptyset(&none);
         sigprocmask(SIG_SETMASK, &none, NULL);
         search(words, variables);
-        say(words[0], strerror(errno));
+        what = words[0];
     }
-    int reason = errno;
-    if (failed >= 0 && write(failed, "", 1) < 0) {
-        _exit(EXIT_OWN);
-    }
-    _exit(reason == ENOENT || reason == ENOTDIR ? EXIT_NOT_FOUND : EXIT_NOT_EXECUTABLE);
+    die(errno == ENOENT || errno == ENOTDIR ? EXIT_NOT_FOUND : EXIT_NOT_EXECUTABLE, what, strerror(errno));
 }
 
 static void fill_in_pid(void)
@@ -667,6 +727,11 @@ static pid_t start_main(void)
     pid_t pid = fork();
     must(pid, "fork");
     if (pid == 0) {
+        exec_failed = failed[1];
+        if (pid_one) {
+            arrange_mounts(); /* here, so that /proc shows the nested namespace */
+            become_user();
+        }
         if (!same_group) {
             must(setpgid(0, 0), "process group");
         }
@@ -680,12 +745,16 @@ static pid_t start_main(void)
             close(atoi(closed.items[i]));
         }
         fill_in_pid();
-        execute(command, environment, failed[1]);
+        execute(command, environment);
+    }
+    if (pid_one) {
+        become_user();
     }
     char byte;
     close(failed[1]);
-    if (read(failed[0], &byte, 1) == 0 && report >= 0 && write(report, "", 1) < 0) {
-        fail("report");
+    int runs = read(failed[0], &byte, 1) == 0;
+    if (runs && report >= 0 && write(report, "", 1) < 0) {
+        fail("cannot report the start to the launcher");
     }
     close(failed[0]);
     if (report >= 0 && !terminal) {
@@ -761,6 +830,8 @@ static void serve(int connection)
         count = (header->cmsg_len - CMSG_LEN(0)) / sizeof *given;
         memcpy(given, CMSG_DATA(header), count * sizeof *given);
     }
+    report = count < 3 ? -1 : given[2]; /* failures go to the stderr of the request */
+    stream_count = 0;
     char *text = count == 4 ? content_of(given[3], &bytes) : request;
     if (!bytes || text[bytes - 1]) {
         _exit(0);
@@ -775,12 +846,12 @@ static void serve(int connection)
     }
     char **program = calloc((size_t)words + 1, sizeof *program);
     if (!program) {
-        _exit(EXIT_OWN);
+        fail("memory");
     }
     memcpy(program, items + 1, (size_t)words * sizeof *program);
     pid_t pid = fork();
     if (pid < 0) {
-        _exit(EXIT_OWN); /* the container has all the tasks that it may have; no answer says so */
+        fail("fork"); /* usually `pids-limit` */
     }
     if (pid == 0) {
         setsid();
@@ -793,7 +864,7 @@ static void serve(int connection)
         ioctl(STDIN_FILENO, TIOCSCTTY, 0); /* if it is a terminal that nobody has */
         syscall(SYS_close_range, STDERR_FILENO + 1, ~0U, 0);
         report = -1;
-        execute(program, variables, -1);
+        execute(program, variables);
     }
     sigset_t child;
     sigemptyset(&child);
@@ -810,12 +881,67 @@ static void serve(int connection)
             _exit(0);
         }
         if (events[1].revents && read(events[1].fd, &info, sizeof info) < 0) {
-            _exit(EXIT_OWN);
+            fail("signals");
         }
     }
     char answer[DECIMAL_MAX];
     int length = snprintf(answer, sizeof answer, "%d", WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status));
     _exit(send(connection, answer, (size_t)length, MSG_NOSIGNAL) < 0);
+}
+
+/* ---- output --------------------------------------------------------------------------------------------------- */
+
+static struct sink *unfinished_sink(struct stream *stream)
+{
+    for (int i = 0; i < stream->sink_count; i++) {
+        if (stream->sinks[i].written < stream->length) {
+            return &stream->sinks[i];
+        }
+    }
+    return NULL;
+}
+
+/* A slow sink stops us from reading, which blocks the container's writes, but never our handling of signals. */
+static struct pollfd awaited_event(struct stream *stream)
+{
+    struct sink *sink = unfinished_sink(stream);
+    return sink ? (struct pollfd){sink->fd, POLLOUT, 0} : (struct pollfd){stream->source, POLLIN, 0};
+}
+
+/* Do the one read or write that awaited_event() waited for. Returns the result of a read, else 0. */
+static ssize_t copy_step(struct stream *stream)
+{
+    struct sink *sink = unfinished_sink(stream);
+    if (!sink) {
+        ssize_t length = read(stream->source, stream->buffer, sizeof stream->buffer);
+        stream->length = length < 0 ? 0 : (size_t)length;
+        stream->sinks[0].written = stream->sinks[1].written = 0;
+        return length;
+    }
+    size_t left = stream->length - sink->written;
+    ssize_t length = write(sink->fd, stream->buffer + sink->written, sink->can_block && left > PIPE_BUF ? PIPE_BUF : left);
+    if (length > 0) {
+        sink->written += (size_t)length;
+    } else if (errno != EAGAIN) {
+        sink->written = stream->length; /* a full disk or a closed reader loses output, not the service */
+    }
+    return 0;
+}
+
+/* Copy what the pipes hold now. Later writes are not awaited: a surviving process could go on for ever. */
+static void flush_output(void)
+{
+    for (struct stream *stream = streams; stream < streams + stream_count; stream++) {
+        int left = 0;
+        ioctl(stream->source, FIONREAD, &left);
+        for (struct sink *sink; (sink = unfinished_sink(stream)) || left > 0;) {
+            struct pollfd event = awaited_event(stream);
+            if (poll(&event, 1, !sink ? 0 : sink == stream->sinks ? LOG_WAIT_MS : -1) == 0) {
+                break;
+            }
+            left -= (int)copy_step(stream);
+        }
+    }
 }
 
 /* ---- process 1 ------------------------------------------------------------------------------------------------ */
@@ -857,6 +983,7 @@ static int reap(void)
         }
         main_process = 0;
         status_of_main = WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status);
+        flush_output(); /* before the supervisor learns of the exit and logs it */
         note_end(status);
         if (!wait_all && (restart_ms < 0 || stopping)) {
             return 1;
@@ -892,7 +1019,9 @@ static void run(void)
 {
     sigset_t all;
     sigfillset(&all);
-    struct pollfd events[] = {{signalfd(-1, &all, SFD_CLOEXEC), POLLIN, 0}, {control, POLLIN, 0}, {line, 0, 0}};
+    struct pollfd events[3 + STREAMS_MAX] = {
+        {signalfd(-1, &all, SFD_CLOEXEC), POLLIN, 0}, {control, POLLIN, 0}, {line, 0, 0},
+    };
     must(events[0].fd, "signals");
     for (;;) {
         long long wait_ms = -1;
@@ -903,8 +1032,16 @@ static void run(void)
                 continue;
             }
         }
-        if (poll(events, 3, wait_ms > INT32_MAX ? INT32_MAX : (int)wait_ms) <= 0) {
+        for (int i = 0; i < stream_count; i++) {
+            events[3 + i] = awaited_event(&streams[i]);
+        }
+        if (poll(events, 3 + (nfds_t)stream_count, wait_ms > INT32_MAX ? INT32_MAX : (int)wait_ms) <= 0) {
             continue;
+        }
+        for (int i = 0; i < stream_count; i++) {
+            if (events[3 + i].revents) {
+                copy_step(&streams[i]);
+            }
         }
         if (events[2].revents) {
             return; /* the launcher is gone */
@@ -933,6 +1070,7 @@ int main(int argc, char **argv)
     sigset_t all;
     sigfillset(&all);
     sigprocmask(SIG_SETMASK, &all, NULL);
+    signal(SIGCHLD, SIG_DFL); /* if the caller ignores it, the kernel discards the statuses of our children */
     if (argc > 1 && !strcmp(argv[1], "--before")) {
         before(argv);
     }
@@ -941,13 +1079,19 @@ int main(int argc, char **argv)
     size_t size = 0;
     char *text = environment_fd >= 0 ? content_of(environment_fd, &size) : NULL;
     environment = vector_of(text, size, pid_names.count);
-    arrange_mounts();
+    if (pid_one) {
+        must(unshare(CLONE_NEWPID), "PID namespace");
+    } else {
+        arrange_mounts();
+    }
     if (leave >= 0 && read(leave, &(char){0}, 1) != 1) {
-        return EXIT_OWN; /* our launcher is gone, or has thought better of it */
+        die(EXIT_OWN, "not started", "the launcher exited or cancelled the start");
     }
     close_descriptors();
     set_limits();
-    become_user();
+    if (!pid_one) {
+        become_user();
+    }
     start();
     if (restart_ms < 0) {
         for (int i = 0; i < keep.count; i++) {
@@ -955,5 +1099,6 @@ int main(int argc, char **argv)
         }
     }
     run();
+    flush_output();
     return status_of_main;
 }

@@ -17,6 +17,8 @@ import fcntl
 import os
 import select
 
+from manor.kernel.user_namespaces import write_maps as write_maps
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -86,6 +88,8 @@ class Surroundings:
         ignored: Sequence[int] = (),
         adopts: bool = True,
         allowed: Callable[[], bool] | None = None,
+        users: int | None = None,
+        copies: Sequence[tuple[int, int, int | None]] = (),
     ) -> None:
         self.passed = passed
         self.groups = groups
@@ -100,6 +104,8 @@ class Surroundings:
         self.ignored = ignored
         self.adopts = adopts
         self.allowed = allowed
+        self.users = users
+        self.copies = copies
 
 
 def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: str = INIT) -> Container:
@@ -130,7 +136,7 @@ def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: 
         os.close(said)
         said = -1
         if around.ids is not None:
-            descriptors.write_maps(first, around.ids)
+            descriptors.map_stage(first, around.ids)
         if around.allowed is not None:
             descriptors.release_start(allowed=around.allowed())
         pid, pidfd = _wait(first, report, info, around)
@@ -225,19 +231,23 @@ class _Descriptors:
         self._owned += self._stage
         return ["--stage", self.through(says_ready), self.through(waits)]
 
-    def write_maps(self, pid: int, ids: tuple[str, str]) -> None:
-        """Once it is ready. If it never is, or there is something wrong with the maps, the report tells."""
-        ready, says_ready, waits, go = self._stage
+    def wait_for_stage(self) -> bool:
+        """Wait until manor-init has entered its user namespace. False if it failed; the report then says why."""
+        ready, says_ready, waits, _ = self._stage
         for fd in (says_ready, waits):
             self._owned.remove(fd)
             os.close(fd)
-        if os.read(ready, 1):
+        return bool(os.read(ready, 1))
+
+    def map_stage(self, pid: int, ids: tuple[str, str]) -> None:
+        """Write the id maps of that user namespace and let manor-init continue."""
+        if self.wait_for_stage():
             try:
                 write_maps(pid, ids)
             except OSError as error:
                 end(pid)
                 raise LaunchFailed(f"cannot map ids: {error.filename or ''}: {error.strerror}") from None
-            os.write(go, b"1")
+            os.write(self._stage[3], b"1")
 
     def leave(self) -> list[str]:
         """How manor-init waits before it starts the program."""
@@ -271,38 +281,21 @@ class _Descriptors:
             os.close(self._owned.pop())
 
 
-def write_maps(pid: int, ids: tuple[str, str]) -> None:
-    """Give the new user namespace of a process its maps: directly where the kernel allows it, else by its helpers.
-
-    The kernel allows it to root, and to anybody who maps only himself. Raises OSError.
-    """
-    own = os.geteuid() == 0
-    helpers = []
-    for kind, program, text, own_id in (
-        ("gid", "newgidmap", ids[1], os.getegid()),
-        ("uid", "newuidmap", ids[0], os.geteuid()),
-    ):
-        words = text.split()
-        if own or (len(words) == 3 and words[1:] == [str(own_id), "1"]):
-            if kind == "gid" and not own:
-                _write(f"/proc/{pid}/setgroups", "deny")
-            _write(f"/proc/{pid}/{kind}_map", text)
-        else:
-            helpers.append((program, os.posix_spawn(f"/usr/bin/{program}", [program, str(pid), *words], {})))
-    for program, helper in helpers:  # they have run side by side
-        if os.waitpid(helper, 0)[1] != 0:
-            raise OSError(errno.EPERM, "refused; its message stands above", program)
-
-
-def _write(path: str, text: str) -> None:
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+def create_user_namespace(ids: tuple[str, str], init: str = INIT) -> int:
+    """Create a user namespace with these uid and gid maps; return its descriptor. Raises LaunchFailed or OSError."""
+    descriptors = _Descriptors(ABOVE_PROGRAM)
     try:
-        os.write(fd, text.encode())
-    except OSError as error:
-        error.filename = path
-        raise
+        messages = descriptors.own(os.memfd_create("messages"))
+        holder = descriptors.spawn([init, "--before", *descriptors.stage(), "--"], {2: messages})
+        try:
+            if not descriptors.wait_for_stage():
+                raise LaunchFailed(os.pread(messages, REPORT_BYTES_MAX, 0).decode(errors="replace").strip())
+            write_maps(holder, ids)
+            return os.open(f"/proc/{holder}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
+        finally:
+            end(holder)
     finally:
-        os.close(fd)
+        descriptors.close()
 
 
 def _host_arguments(plan: Plan, around: Surroundings, descriptors: _Descriptors, info: int, init: str) -> list[str]:
@@ -383,6 +376,11 @@ def _init_arguments(
     for option, fd in (("--line", around.line), ("--life", around.life), ("--control", around.control)):
         if fd is not None:
             words += [option, descriptors.through(fd)]
+    if around.users is not None:
+        words += ["--users", descriptors.through(around.users)]
+    for pipe, log, tee in around.copies:
+        words += ["--copy", descriptors.through(pipe), descriptors.through(log)]
+        words += [] if tee is None else ["--tee", descriptors.through(tee)]
     for number in around.passed:
         if number > 2:
             words += ["--keep", str(number)]
@@ -405,6 +403,7 @@ def _init_arguments(
     words += ["--capabilities", f"{plan.get('capabilities', 0):x}", "--umask", f"{plan.get('umask', 0o022):o}"]
     words += ["--directory", plan.get("directory", "/")]
     words += {"own": [], "caller": ["--same-group"], "terminal": ["--terminal"]}[plan.get("group", "own")]
+    words += ["--pid-1"] * bool(plan.get("pid_1"))
     return words + ["--system"] * bool(plan.get("system")) + ["--wait-all"] * bool(plan.get("wait_all"))
 
 

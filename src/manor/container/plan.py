@@ -42,6 +42,7 @@ class Plan(TypedDict, total=False):
     hostname: str  # with a "uts" namespace
     system: bool  # a production container: private mounts, own proc, sysfs and devpts with covers over them
     group: Literal["own", "caller", "terminal"]  # process group: its own; the caller's; its own, with the terminal
+    pid_1: bool  # the program is PID 1 of a PID namespace nested in that of manor-init
     wait_all: bool  # it is over when no process is left
     restart_s: float | None  # init starts the program again, not earlier than this after its last start
 

@@ -33,7 +33,7 @@ from manor.delivery.errors import DeliveryError, ImageMalformed
 from manor.delivery.manifest import Manifest, build, parse
 from manor.delivery.source import Source
 from manor.kernel import namespaces
-from manor.kernel.id_map import write_maps
+from manor.kernel.id_map import apply_maps
 
 READ_WITHIN_S: Final = 3600.0
 ARGUMENT_BYTES_MAX: Final = 128 * 1024
@@ -100,7 +100,7 @@ def _make_namespace(source: Source) -> int:
             if holder.stdout.readline() != b"ready\n":
                 raise DeliveryError("user namespaces are not allowed on this machine; `vagga _doctor` says what to do")
             try:
-                write_maps(holder.pid, source.uid_map, source.gid_map)
+                apply_maps(holder.pid, source.uid_map, source.gid_map)
                 return os.open(f"/proc/{holder.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
             except OSError as error:
                 reason = f"{error.filename or 'id map'}: {error.strerror}"

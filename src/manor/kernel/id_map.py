@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import errno
-import os
-import shutil
-import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from manor.kernel import user_namespaces
+
 SUBUID: Final = Path("/etc/subuid")
 SUBGID: Final = Path("/etc/subgid")
-MAPPER_TIMEOUT_S: Final = 10.0  # newuidmap asks the user database, which may be on the network
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,51 +130,11 @@ def read_maps(pid: int | str = "self") -> tuple[IdMap, IdMap]:
     return parse_map(users), parse_map(groups)
 
 
-def write_maps(pid: int, uid_map: IdMap, gid_map: IdMap) -> None:
-    """Give the new user namespace of a process its maps.
-
-    They are written directly where the kernel allows it: by root, and by anybody who maps only himself (then the
-    process can no more change its supplementary groups). Else newuidmap and newgidmap write them.
-    Raises FileNotFoundError when one of these is missing, OSError with its message when it refuses.
-    """
-    if os.geteuid() == 0:
-        _write(pid, "gid_map", gid_map)
-        _write(pid, "uid_map", uid_map)
-        return
-    if _is_only(gid_map, os.getegid()):
-        Path(f"/proc/{pid}/setgroups").write_text("deny")
-        _write(pid, "gid_map", gid_map)
-    else:
-        _run_mapper("newgidmap", pid, gid_map)
-    if _is_only(uid_map, os.geteuid()):
-        _write(pid, "uid_map", uid_map)
-    else:
-        _run_mapper("newuidmap", pid, uid_map)
+def format_map(id_map: IdMap) -> str:
+    """The inverse of `parse_map`."""
+    return "".join(f"{part.inside} {part.outside} {part.count}\n" for part in id_map)
 
 
-def _is_only(id_map: IdMap, own_id: int) -> bool:
-    return len(id_map) == 1 and id_map[0].count == 1 and id_map[0].outside == own_id
-
-
-def _write(pid: int, name: str, id_map: IdMap) -> None:
-    """In one write, as the kernel demands."""
-    with open(f"/proc/{pid}/{name}", "wb", buffering=0) as file:
-        file.write("".join(f"{p.inside} {p.outside} {p.count}\n" for p in id_map).encode())
-
-
-def _run_mapper(program: str, pid: int, id_map: IdMap) -> None:
-    path = shutil.which(program)
-    if path is None:
-        raise FileNotFoundError(errno.ENOENT, f"not found in PATH={os.environ.get('PATH', '')}", program)
-    numbers: Sequence[str] = [str(n) for p in id_map for n in (p.inside, p.outside, p.count)]
-    result = subprocess.run(
-        [path, str(pid), *numbers],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        timeout=MAPPER_TIMEOUT_S,
-        check=False,
-    )
-    if result.returncode != 0:
-        message = result.stderr.decode(errors="replace").strip() or f"exit status {result.returncode}"
-        raise OSError(errno.EPERM, message, program)
+def apply_maps(pid: int, uid_map: IdMap, gid_map: IdMap) -> None:
+    """Call `user_namespaces.write_maps` with parsed maps."""
+    user_namespaces.write_maps(pid, (format_map(uid_map), format_map(gid_map)))

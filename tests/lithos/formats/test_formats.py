@@ -31,7 +31,8 @@ from manor.lithos.formats.processes import VARIABLES_MAX
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record, RecordStore, decode_record, encode_record, read_status
 from manor.lithos.instance import log_rotation
-from manor.lithos.instance.health_checks import parse_status_line, waits_to_be_accepted
+from manor.lithos.instance.health_checks import waits_to_be_accepted
+from manor.lithos.instance.http_check import parse_status_line
 from manor.lithos.log import log, open_log
 from manor.lithos.master import publish
 from manor.lithos.master.lock import MasterLock, running_master

@@ -72,7 +72,8 @@ def test_a_kept_plan_holds_until_something_it_stands_on_changes(steady: Tiny) ->
     assert "manor.vagga.warm_start.plan_cache" in modules
     ours = {name for name in modules if name.startswith("manor")}
     assert ours == {
-        "manor", "manor.container", "manor.container.launch", "manor.vagga", "manor.vagga.entry",
+        "manor", "manor.container", "manor.container.launch", "manor.kernel", "manor.kernel.user_namespaces",
+        "manor.vagga", "manor.vagga.entry",
         "manor.vagga.warm_start", "manor.vagga.warm_start.plan_cache", "manor.vagga.warm_start.runner",
     }  # fmt: skip
     assert not modules & {"signal", "json", "subprocess", "ctypes", "hashlib", "pathlib", "typing", "contextlib"}

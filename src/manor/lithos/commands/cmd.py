@@ -51,6 +51,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     made.add_argument("--master", type=Path, default=DEFAULT_MASTER_CONFIG, metavar="FILE", help="master config")
     made.add_argument("--in", dest="inside", metavar="INSTANCE", help="run a program inside this running container")
+    made.add_argument("--tee", action="store_true", help="print the command's output as well as logging it")
+    made.add_argument("--batch", action="store_true", help="ignore `interactive: true`: no stdin, output to the log")
     add_log_options(made)
     made.add_argument("words", metavar="SANDBOX NAME ARGUMENT", nargs=argparse.REMAINDER)
     options = made.parse_args(argv)
@@ -77,9 +79,9 @@ def run(options: argparse.Namespace) -> int:
         make_bridge(config)
     process.set_child_subreaper()
     hold_signals()
-    interactive = instance.container.interactive
+    interactive = instance.container.interactive and not options.batch
     shared = terminal.SharedTerminal() if interactive and terminal.is_ours() else None
-    record = _record(instance, host)
+    record = _record(instance, host, interactive=interactive)
     request = Request(
         instance=instance,
         record=record,
@@ -87,11 +89,12 @@ def run(options: argparse.Namespace) -> int:
         more_arguments=arguments,
         interactive=interactive,
         terminal=os.ttyname(0) if shared else None,
+        tee=options.tee,
     )
     try:
         started = start(request, host)
         log.warning('Started "%s" (pid %s)', instance.name, started.record.main_pid or started.record.init_pid)
-        if not interactive and sys.stderr.isatty():  # a person would wonder, a script would stumble
+        if not interactive and not options.tee and sys.stderr.isatty():  # a person would wonder, a script would stumble
             print(f"{name} writes to {record.output}", file=sys.stderr, flush=True)
         return _wait(instance, started, shared, host)
     except (StartRefused, LaunchFailed) as error:
@@ -134,7 +137,7 @@ def _instance(configured: ConfiguredSandbox, name: str) -> Instance:
     return instance
 
 
-def _record(instance: Instance, host: Host) -> Record:
+def _record(instance: Instance, host: Host, *, interactive: bool) -> Record:
     now, config = process.boottime(), instance.container
     return Record(
         name=str(instance.name),
@@ -151,7 +154,7 @@ def _record(instance: Instance, host: Host) -> Record:
         kill_timeout=config.kill_timeout,
         normal_exit_codes=config.normal_exit_codes,
         cgroup=host.cgroup_path(instance.name.cgroup),
-        output=None if config.interactive else log_of(instance.name, instance.limits.output_to, host.places.output),
+        output=None if interactive else log_of(instance.name, instance.limits.output_to, host.places.output),
     )
 
 

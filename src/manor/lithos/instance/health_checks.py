@@ -13,18 +13,19 @@ from typing import Final
 
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.events import ProbeDone, RunProbe
-from manor.lithos.formats.container import HttpProbe
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, request_exec
 from manor.lithos.instance.host import Host
+from manor.lithos.instance.http_check import fetch_status
 from manor.lithos.instance.plan import environment
+from manor.lithos.validation.results import Address
 
 CONCURRENT_PROBES_PER_SANDBOX: Final = 2  # for `exec` and `file`: what hangs delays its own sandbox only
 LOOPBACK: Final = "127.0.0.1"
+LOOPBACK_V6: Final = "::1"
 TCP_TABLES: Final = ("tcp", "tcp6")
 TCP_ESTABLISHED: Final = "01"
 ACCEPTED_POLL_S: Final = 0.02
-RESPONSE_BYTES_MAX: Final = 65_536
 OUTPUT_BYTES_MAX: Final = 4096  # of a probe's command, for the message
 
 InThread = Callable[[Callable[[], str | None]], Awaitable[str | None]]
@@ -44,10 +45,9 @@ class Prober:
         try:
             if probe.exec is not None or probe.file is not None:
                 return await self._run_with_place(asked)
-            async with asyncio.timeout(probe.timeout):
-                failure = await _ask_port(asked, self._in_thread)
+            failure = await _check_port(asked, self._in_thread)
         except TimeoutError:
-            failure = f"no answer within {probe.timeout:g} s"
+            failure = f"no response within {probe.timeout:g} s"
         except (OSError, ValueError) as error:
             failure = getattr(error, "strerror", None) or str(error)
         return ProbeDone(container_id, None if failure is None else f"{probe.describe()}: {failure}")
@@ -130,30 +130,43 @@ def _file_failure(record: Record, path: str, modified_within_s: float | None) ->
 # --- ports ------------------------------------------------------------------------------------------------------------
 
 
-async def _ask_port(asked: RunProbe, in_thread: InThread) -> str | None:
+async def _check_port(asked: RunProbe, in_thread: InThread) -> str | None:
     port, http = asked.probe.port, asked.probe.probe.http
     assert port is not None
-    held = next((one.address.host for one in asked.instance.ports if one.address.port == port), None)
-    host = (held if held not in (None, "0.0.0.0") else None) or (asked.record.address if held is None else None)
-    host = host or LOOPBACK
-    if http is None:
-        await _connect(host, port, asked.record, in_thread)
-        return None
-    status = await _http_status(host, port, http)
-    return None if any(status in span for span in http.status) else f"answered {status}"
-
-
-async def _connect(host: str, port: int, record: Record, in_thread: InThread) -> None:
-    """Return when the process has accepted a connection: the kernel alone answers for a process that hangs, too."""
-    _, writer = await asyncio.open_connection(host, port)
+    deadline = asyncio.get_running_loop().time() + asked.probe.probe.timeout
+    async with asyncio.timeout_at(deadline):
+        host, reader, writer = await _connect(_hosts_to_try(asked, port), port)
     try:
+        if http is not None:
+            status = await fetch_status(reader, writer, http.host or str(Address(host, port)), http.path, deadline)
+            return None if any(status in span for span in http.status) else f"answered {status}"
+        # The kernel completes the handshake even for a hung process, so wait until the process has accepted.
         own_port = writer.get_extra_info("sockname")[1]
-        while await in_thread(lambda: _queued(record, port, own_port)):  # noqa: ASYNC110 - no event tells it
-            await asyncio.sleep(ACCEPTED_POLL_S)
+        async with asyncio.timeout_at(deadline):
+            while await in_thread(lambda: _queued(asked.record, port, own_port)):  # noqa: ASYNC110 - there is no event
+                await asyncio.sleep(ACCEPTED_POLL_S)
+        return None
     finally:
         writer.close()
-        with contextlib.suppress(OSError):
-            await writer.wait_closed()
+
+
+def _hosts_to_try(asked: RunProbe, port: int) -> tuple[str, ...]:
+    """The address of a socket that lithos holds, else the container's own, else both meanings of `localhost`."""
+    held = next((one.address.host for one in asked.instance.ports if one.address.port == port), None)
+    if held is not None:
+        return ({"0.0.0.0": LOOPBACK, "::": LOOPBACK_V6}.get(held, held),)
+    return (asked.record.address,) if asked.record.address else (LOOPBACK, LOOPBACK_V6)
+
+
+async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first host that accepts. Raises the first host's error."""
+    errors = []
+    for host in hosts:
+        try:
+            return host, *await asyncio.open_connection(host, port)
+        except OSError as error:
+            errors.append(OSError(error.errno, f"{Address(host, port)}: {os.strerror(error.errno or 0)}"))
+    raise errors[0]
 
 
 def _queued(record: Record, port: int, remote_port: int) -> str | None:
@@ -172,25 +185,3 @@ def waits_to_be_accepted(table: str, port: int, remote_port: int) -> bool:
         if words[1].endswith(local.strip()) and words[2].endswith(remote.strip()):
             return words[3] == TCP_ESTABLISHED and words[9] == "0"
     return False
-
-
-async def _http_status(host: str, port: int, probe: HttpProbe) -> int:
-    """The status of one GET. Raises ValueError when the answer is not HTTP."""
-    reader, writer = await asyncio.open_connection(host, port, limit=RESPONSE_BYTES_MAX)
-    try:
-        named = probe.host or (f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-        writer.write(
-            f"GET {probe.path} HTTP/1.1\r\nHost: {named}\r\nUser-Agent: lithos\r\nAccept: */*\r\n"
-            "Connection: close\r\n\r\n".encode()
-        )
-        return parse_status_line(await reader.readline())
-    finally:
-        writer.close()
-
-
-def parse_status_line(line: bytes) -> int:
-    """`HTTP/1.1 200 OK` -> 200. Source: RFC 9112, section 4."""
-    words = line.decode("latin-1").split(" ", 2)
-    if len(words) < 2 or not words[0].startswith("HTTP/") or not (words[1].isdecimal() and len(words[1]) == 3):
-        raise ValueError("the answer is not HTTP")
-    return int(words[1])

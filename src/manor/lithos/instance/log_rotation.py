@@ -28,7 +28,7 @@ LAST_BYTES: Final = 2**18  # what may be left to copy when the processes are sto
 FAR_TOO_LARGE: Final = 4  # times `output-size`: then only the end is copied
 
 
-def open_log(log: str, name: str, limits: SandboxConfig, owner: tuple[int, int]) -> int:
+def open_log(log: str, name: str, limits: SandboxConfig, owner: tuple[int, int] = (0, 0)) -> int:
     """To be stdout and stderr of a process that starts now; rotated if it has become large. Raises OSError."""
     if log == JOURNAL:
         return _open_journal(name)
@@ -39,7 +39,7 @@ def open_log(log: str, name: str, limits: SandboxConfig, owner: tuple[int, int])
     if is_large(path, limits.output_size):
         rotate_closed(path, limits.output_count)
     fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
-    os.fchown(fd, owner[0], readers)  # its process may open /dev/stdout again
+    os.fchown(fd, owner[0], readers)
     os.close(os.open(times_of(path), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640))
     os.chown(times_of(path), 0, readers)
     return fd

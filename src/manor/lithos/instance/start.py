@@ -64,6 +64,7 @@ class Request:
     more_arguments: Sequence[str] = ()
     interactive: bool = False
     terminal: str | None = None
+    tee: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +83,7 @@ def start(request: Request, host: Host) -> Started:
     launching = False
     try:
         with contextlib.ExitStack() as opened:
-            stdio = _stdio(request, places.devices, opened)
+            output = None if request.interactive else _open_output(request, places.devices, opened)
             _refuse_if_impossible(instance)
             record = msgspec.structs.replace(record, image=str(instance.image.resolve()))
             lacking, groups, born_in = opened.enter_context(_group(instance, record.cgroup, host))
@@ -102,7 +103,8 @@ def start(request: Request, host: Host) -> Started:
                 around.network, address = make_network(host.config)
                 opened.callback(os.close, around.network)
                 record = msgspec.structs.replace(record, address=address)
-            _write_start_line(request, stdio[1])
+            stdio = (0, 1, 2) if output is None else _piped_stdio(request, output, around, opened)
+            _write_start_line(request, output)
             launching = True
             container = launch_container(container_plan(instance, prepared), stdio, around)
     except OSError as error:
@@ -390,20 +392,39 @@ def _control(files: Path, opened: contextlib.ExitStack) -> int:
     return made.fileno()
 
 
-def _stdio(request: Request, devices: Path, opened: contextlib.ExitStack) -> tuple[int | None, int | None, int | None]:
-    if request.interactive:
-        return 0, 1, 2
+def _open_output(request: Request, devices: Path, opened: contextlib.ExitStack) -> int:
     assert request.record.output is not None
     instance = request.instance
     try:
-        output = open_log(request.record.output, request.record.name, instance.limits, instance.identity.on_host)
+        output = open_log(request.record.output, request.record.name, instance.limits)
     except OSError as error:
         if request.record.output == JOURNAL:
             raise
         log.error("The output of %s is lost: %s: %s", request.record.name, error.filename, error.strerror)
         output = os.open(devices / "null", os.O_WRONLY | os.O_CLOEXEC)  # the container's own
     opened.callback(os.close, output)
-    return request.sockets.get(0), output, output
+    return output
+
+
+def _piped_stdio(
+    request: Request, output: int, around: Surroundings, opened: contextlib.ExitStack
+) -> tuple[int | None, int, int]:
+    """Return the container's standard streams, and have manor-init copy its output to the log.
+
+    If stdout were the log itself, `> /dev/stdout` would truncate it. One pipe for both streams keeps their order; there
+    are two only to tee to two different files.
+    """
+    tees: tuple[int | None, ...] = (None,) if not request.tee else (1,) if os.path.sameopenfile(1, 2) else (1, 2)
+    ends = []
+    for tee in tees:
+        reading, writing = os.pipe()
+        opened.callback(os.close, reading)
+        opened.callback(os.close, writing)
+        os.fchown(writing, *request.instance.identity.on_host)
+        os.fchmod(writing, 0o666)  # any user inside may reopen /dev/stdout
+        around.copies = (*around.copies, (reading, output, tee))
+        ends.append(writing)
+    return request.sockets.get(0), ends[0], ends[-1]
 
 
 def _write_start_line(request: Request, output: int | None) -> None:

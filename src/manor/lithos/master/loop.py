@@ -354,7 +354,7 @@ class Master:
             text = str(error) or type(error).__name__
             with contextlib.suppress(OSError):  # the reason is to stand there, too
                 if record.output not in (None, JOURNAL) and not os.path.exists(str(record.output)):
-                    os.close(open_log(str(record.output), record.name, instance.limits, instance.identity.on_host))
+                    os.close(open_log(str(record.output), record.name, instance.limits))
             self._feed(e.NotLaunched(record.id, text, refused=not isinstance(error, LaunchFailed)))
         else:
             for name in sorted(set(result.lacking) - self._reported_lacking):

@@ -218,7 +218,14 @@ def _run_lithos(order: Order) -> int:
         for name in (order.sandbox, order.command):
             if NAME.fullmatch(name) is None:
                 raise BadInput(f"`{name}` is no name of a sandbox or command")
-        words = ["lithos_cmd", *(f"--master={path}" for path in master), order.sandbox, order.command, *order.args]
+        words = [
+            "lithos_cmd",
+            "--batch",
+            *(f"--master={path}" for path in master),
+            order.sandbox,
+            order.command,
+            *order.args,
+        ]
     program = Path(sys.executable).with_name(words[0])
     child = os.posix_spawnp(
         str(program) if program.exists() else words[0], words, {"PATH": os.environ.get("PATH", os.defpath)}
