@@ -31,7 +31,7 @@ from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig, SecretEnviron
 from manor.lithos.formats.field_types import InstanceName, is_plain_name, is_process_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
-from manor.lithos.formats.output import Line, OutputReader, Written, output_files
+from manor.lithos.formats.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
 from manor.lithos.formats.sandbox import (
     DEFAULT_SANDBOX_KEY,
@@ -41,6 +41,17 @@ from manor.lithos.formats.sandbox import (
     SandboxConfig,
     default_sandbox_problems,
 )
+from manor.lithos.formats.services import (
+    HOST_NAME,
+    NODE_PORTS,
+    READY_MAX,
+    SERVICE_NUMBERS,
+    Backend,
+    ClusterNode,
+    Service,
+    ServiceMap,
+    parse_service_port,
+)
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 
 __all__ = [
@@ -48,6 +59,13 @@ __all__ = [
     "DEFAULT_SANDBOX_KEY",
     "DEFAULT_SANDBOX_PUBLIC_KEY",
     "DEFAULT_SANDBOX_TEXT",
+    "HOST_NAME",
+    "NODE_PORTS",
+    "PARTS_MAX",
+    "READY_MAX",
+    "SERVICE_NUMBERS",
+    "Backend",
+    "ClusterNode",
     "ConfigError",
     "ContainerConfig",
     "InstanceName",
@@ -60,15 +78,19 @@ __all__ = [
     "ProcessEntry",
     "ProcessesConfig",
     "SandboxConfig",
+    "Service",
+    "ServiceMap",
     "Written",
     "active_sandbox_names",
     "bind_secret",
     "encrypt_secret",
+    "first_time",
     "is_plain_name",
     "is_process_name",
     "load_container_file",
     "output_files",
     "parse_processes",
+    "parse_service_port",
     "read_container",
     "read_default_sandbox",
     "read_master",

@@ -34,6 +34,7 @@ from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.node_report import Reporter
+from manor.verwalter.render.service_map import ServiceMapWriter
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
@@ -87,10 +88,13 @@ class Daemon:
         self.errors = Errors()
         self.errors.set("config", warning, "security")
         self._secrets = secrets
+        self.service_map = ServiceMapWriter(options.storage_dir, options.identity.hostname, self.errors)
 
     # leading.network.Listener
 
     def adopted(self, envelope: Envelope) -> None:
+        if not self.options.dry_run:
+            self.service_map.want(envelope)
         self.deployer.want(envelope)
         self.delivered.want(envelope)
 
@@ -238,6 +242,7 @@ class Daemon:
         yield "rounds", self.rounds.run()
         yield "metrics", self.rounds.ask_metrics()
         yield "deployer", self.deployer.run()
+        yield "service map", self.service_map.run()
         yield "reporter", self.reporter.run()
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()

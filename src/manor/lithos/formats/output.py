@@ -1,20 +1,21 @@
-"""What processes wrote: where it lies, and its lines with their times.
+"""The log files of containers, and a reader that follows them across log rotation.
 
-    LOG_DIR/output/SANDBOX/PROCESS.N.log      what instance N wrote; older parts are .log.1, .log.2, ...
-    LOG_DIR/output/SANDBOX/cmd.NAME.log       all runs of a command
-    LOG_DIR/output/SANDBOX/PROCESS.N.times    lines `BYTES MS`: how long the log was when; rotated with it
+    LOG_DIR/output/SANDBOX/PROCESS.N.log      output of instance N; rotated parts are .log.1, .log.2, ...
+    LOG_DIR/output/SANDBOX/cmd.NAME.log       output of all runs of a command
+    LOG_DIR/output/SANDBOX/PROCESS.N.times    lines `BYTES MS`: the log's size at a time; rotated with the log
 
-Theory of operation. A log is cut to nothing while processes write to it, so neither its name nor its inode says which
-part one has been reading. Its `.times` is always renamed: whoever keeps that open finds his part again by it.
+A live log is rotated by copying and truncating, so neither its name nor its inode identifies a part. Its `.times` file
+is always renamed, so a reader keeps that file open and finds its part again by that inode.
 """
 
 from __future__ import annotations
 
 import bisect
+import codecs
 import contextlib
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,8 +24,8 @@ from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName
 JOURNAL: Final = "journal"  # in place of the path of a log
 LOG_SUFFIX: Final = ".log"
 TIMES_SUFFIX: Final = ".times"
-PARTS_MAX: Final = 101  # the highest `output-count`, and the present one
-LINE_BYTES_MAX: Final = 65_536  # what is longer comes in pieces
+PARTS_MAX: Final = 101  # the highest `output-count`, plus the live log
+LINE_BYTES_MAX: Final = 65_536  # a longer line may be returned in pieces
 BLOCK_BYTES: Final = 2**20
 NOTHING_THERE: Final = (FileNotFoundError, BlockingIOError)
 TRIES_MAX: Final = 10  # a rotation takes milliseconds
@@ -38,7 +39,7 @@ class Written(NamedTuple):
 
 
 def output_files(directory: Path, sandbox: str, process: str | None = None) -> list[Written]:
-    """Of a sandbox, or of one process of it (`cmd.NAME`: a command). directory: `Places.output`. None there: empty."""
+    """List the logs of a sandbox, or of one process (`cmd.NAME` for a command). `directory` is `Places.output`."""
     found = []
     with contextlib.suppress(FileNotFoundError):
         for path in sorted((directory / sandbox).iterdir()):
@@ -55,11 +56,11 @@ def log_of(name: InstanceName, output_to: str, directory: Path) -> str:
     if output_to == JOURNAL:
         return JOURNAL
     own = name.process if name.is_command else f"{name.process}.{name.index}"
-    return f"{directory}/{name.sandbox}/{own}{LOG_SUFFIX}"  # asked for each instance whenever one changes
+    return f"{directory}/{name.sandbox}/{own}{LOG_SUFFIX}"  # called often, and pathlib is slow
 
 
 def part(path: Path, number: int) -> Path:
-    """The log or the times of one part; 0 is the present one."""
+    """The path of a rotated `.log` or `.times` file; 0 is the live one."""
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
@@ -68,21 +69,39 @@ def times_of(log: Path) -> Path:
 
 
 class Line(NamedTuple):
-    """at: ms since 1970."""
+    """A line without its line ending. `at` is in ms since 1970."""
 
     at: int
     text: str
 
 
+class Piece(NamedTuple):
+    """A line, or with `partial` a part of one that the next piece continues."""
+
+    at: int
+    text: str
+    partial: bool
+
+
+def first_time(log: Path, number: int) -> int | None:
+    """When one part of a log was first written to, in ms since 1970; None if there is no such part."""
+    times = _Times.open(log, number)
+    return None if times is None else times.at(0)
+
+
 class OutputReader:
-    """Reads the lines of one log, older parts first, and then what is added: call `read` again and again."""
+    """Reads one log, oldest part first, and then follows it. Call `read` repeatedly."""
 
     def __init__(self, log: Path, *, since: int = 0, last: int | None = None) -> None:
-        """since: ms since 1970. last: begin so many lines before the end."""
+        """Start at the time `since` (ms since 1970), and at most `last` lines before the end."""
         self._log = log
         self._times: _Times | None = None
         self._offset = 0
-        self._rest = b""  # of a line that is not finished
+        self._rest = b""  # the text after the last newline
+        self._rest_at = 0
+        self._grew_at = 0.0
+        self._gap = False
+        self.skipped = False  # whether `last` left anything out
         number = next((n for n in reversed(range(PARTS_MAX)) if part(times_of(log), n).exists()), 0)
         while number > 0 and since and _ended_before(log, number, since):
             number -= 1
@@ -93,72 +112,102 @@ class OutputReader:
             self._keep_last(number, last)
 
     def read(self) -> list[Line]:
-        """The next lines, at most about a MiB of them; empty when there are none for now."""
-        for _ in range(TRIES_MAX):
+        """Return the next lines, at most about 1 MiB; an empty list at the current end of the log."""
+        return [Line(piece.at, piece.text) for piece in self.read_pieces()]
+
+    def read_pieces(self, wanted: Callable[[str], bool] | None = None, *, margin: int = 1) -> list[Piece]:
+        """Like `read`, but marks partial lines.
+
+        Args:
+            wanted: speeds up searches. Of a block whose text it rejects, only `margin` lines at each end are returned.
+        """
+        for _ in range(TRIES_MAX + 2 * PARTS_MAX):
             number = self._number()
             if number is None:
-                return []
+                break
             block = _read(part(self._log, number), self._offset)
             if self._number() != number:
-                continue  # rotated meanwhile: who knows what was read
-            self._offset += len(block)
+                continue  # rotated meanwhile, so the block may belong to another part
             if block:
-                return self._lines(block)
-            if number == 0:
-                return []
-            unfinished = self._lines(b"\n") if self._rest else []
-            self._enter(number - 1)
-            if unfinished:
-                return unfinished
+                self._offset += len(block)
+                self._grew_at = time.monotonic()
+                if pieces := self._split(block, wanted, margin):
+                    return pieces
+            elif number == 0:
+                break
+            else:
+                self._enter(number - 1, self._rest)  # rotation may cut a line in two
         return []
 
+    def read_unfinished(self, idle_s: float = 0.0) -> list[Piece]:
+        """At the end of the log: return the text after the last newline, if nothing was added for `idle_s`."""
+        if not self._rest or time.monotonic() - self._grew_at < idle_s:
+            return []
+        piece = self._take_partial(len(self._rest))
+        return [piece] if piece.text else []
+
+    def take_gap(self) -> bool:
+        """Whether rotation has deleted the part being read since the last call."""
+        gap, self._gap = self._gap, False
+        return gap
+
     def _number(self) -> int | None:
-        """Of the part we are in. Where it has been removed meanwhile, the oldest follows; None: nothing is there."""
+        """The current number of the part being read. If it was deleted, continue with the oldest one."""
         if self._times is None:
-            self._enter(0)
+            self._enter(0, self._rest)
             return None if self._times is None else 0
         oldest = None
-        for number in range(PARTS_MAX):
+        for number in range(PARTS_MAX):  # during a rotation the numbers have a hole
             inode = _inode(part(times_of(self._log), number))
             if inode == self._times.inode:
                 return number
             if inode is not None:
                 oldest = number
-            elif number:
-                break
         if oldest is not None:
+            self._gap = True
             self._enter(oldest)
         return oldest
 
-    def _enter(self, number: int) -> None:
+    def _enter(self, number: int, rest: bytes = b"") -> None:
         self._times = _Times.open(self._log, number)
-        self._offset, self._rest = 0, b""
+        self._offset, self._rest = 0, rest
 
     def _keep_last(self, number: int, count: int) -> None:
-        """Go on to where that many lines are left."""
+        """Seek forward until `count` lines are left."""
         for later in range(number + 1):
             least = self._offset if later == number else 0
             offset, found = _last_lines(part(self._log, later), count, least)
             count -= found
             if count <= 0 or later == number:
+                self.skipped = later < number or offset > least
                 self._enter(later)
                 self._offset = offset
                 return
 
-    def _lines(self, block: bytes) -> list[Line]:
+    def _split(self, block: bytes, wanted: Callable[[str], bool] | None, margin: int) -> list[Piece]:
         assert self._times is not None
         self._times.update()
-        now, end = time.time_ns() // 1_000_000, self._offset - len(self._rest) - len(block)
+        now, data = time.time_ns() // 1_000_000, self._rest + block
+        *lines, self._rest = data.split(b"\n")
+        self._rest_at = self._times.at(self._offset) or now
+        runs = [(self._offset - len(data), lines)]  # consecutive lines, with the offset of the first
+        if wanted is not None and len(lines) > 2 * margin and not wanted(data.decode(errors="replace")):
+            tail_bytes = sum(map(len, lines[-margin:])) + margin + len(self._rest)
+            runs = [(runs[0][0], lines[:margin]), (self._offset - tail_bytes, lines[-margin:])]
         found = []
-        *whole, rest = (self._rest + block).split(b"\n")
-        for text in whole:
-            end += len(text) + 1
-            found.append(Line(self._times.at(end) or now, text.decode(errors="replace")))
-        while len(rest) > LINE_BYTES_MAX:
-            piece, rest = rest[:LINE_BYTES_MAX], rest[LINE_BYTES_MAX:]
-            found.append(Line(now, piece.decode(errors="replace")))
-        self._rest = rest
+        for end, run in runs:
+            for line in run:
+                end += len(line) + 1
+                found.append(Piece(self._times.at(end) or now, line.rstrip(b"\r").decode(errors="replace"), False))
+        while len(self._rest) > LINE_BYTES_MAX:
+            found.append(self._take_partial(LINE_BYTES_MAX))
         return found
+
+    def _take_partial(self, size: int) -> Piece:
+        """Remove up to `size` bytes from the unfinished line, without splitting a UTF-8 character."""
+        text, used = codecs.utf_8_decode(self._rest[:size], "replace", False)
+        self._rest = self._rest[used:]
+        return Piece(self._rest_at, text, True)
 
 
 class _Times:
@@ -183,7 +232,7 @@ class _Times:
         os.close(self._fd)
 
     def update(self) -> None:
-        """What was added since."""
+        """Read the entries appended since the last call."""
         while block := os.pread(self._fd, BLOCK_BYTES, self._read):
             whole = block[: block.rfind(b"\n") + 1]
             if not whole:
@@ -200,12 +249,12 @@ class _Times:
         return self._ms[-1] if self._ms else 0
 
     def at(self, length: int) -> int | None:
-        """When the log was first seen to be so long."""
+        """When the log first reached this size."""
         index = bisect.bisect_left(self._bytes, length)
         return self._ms[index] if index < len(self._ms) else None
 
     def before(self, at: int) -> int:
-        """How long the log was when it was last looked at before this moment."""
+        """The last recorded size before this time."""
         index = bisect.bisect_left(self._ms, at)
         return self._bytes[index - 1] if index else 0
 
@@ -229,7 +278,7 @@ def _read(path: Path, offset: int) -> bytes:
 
 
 def _without_waiting(path: str, flags: int) -> int:
-    """For a process that has taken a lease of its log (fcntl(2)) and does not give it back."""
+    """Open without blocking on a file lease (fcntl(2)) that the container may hold."""
     return os.open(path, flags | os.O_NONBLOCK)
 
 
@@ -241,7 +290,7 @@ def _blocks_backwards(fd: int, end: int, least: int) -> Iterator[tuple[int, byte
 
 
 def _line_start(path: Path, offset: int) -> int:
-    """Where the line begins that goes on at this offset, or a piece of it."""
+    """The start of the line that contains this offset, at most LINE_BYTES_MAX back."""
     least = max(0, offset - LINE_BYTES_MAX)
     with contextlib.suppress(*NOTHING_THERE), open(path, "rb", opener=_without_waiting) as file:
         return least + os.pread(file.fileno(), offset - least, least).rfind(b"\n") + 1
@@ -251,7 +300,7 @@ def _line_start(path: Path, offset: int) -> int:
 def _last_lines(path: Path, count: int, least: int) -> tuple[int, int]:
     """Where the last `count` lines begin, not before `least`, and how many they are.
 
-    A process may make its log as long as it likes, by a hole and in no time: what has no end counts piece by piece.
+    A log can be a huge sparse file, so each block without a newline counts as a line.
     """
     found = 0
     with contextlib.suppress(*NOTHING_THERE), open(path, "rb", opener=_without_waiting) as file:

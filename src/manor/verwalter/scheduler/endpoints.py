@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manor.verwalter.schedule import count_of, entries, found_at
+from manor.verwalter.scheduler.services import service_map
 
 Instances = dict[str, dict[str, list[dict[str, Any]]]]  # role -> daemon -> elements
 
@@ -17,6 +18,8 @@ def add_instances(data: dict[str, Any], document: Mapping[str, Any]) -> dict[str
     """The schedule with `instances`, unless its scheduler gave them, and `addresses`; without what would be empty."""
     found = data["instances"] if "instances" in data else instances_of(data, document)
     addresses = _addresses(data, found, document.get("parents") or [])
+    if network := service_map(data, document):
+        data = {**data, "network": network}
     return {**data, **({"instances": found} if found else {}), **({"addresses": addresses} if addresses else {})}
 
 

@@ -1,0 +1,116 @@
+"""services.json: the service map, which says on which nodes each service of the cluster runs.
+
+The orchestrator writes it and lithos turns it into nftables rules and /etc/hosts entries. The writer is less privileged
+than lithos, so every value is constrained here: the map cannot name an arbitrary virtual IP or claim an arbitrary port.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from manor.lithos.formats.field_types import PLAIN_NAME
+
+SERVICE_MAP_BYTES_MAX: Final = 32 * 2**20
+SERVICE_NUMBERS: Final = range(1, 65_535)  # offsets into `service-addresses`, a /16
+NODE_PORTS: Final = range(61_001, 65_536)  # above Linux's ephemeral ports and those of mosh
+READY_MAX: Final = 1_000  # instances of one service on one node that count for load balancing
+HOST_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}"
+
+_OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_Address = Annotated[str, msgspec.Meta(pattern=rf"\A({_OCTET}\.){{3}}{_OCTET}\Z")]
+_HostName = Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}\Z")]
+_ServiceName = Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}/{HOST_NAME}\Z")]
+_SandboxName = Annotated[str, msgspec.Meta(pattern=rf"\A{PLAIN_NAME.pattern}\Z")]
+_NodePort = Annotated[int, msgspec.Meta(ge=NODE_PORTS.start, lt=NODE_PORTS.stop)]
+
+
+def parse_service_port(text: str) -> tuple[int, str]:
+    """Parse `5432` or `53/udp` into port and protocol. Raises ValueError."""
+    match = re.fullmatch("([1-9][0-9]{0,4})(?:/(tcp|udp))?", text)
+    if match is None or int(match[1]) > 65_535:
+        raise ValueError(f"`{text[:40]}` is not a port; write one from 1 to 65535, such as `5432` or `53/udp`")
+    return int(match[1]), match[2] or "tcp"
+
+
+class ClusterNode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A cluster member. Without an IPv4 address its services are reachable only on the node itself."""
+
+    address: _Address | None = None
+    dead: bool = False
+
+
+class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The instances of one service on one node.
+
+    Attributes:
+        entries: names in the sandbox's processes file.
+        ready: the node's load balancing weight.
+        draining: entries that are being removed but may still serve -> since when, in ms since 1970.
+    """
+
+    entries: tuple[str, ...] = ()
+    ready: Annotated[int, msgspec.Meta(ge=0, le=READY_MAX)] = 0
+    draining: dict[str, int] = {}
+
+
+class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A daemon that is reachable by name.
+
+    Attributes:
+        number: the offset of its virtual IP.
+        ports: `5432/tcp` -> the node port on which every node accepts that traffic from other nodes.
+        backends: by node name.
+    """
+
+    sandbox: _SandboxName
+    number: Annotated[int, msgspec.Meta(ge=SERVICE_NUMBERS.start, lt=SERVICE_NUMBERS.stop)]
+    ports: dict[str, _NodePort]
+    aliases: tuple[_HostName, ...] = ()
+    backends: dict[str, Backend] = {}
+
+    def __post_init__(self) -> None:
+        for port in self.ports:
+            parse_service_port(port)
+
+
+class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The whole file.
+
+    Attributes:
+        node: this machine's name among `nodes`.
+        networks: sandbox -> the shared networks it asks to join.
+        services: by `ROLE/DAEMON`.
+    """
+
+    version: Literal[1]
+    node: str = ""
+    nodes: dict[str, ClusterNode] = {}
+    networks: dict[_SandboxName, tuple[_HostName, ...]] = {}
+    services: dict[_ServiceName, Service] = {}
+
+    def __post_init__(self) -> None:
+        owners: dict[str, str] = {}
+        for name, service in self.services.items():
+            for claim in (f"number {service.number}", *(f"node port {port}" for port in service.ports.values())):
+                if claim in owners:
+                    raise ValueError(f"`{owners[claim]}` and `{name}` both have {claim}; give each its own")
+                owners[claim] = name
+
+
+def read_service_map(path: Path) -> ServiceMap:
+    """Read the map; a missing file is an empty one. Raises OSError, or ValueError with the file name and the cause."""
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
+            if (size := os.fstat(file.fileno()).st_size) > SERVICE_MAP_BYTES_MAX:
+                raise ValueError(f"{path}: larger than the limit of {SERVICE_MAP_BYTES_MAX >> 20} MiB")
+            return msgspec.json.decode(file.read(size).removeprefix(codecs.BOM_UTF8), type=ServiceMap)
+    except FileNotFoundError:
+        return ServiceMap(version=1)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(f"{path}: {error}") from error

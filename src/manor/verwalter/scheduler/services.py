@@ -1,0 +1,201 @@
+"""Service discovery on the leader: derive the service map from a schedule and the node reports. No I/O.
+
+This runs after every scheduler engine. A role declares `services` and `networks`; the result is the schedule's
+`network`, which each node passes to lithos.
+
+Virtual IPs and node ports are kept from the parent schedules. New ones start at a hash of the name, so both sides of a
+network partition almost always choose alike, and a released value is unlikely to be reused soon.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from manor.config.units import Check, Pattern
+from manor.lithos import process_config as lithos
+from manor.verwalter.schedule import count_of, entries, found_at
+
+PORTS_PER_ROLE_MAX: Final = 256  # so that one role cannot use up the node ports
+DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort
+
+
+def _port_problem(text: str) -> str | None:
+    try:
+        lithos.parse_service_port(text)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+ListenPort = Annotated[str, Check(_port_problem)]
+HostName = Annotated[str, Pattern(lithos.HOST_NAME, "write a host name of letters, digits, `_`, `.` and `-`")]
+
+
+class _Declared(msgspec.Struct, frozen=True):
+    sandbox: str
+    ports: list[str]
+    aliases: tuple[str, ...]
+
+
+def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `network` of the schedule `data`; empty if it has no use for one. `document` is the round's input.
+
+    A service that cannot be provided is left out, with the reason under `errors`.
+    """
+    declared: dict[str, _Declared] = {}
+    networks: dict[str, tuple[str, ...]] = {}
+    errors: dict[str, str] = {}
+    for role, part in sorted((data.get("roles") or {}).items()):
+        sandbox = part.get("sandbox", role)
+        if isinstance(sandbox, str) and lithos.is_plain_name(sandbox):
+            try:
+                declared |= _declared_services(role, sandbox, part.get("services"))
+                if isinstance(part.get("networks"), list | tuple) and (joined := _host_names(part["networks"])):
+                    networks[sandbox] = tuple(sorted({*networks.get(sandbox, ()), *joined}))
+            except ValueError as error:
+                errors[role] = str(error)
+    if not declared and not errors:
+        return {}
+    previous = _previous_services(document.get("parents") or ())
+    numbers = _allocate(declared, {name: one.number for name, one in previous.items()}, lithos.SERVICE_NUMBERS)
+    node_ports = _allocate(
+        (f"{name}:{port}" for name, one in declared.items() for port in one.ports),
+        {f"{name}:{port}": number for name, one in previous.items() for port, number in one.ports.items()},
+        lithos.NODE_PORTS,
+    )
+    placed, services = _placed(data), {}
+    for name, one in declared.items():
+        ports = {port: node_ports[key] for port in one.ports if (key := f"{name}:{port}") in node_ports}
+        if len(ports) < len(one.ports):
+            errors[name] = f"all {len(lithos.NODE_PORTS)} node ports are in use; remove unused `listen` ports"
+        if ports and name in numbers:
+            before = previous[name].backends if name in previous else {}
+            backends = _backends(one.sandbox, placed.get(name, {}), before, data, document)
+            services[name] = lithos.Service(
+                sandbox=one.sandbox, number=numbers[name], ports=ports, aliases=one.aliases, backends=backends
+            )
+    nodes = {
+        host: lithos.ClusterNode(address=_ipv4(node.get("address")), dead=node.get("state") == "dead")
+        for host, node in (document.get("nodes") or {}).items()
+    }
+    result = lithos.ServiceMap(version=1, nodes=nodes, networks=networks, services=services)
+    return {**msgspec.json.decode(msgspec.json.encode(result)), **({"errors": errors} if errors else {})}
+
+
+def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _Declared]:
+    """Raises ValueError. A `services` of another shape is a template variable of the same name, and is ignored."""
+    found = {}
+    for daemon, service in sorted(services.items()) if isinstance(services, Mapping) else ():
+        listen = found_at(service, "listen")
+        if isinstance(listen, list | tuple) and listen:
+            ports = sorted({"{}/{}".format(*lithos.parse_service_port(str(port))) for port in listen})
+            name = "/".join(_host_names([role, daemon]))
+            found[name] = _Declared(sandbox, ports, _host_names(service.get("aliases") or ()))
+    if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
+        raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
+    return found
+
+
+def _host_names(value: object) -> tuple[str, ...]:
+    names = msgspec.convert(value, tuple[str, ...])
+    for name in names:
+        if not re.fullmatch(lithos.HOST_NAME, name):
+            raise ValueError(f"{name[:80]!r} is not a host name; use letters, digits, `_`, `.` and `-`")
+    return names
+
+
+def _ipv4(address: object) -> str | None:
+    try:
+        parsed = ipaddress.IPv4Address(str(address))
+    except ValueError:
+        return None
+    return None if parsed.is_loopback or parsed.is_unspecified else str(parsed)
+
+
+def _previous_services(parents: Sequence[Any]) -> dict[str, lithos.Service]:
+    """The services of all parent schedules; the first parent wins."""
+    found: dict[str, lithos.Service] = {}
+    for parent in parents:
+        with contextlib.suppress(msgspec.ValidationError):  # it has no service map
+            for name, service in msgspec.convert(found_at(parent, "network"), lithos.ServiceMap).services.items():
+                found.setdefault(name, service)
+    return found
+
+
+def _allocate(names: Iterable[str], previous: Mapping[str, int], pool: range) -> dict[str, int]:
+    """Give each name its own value of the pool, its previous one if possible. Omits names once the pool is empty."""
+    owners = {value: name for name, value in reversed(list(previous.items()))}
+    found = {}
+    for name in names:
+        if name in previous and owners[previous[name]] == name:
+            found[name] = previous[name]
+        elif len(owners) < len(pool):
+            index = zlib.crc32(name.encode())
+            while (value := pool[index % len(pool)]) in owners:
+                index += 1
+            found[name], owners[value] = value, name
+    return found
+
+
+def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, int]]]:
+    """Service -> node -> entry -> instances, without the idle side of a blue-green update."""
+    found: dict[str, dict[str, dict[str, int]]] = defaultdict(lambda: defaultdict(dict))
+    for role, host, name, entry in entries(data):
+        hidden = data["nodes"][host]["roles"][role].get("hidden")
+        if count_of(entry) > 0 and (hidden is None or hidden != entry.get("slot")):
+            found[f"{role}/{entry.get('daemon') or name}"][host][name] = count_of(entry)
+    return found
+
+
+def _backends(
+    sandbox: str,
+    placed: Mapping[str, Mapping[str, int]],
+    previous: Mapping[str, lithos.Backend],
+    data: Mapping[str, Any],
+    document: Mapping[str, Any],
+) -> dict[str, lithos.Backend]:
+    """The backends of one service. A node that is suspect or in maintenance gets traffic only if no other is ready."""
+    found, preferred = {}, set()
+    for host in sorted(placed.keys() | previous.keys()):
+        node = (document.get("nodes") or {}).get(host)
+        if node is None or node.get("state") == "dead":
+            continue
+        before = previous.get(host, lithos.Backend())
+        backend = _backend(sandbox, placed.get(host, {}), before, node.get("report"), document["now"])
+        if backend.entries or backend.draining:
+            found[host] = backend
+        mode = found_at(data, "state", "_cluster", "modes", host, "mode")
+        if backend.ready and node.get("state") != "suspect" and mode != "maintenance":
+            preferred.add(host)
+    return {
+        host: backend if host in preferred or not preferred else msgspec.structs.replace(backend, ready=0)
+        for host, backend in found.items()
+    }
+
+
+def _backend(
+    sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, report: Mapping[str, Any] | None, now: int
+) -> lithos.Backend:
+    """A node without a report, as after a leader election, is assumed to be unchanged."""
+
+    def state(entry: str, index: int) -> object:
+        return found_at(report, "instances", f"{sandbox}/{entry}.{index}", "state")
+
+    if report is None:
+        ready = min(previous.ready, sum(counts.values()))
+    else:
+        ready = sum(state(entry, index) == "ready" for entry, count in counts.items() for index in range(count))
+    draining = {
+        entry: since
+        for entry, since in (dict.fromkeys(previous.entries, now) | previous.draining).items()
+        if entry not in counts and now - since < DRAINING_MS and (report is None or state(entry, 0) is not None)
+    }
+    return lithos.Backend(entries=tuple(counts), ready=min(ready, lithos.READY_MAX), draining=draining)
