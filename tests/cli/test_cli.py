@@ -491,7 +491,7 @@ def test_a_failed_release_is_told_with_the_last_words_of_what_failed(monkeypatch
     assert deploy.progress(role, "v2").failure == "v2 was turned back: migrate failed: exit status 1"
     said = {"a": [(2, "Traceback"), (2, "RuntimeError: \x1b[2Jno such table")], "b": [(1, "older")]}
 
-    def get(_agent: Client, path: str, into: type[logs.Part]) -> logs.Part:
+    def get(_agent: Client, path: str, into: type[logs.OutputPage]) -> logs.OutputPage:
         question = dict(parse_qsl(urlsplit(path).query))
         assert (urlsplit(path).path, question["process"]) == ("/v1/logs/output/site", "migrate")
         lines = [{"at": at, "instance": "site/cmd.migrate", "text": text} for at, text in said[question["node"]]]
@@ -502,7 +502,7 @@ def test_a_failed_release_is_told_with_the_last_words_of_what_failed(monkeypatch
         "",
         "    b site/cmd.migrate: older",
         "    a site/cmd.migrate: Traceback",
-        "    a site/cmd.migrate: RuntimeError: �[2Jno such table",
+        "    a site/cmd.migrate: RuntimeError: no such table",
     ]
 
 
@@ -530,11 +530,6 @@ def test_status_says_first_what_is_wrong() -> None:
         "ROLE  VERSION  READY  UPDATE",
         "site  v2       2/4",
     ]
-
-
-def test_a_line_of_output_cannot_write_to_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    logs._print_line("a", logs.Line(0, "site/web.0", "red \x1b[31m\x07 end"), as_json=False)
-    assert capsys.readouterr().out == "a site/web.0 | red �[31m� end\n"
 
 
 def test_whoever_watches_or_follows_goes_on_with_another_node(

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.clusters import Cluster, act
-from manor.cli.logs import NODES_AT_ONCE, Line, read_output
+from manor.cli.logs import NODES_AT_ONCE, read_output
 from manor.cli.project import FILE, NoProject, ProjectRole, choose_cluster, find_project, wanted_roles
 from manor.cli.push import way_into
 from manor.config.errors import ManorError
@@ -28,6 +28,7 @@ from manor.delivery.source import find_source
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.lithos.process_config import read_container
+from manor.verwalter.api.output_page import OutputLine
 
 POLL_S: Final = 0.5
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
@@ -346,7 +347,7 @@ def last_words(agent: Client, name: str, role: Mapping[str, Any], version: str) 
     """What its processes wrote last on all nodes, for an error; only those that failed where that is known."""
     entries = (role.get("failed_versions") or {}).get(version, {}).get("entries") or [""]
 
-    def ask(place: tuple[str, str]) -> list[tuple[str, Line]]:
+    def ask(place: tuple[str, str]) -> list[tuple[str, OutputLine]]:
         node, entry = place
         try:
             part = read_output(agent, name, node, last=LAST_LINES, **({"process": entry} if entry else {}))

@@ -1,16 +1,20 @@
-"""`manor logs`: show the output of a role's instances from all nodes."""
+"""`manor logs`: search and follow the output of a role's instances and jobs on all nodes."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import heapq
+import itertools
 import os
 import re
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final
+from datetime import datetime
+from typing import Final
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -21,73 +25,49 @@ from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
+from manor.verwalter.api.output_page import (
+    CONTEXT_MAX,
+    LINES_MAX,
+    LineFilter,
+    OutputLine,
+    OutputPage,
+    OutputQuery,
+    printable,
+)
 
 NODES_AT_ONCE: Final = 16
-LOOK_EVERY_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
+DEFAULT_LINES: Final = 100
 COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
-ESCAPES: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-
-
-class Line(msgspec.Struct, frozen=True):
-    """One line of output, as a node tells it."""
-
-    at: int  # ms since 1970
-    instance: str
-    text: str
-
-    @property
-    def shown(self) -> str:
-        """It cannot write to the terminal."""
-        return ESCAPES.sub("�", self.text)
-
-
-class Part(msgspec.Struct, frozen=True):
-    """What a node has for now, and how to ask for more."""
-
-    lines: list[Line]
-    next: str
-
-
-def read_output(agent: Client, role: str, node: str, **question: object) -> Part:
-    """What the role's processes wrote on a node. question: `last`, `after`, `since`, `process`."""
-    path = f"/v1/logs/output/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
-    part: Part = agent.get(path, Part)
-    return part
 
 
 def logs(argv: Sequence[str] | None = None) -> int:
-    """What the processes of a role wrote, from all nodes, by time."""
-    parser = argparse.ArgumentParser(prog="manor logs", description=logs.__doc__)
-    add = parser.add_argument
-    add("role", metavar="ROLE[/PROCESS]")
-    add("-f", "--follow", action="store_true", help="go on with what comes")
-    add("-n", "--lines", metavar="N", type=int, default=100, help="of each node (default: %(default)s)")
-    add("--since", metavar="AGE", type=parse_duration, help="such as 10m")
-    add("--node", metavar="NAME", help="of this node only")
-    add("--grep", metavar="TEXT", help="only lines with this text")
-    add("--json", action="store_true", help="one JSON object a line")
-    add_cluster_option(parser)
-    options = parser.parse_args(argv)
+    """Show the output of a role's instances and jobs from all nodes, merged by time."""
+    options, query = _parse_options(argv)
+    role = options.role.partition("/")[0]
     try:
         cluster = choose_cluster(options.cluster)
         preload_msgspec_types()
-        with contextlib.ExitStack() as way:
-            agent = way.enter_context(tunnel(cluster))
+        with contextlib.ExitStack() as connection:
+            agent = connection.enter_context(tunnel(cluster))
 
-            def again() -> Client:
-                way.close()
+            def reconnect() -> Client:
+                connection.close()
                 cluster.another_agent()
-                return way.enter_context(tunnel(cluster))
+                return connection.enter_context(tunnel(cluster))
 
             known = sorted(agent.get("/v1/nodes"))
-            nodes = [name for name in known if options.node in (None, name)]
+            nodes = [_NodeLog(name, role, query) for name in known if options.node in (None, name)]
             if not nodes:
-                raise ManorError(f"there is no node `{options.node}`; there are {', '.join(known)}")
-            for node, line in _lines(agent, nodes, options, again):
-                if options.grep is None or options.grep in line.text:
-                    _print_line(node, line, as_json=options.json)
+                raise ManorError(f"unknown node `{options.node}`; the nodes are {', '.join(known)}")
+            _print_available(agent, nodes, options)
+            if not options.follow and all(node.error for node in nodes):
+                raise NoConnection(f"no node returned the logs of `{role}`")
+            _report_omissions(nodes, query)
+            if options.follow:
+                _follow(agent, nodes, options, reconnect)
     except ManorError as error:
-        print(f"manor logs: {error}", file=sys.stderr)
+        _warn(str(error))
         return error.exit_status
     except KeyboardInterrupt:
         return 130
@@ -96,57 +76,179 @@ def logs(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _lines(
-    agent: Client, nodes: Sequence[str], options: argparse.Namespace, again: Callable[[], Client]
-) -> Iterator[tuple[str, Line]]:
-    """By time within each look; a node that does not answer is named once and asked again.
+def _parse_options(argv: Sequence[str] | None) -> tuple[argparse.Namespace, OutputQuery]:
+    parser = argparse.ArgumentParser(prog="manor logs", description=logs.__doc__)
+    add = parser.add_argument
+    add("role", metavar="ROLE[/PROCESS]", help="a role, or one daemon, command or instance of it, such as site/web-a.0")
+    add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
+    default = f"default: {DEFAULT_LINES}, or all with --since"
+    add("-n", "--lines", metavar="N", type=int, help=f"show the last N matching lines of each node ({default})")
+    add("--since", metavar="TIME", type=_parse_time, help="start at an age (10m) or a time (2027-01-31T14:00)")
+    add("--until", metavar="TIME", type=_parse_time, help="stop at an age or a time")
+    add("--node", metavar="NAME", help="show only this node's output")
+    add("--grep", metavar="TEXT", default="", help="show only lines that contain TEXT; searches rotated logs too")
+    add("-i", "--ignore-case", action="store_true", help="make --grep case-insensitive")
+    add("-C", dest="context", metavar="N", type=int, default=0, help="show N lines of context around each match")
+    add("-t", "--timestamps", action="store_true", help="start each line with its time")
+    add("--json", action="store_true", help="print one JSON object per line")
+    add_cluster_option(parser)
+    options = parser.parse_args(argv)
+    if not 0 <= options.context <= CONTEXT_MAX:
+        parser.error(f"-C takes a number from 0 to {CONTEXT_MAX}")
+    if options.lines is not None and options.lines < 0:
+        parser.error("--lines cannot be negative")
+    if options.until and options.follow:
+        parser.error("--until cannot be combined with --follow")
+    if options.until and options.since and options.until < options.since:
+        parser.error("--until is earlier than --since")
+    last = None if options.since else DEFAULT_LINES
+    return options, OutputQuery(
+        process=options.role.partition("/")[2],
+        since=options.since or 0,
+        until=options.until or 0,
+        grep=options.grep,
+        ignore_case=options.ignore_case,
+        context=options.context,
+        last=last if options.lines is None else min(options.lines, LINES_MAX),
+    )
 
-    again: another way into the cluster, when the node in between is gone.
-    """
-    role, _, process = options.role.partition("/")
-    wanted: dict[str, object] = {"process": process} if process else {}
-    if options.since is not None:
-        wanted["since"] = int((time.time() - options.since) * 1000)
-    after: dict[str, str] = {}
-    silent: set[str] = set()
-    lost: set[str] = set()  # could not even be asked
 
-    def look(node: str) -> list[tuple[str, Line]]:
-        place = {"after": after[node]} if node in after else {"last": options.lines}
+def _parse_time(text: str) -> int:
+    """Convert an age or an ISO 8601 time (local unless it names a zone) to ms since 1970."""
+    try:
+        is_date = re.match(r"\d{4}-\d", text)
+        seconds = datetime.fromisoformat(text).timestamp() if is_date else time.time() - parse_duration(text)
+        return max(1, int(seconds * 1000))
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError(f"`{text}` is not an age (10m) or a time (2027-01-31T14:00)") from None
+
+
+# --- fetching ---------------------------------------------------------------------------------------------------------
+
+
+def read_output(agent: Client, role: str, node: str, **question: object) -> OutputPage:
+    """Fetch one page of a role's output on a node. The keywords are the route's query parameters."""
+    path = f"/v1/logs/output/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
+    page: OutputPage = agent.get(path, OutputPage)
+    return page
+
+
+class _NodeLog:
+    """The read position in one node's logs."""
+
+    def __init__(self, name: str, role: str, query: OutputQuery) -> None:
+        self.name = name
+        self.error: ManorError | None = None
+        self.truncated = False
+        self.instances: set[str] = set()
+        self._role, self._query = role, query
+        self._cursor: str | None = None
+        self._is_legacy = False
+        self._filters: dict[str, LineFilter] = defaultdict(lambda: LineFilter(query))
+
+    def read(self, agent: Client) -> Iterator[tuple[str, OutputLine]]:
+        """Return the lines available now. The first page is fetched at once, further ones on demand."""
+        lines = ((self.name, line) for line in self._lines(agent))
+        return itertools.chain(list(itertools.islice(lines, 1)), lines)
+
+    def _lines(self, agent: Client) -> Iterator[OutputLine]:
         try:
-            part = read_output(agent, role, node, **wanted, **place)
+            if not self._is_legacy:
+                yield from self._search(agent)
+            if self._is_legacy:
+                yield from self._search_locally(agent)
+            self.error = None
         except (NoConnection, Refused) as error:
-            if node not in silent:
-                silent.add(node)
-                print(f"manor logs: {node}: {error}", file=sys.stderr)
-            if isinstance(error, NoConnection) and not isinstance(error, NoAnswer):
-                lost.add(node)
-            return []
-        silent.discard(node)
-        after[node] = part.next
-        return [(node, line) for line in part.lines]
+            if self.error is None:
+                _warn(f"{self.name}: its output is missing: {error}")
+            self.error = error
 
-    with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
+    def _search(self, agent: Client) -> Iterator[OutputLine]:
+        parameters = msgspec.to_builtins(self._query) | ({"order": "oldest"} if self._query.last is None else {})
         while True:
-            found = [one for lines in pool.map(look, nodes) for one in lines]
-            yield from sorted(found, key=lambda one: one[1].at)
-            if not options.follow:
-                if len(silent) == len(nodes):
-                    raise NoConnection(f"no node could say what `{role}` wrote")
+            position = {} if self._cursor is None else {"after": self._cursor}
+            page = read_output(agent, self._role, self.name, **parameters, **position)
+            if not page.filtered:
+                _warn(f"{self.name}: runs an older version: searches are slower and omit lines without a newline")
+                self._is_legacy = True
                 return
-            if lost:
-                agent = again()
-                lost.clear()
-            elif not found:
-                time.sleep(LOOK_EVERY_S)
+            self._cursor, self.instances = page.next, set(page.instances)
+            self.truncated |= page.truncated
+            for warning in page.warnings:
+                _warn(f"{self.name}: {warning}")
+            yield from page.lines
+            if not page.more:
+                return
+
+    def _search_locally(self, agent: Client) -> list[OutputLine]:
+        """Download the whole range from a node that cannot filter, and filter it here."""
+        query, cursor = self._query, self._cursor
+        last = query.last if cursor is None else None
+        if cursor is None and (query.since or query.until or query.grep or last == LINES_MAX):
+            cursor = f"0-{max(0, query.since - 1)}"  # a node resumes an unknown cursor after the time that it ends in
+        process, _, index = query.process.rpartition(".")
+        process = process if index.isdecimal() else query.process
+        found: list[OutputLine] = []
+        short_pages = 0
+        while short_pages < 2:  # such a node also ends a page at an unfinished line in a rotated file
+            position = {"last": (last or 0) + 1} if cursor is None else {"after": cursor}
+            page = read_output(agent, self._role, self.name, process=process, **position)
+            cursor, short_pages = page.next, short_pages + 1 if len(page.lines) < LINES_MAX else 0
+            for line in page.lines:
+                self.instances.add(line.instance)
+                if query.selects(line.instance) and line.at <= (query.until or line.at):
+                    found += self._filters[line.instance].feed(line)
+        self._cursor = cursor
+        found.sort(key=lambda line: line.at)
+        omitted = 0 if last is None else max(0, len(found) - last)
+        self.truncated |= omitted > 0
+        return found[omitted:]
 
 
-def _print_line(node: str, line: Line, *, as_json: bool) -> None:
-    if as_json:
-        document: dict[str, Any] = {"node": node, **msgspec.to_builtins(line)}
-        print(msgspec.json.encode(document).decode(), flush=True)
-        return
+def _follow(
+    agent: Client, nodes: Sequence[_NodeLog], options: argparse.Namespace, reconnect: Callable[[], Client]
+) -> None:
+    """Poll for ever. `reconnect` opens a tunnel to another node when the current one is gone."""
+    while True:
+        if any(isinstance(node.error, NoConnection) and not isinstance(node.error, NoAnswer) for node in nodes):
+            agent = reconnect()
+        time.sleep(POLL_INTERVAL_S)
+        _print_available(agent, nodes, options)
+
+
+# --- printing ---------------------------------------------------------------------------------------------------------
+
+
+def _print_available(agent: Client, nodes: Sequence[_NodeLog], options: argparse.Namespace) -> None:
+    colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
+    with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
+        streams = list(pool.map(lambda node: node.read(agent), nodes))
+    for name, line in heapq.merge(*streams, key=lambda item: item[1].at):
+        if options.json:
+            print(msgspec.json.encode({"node": name, **msgspec.to_builtins(line)}).decode())
+        else:
+            print(format_line(name, line, colour=colour, timestamp=options.timestamps))
+    sys.stdout.flush()
+
+
+def format_line(node: str, line: OutputLine, *, colour: bool = False, timestamp: bool = False) -> str:
+    """Prefix a line with its origin. Each update of a progress bar (after a carriage return) gets a row of its own."""
     prefix = f"{node} {line.instance}"
-    if sys.stdout.isatty():
+    if colour:
         prefix = f"\x1b[{COLOURS[sum(prefix.encode()) % len(COLOURS)]}m{prefix}\x1b[0m"
-    print(f"{prefix} | {line.shown}", flush=True)
+    if timestamp:
+        prefix = f"{datetime.fromtimestamp(line.at // 1000).astimezone().isoformat()} {prefix}"
+    rows = [row for text in line.text.split("\r") if (row := printable(text, colour=colour))] or [""]
+    return "\n".join(f"{prefix} {'-' if line.context else '|'} {row}" for row in rows)
+
+
+def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
+    if query.last and (truncated := [node.name for node in nodes if node.truncated]):
+        _warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; --since without -n shows all")
+    instances = sorted({name for node in nodes for name in node.instances})
+    if instances and not any(map(query.selects, instances)):
+        _warn(f"`{query.process}` has no logs; these have: {', '.join(instances)}")
+
+
+def _warn(text: str) -> None:
+    sys.stderr.write(f"manor logs: {text}\n")

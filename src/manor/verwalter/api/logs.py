@@ -1,39 +1,45 @@
-"""Logs over HTTP: deployments and what they printed, the scheduler's changes, the audit, the output of programs."""
+"""The `/v1/logs` routes: deployment logs, the audit log and container output."""
 
 from __future__ import annotations
 
 import contextlib
 import re
-import time
+import secrets
+import threading
 from collections import OrderedDict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.lithos import process_config as lithos
+from manor.verwalter.api.log_search import LogSearch
+from manor.verwalter.api.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
 from manor.verwalter.election.node import Node
 from manor.verwalter.render.logs import DeploymentLogs
 
 LINES: Final = 200
-LINES_MAX: Final = 10_000
-FOLLOWERS_MAX: Final = 200  # readers kept for whoever goes on where he was
+FOLLOWERS_MAX: Final = 200  # searches kept for clients that continue with a cursor
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 
 
 class ReadingLogs:
+    """Request handlers. They read files, so they run in threads."""
+
     def __init__(self, node: Node, logs: DeploymentLogs) -> None:
         self._node, self._logs = node, logs
-        self._followers: OrderedDict[str, tuple[int, dict[str, Any]]] = OrderedDict()  # next -> last time, readers
-        self._number = 0
+        self._searches: OrderedDict[tuple[str, str], LogSearch] = OrderedDict()  # by sandbox and cursor
+        self._lock = threading.Lock()
 
     def deployments(self, request: Request) -> list[dict[str, Any]]:
-        found = self._logs.entries("deployments", since_ms=_since(request), role=request.query.get("role"))
+        found = self._logs.entries("deployments", since_ms=_time(request, "since"), role=request.query.get("role"))
         return [{**one, "at": _ms(one["at"])} for one in found[-_last(request) :]]
 
     def deployment(self, request: Request) -> Response:
-        """What one deployment printed; with a `Range`, so that it can be followed."""
+        """The output of one deployment. Supports `Range`, so that it can be followed."""
         id = request.parameters["id"]
         paths = sorted((self._logs.directory / "roles").glob(f"*/*-{id}.log")) if _ID.fullmatch(id) else []
         if not paths:
@@ -55,33 +61,25 @@ class ReadingLogs:
         return lines[-_last(request) :]
 
     def audit(self, request: Request) -> list[dict[str, Any]]:
-        found = self._logs.entries("audit", since_ms=_since(request), who=request.query.get("who"))
+        found = self._logs.entries("audit", since_ms=_time(request, "since"), who=request.query.get("who"))
         return found[-_last(request) :]
 
-    def output(self, request: Request) -> dict[str, Any]:
-        """What the role's programs wrote on this node. `after` goes on where an answer before ended."""
-        role, process = request.parameters["role"], request.query.get("process")
-        after = request.query.get("after")
-        seen, readers = self._followers.pop(after, (0, {})) if after is not None else (0, {})
-        if after is not None and not readers and after.partition("-")[2].isdecimal():
-            seen = int(after.partition("-")[2]) + 1  # this node has forgotten the reader: its time still helps
-        lines: list[dict[str, Any]] = []
-        for name, path in self._files(self._sandbox(role), process):
-            if name not in readers:
-                since = seen or _since(request)
-                readers[name] = lithos.OutputReader(path, since=since, last=None if since else _last(request))
-            while len(lines) < LINES_MAX and (block := readers[name].read()):
-                lines += [{"at": line.at, "instance": name, "text": line.text} for line in block]
-        lines.sort(key=lambda line: line["at"])
-        if after is None:
-            lines = lines[-_last(request) :]
-        seen = max([seen, *(line["at"] for line in lines)])
-        self._number += 1
-        following = f"{self._number}x{int(time.time())}-{seen}"
-        self._followers[following] = (seen, readers)
-        while len(self._followers) > FOLLOWERS_MAX:
-            self._followers.popitem(last=False)
-        return {"lines": lines, "next": following}
+    def output(self, request: Request) -> OutputPage:
+        """Search or follow the output of a role's containers on this node."""
+        sandbox, query = self._sandbox(request.parameters["role"]), _output_query(request)
+        master, after = Path(self._node.settings.lithos.master), request.query.get("after")
+        if not master.exists() or not lithos.is_plain_name(sandbox):
+            return OutputPage([], "0-0", filtered=True)
+        with self._lock:
+            search = self._searches.pop((sandbox, after or ""), None)
+        search = search or _start_search(master, sandbox, query, after)
+        page = search.page()
+        cursor = f"{secrets.token_hex(8)}-{search.resume_at}"
+        with self._lock:
+            self._searches[sandbox, cursor] = search
+            while len(self._searches) > FOLLOWERS_MAX:
+                self._searches.popitem(last=False)
+        return msgspec.structs.replace(page, next=cursor)
 
     def _sandbox(self, role: str) -> str:
         schedule = self._node.transport.stable or self._node.transport.last_known
@@ -90,36 +88,61 @@ class ReadingLogs:
             raise HttpProblem(404, f"no such role `{role}`")
         return str(part.get("sandbox", role))
 
-    def _files(self, sandbox: str, process: str | None) -> list[tuple[str, Path]]:
-        """Of a daemon (`web` is `web-a` and `web-b` too), a command, or one lithos entry."""
-        master = Path(self._node.settings.lithos.master)
-        if not master.exists():
-            return []
-        directory = lithos.Places.of(lithos.read_master(master).value, master).output
-        wanted = re.compile(rf"(cmd\.)?{re.escape(process)}(-[ab](-[0-9]+)?)?") if process else None
-        return [
-            (one.name, one.path)
-            for one in lithos.output_files(directory, sandbox)
-            if wanted is None or wanted.fullmatch(re.sub(r"\.[0-9]+$", "", one.name.partition("/")[2]))
-        ]
+
+def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None) -> LogSearch:
+    places = lithos.Places.of(lithos.read_master(master).value, master)
+    warnings, rotations_kept = [], None
+    if expired_cursor is not None and (match := re.search("-([0-9]{1,15})$", expired_cursor)):
+        query = msgspec.structs.replace(query, since=max(query.since, int(match[1])), last=None)
+        warnings.append("the read position expired; resuming by time, so some lines may repeat")
+    with contextlib.suppress(lithos.ConfigError):  # old logs stay readable without their sandbox
+        config = lithos.read_sandbox(places.sandbox_file(sandbox)).value
+        rotations_kept = config.output_count
+        if config.output_to == "journal":
+            warnings.append(f"sandbox `{sandbox}` has `output-to: journal`; use journalctl on the node")
+    search = LogSearch(places.output, sandbox, query, rotations_kept=rotations_kept)
+    search.warnings += warnings
+    return search
+
+
+def _output_query(request: Request) -> OutputQuery:
+    given = request.query
+    if given.get("order", "newest") not in ("newest", "oldest"):
+        raise HttpProblem(400, "`order` must be `newest` or `oldest`")
+    if (context := _count(request, "context", 0)) > CONTEXT_MAX:
+        raise HttpProblem(400, f"`context` can be at most {CONTEXT_MAX}")
+    return OutputQuery(
+        process=given.get("process", ""),
+        instance=given.get("instance", ""),
+        since=_time(request, "since"),
+        until=_time(request, "until"),
+        grep=given.get("grep", ""),
+        ignore_case=given.get("ignore_case", "").lower() in ("1", "true"),
+        context=context,
+        last=None if given.get("order") == "oldest" else min(_count(request, "last", LINES), LINES_MAX),
+    )
+
+
+def _count(request: Request, name: str, default: int) -> int:
+    text = request.query.get(name, str(default))
+    if re.fullmatch("[0-9]{1,9}", text) is None:
+        raise HttpProblem(400, f"`{name}` must be a number of lines")
+    return int(text)
 
 
 def _last(request: Request) -> int:
-    text = request.query.get("last", str(LINES))
-    if re.fullmatch("[0-9]{1,9}", text) is None:
-        raise HttpProblem(400, "`last` is a number of lines")
-    return max(1, min(int(text), LINES_MAX))
+    return max(1, min(_count(request, "last", LINES), LINES_MAX))
 
 
-def _since(request: Request) -> int:
-    """ms since 1970, as a number or as `2027-01-01T12:00Z`."""
-    text = request.query.get("since", "0")
+def _time(request: Request, name: str) -> int:
+    """Parse a parameter given in ms since 1970 or as `2027-01-01T12:00Z`; 0 if it is absent."""
+    text = request.query.get(name, "0")
     try:
         found = int(text) if text.isdecimal() else _ms(text)
         datetime.fromtimestamp(found / 1000, UTC)
         return found
-    except (ValueError, OverflowError):
-        raise HttpProblem(400, f"`since={text}` is no time; milliseconds since 1970 would be right") from None
+    except (ValueError, OverflowError, OSError):
+        raise HttpProblem(400, f"`{name}={text}` is not a time; use ISO 8601 or milliseconds since 1970") from None
 
 
 def _ms(text: str) -> int:

@@ -1,0 +1,201 @@
+"""`manor logs` against the real request handler and real log files."""
+
+import contextlib
+import json
+import random
+import time
+from types import SimpleNamespace
+from urllib.parse import parse_qsl, urlsplit
+
+import msgspec
+import pytest
+
+from manor.cli import logs
+from manor.http.client import NoAnswer
+from manor.http.errors import HttpProblem
+from manor.lithos.formats.output import part, times_of
+from manor.verwalter.api import log_search
+from manor.verwalter.api.logs import ReadingLogs
+from manor.verwalter.api.output_page import LINES_MAX, OutputLine, OutputPage
+
+
+class Node:
+    """One node's log directory and handler."""
+
+    def __init__(self, root):
+        self.directory, self.sandbox = root / "output/shop", root / "sandboxes/shop.yaml"
+        self.directory.mkdir(parents=True)
+        self.sandbox.parent.mkdir()
+        self.sandbox.write_text("output-count: 5\n")
+        (root / "master.yaml").write_text(f"log-dir: {root}\n")
+        self._node = SimpleNamespace(
+            settings=SimpleNamespace(lithos=SimpleNamespace(master=root / "master.yaml")),
+            transport=SimpleNamespace(stable=SimpleNamespace(data={"roles": {"shop": {}}})),
+        )
+        self.restart()
+
+    def restart(self):
+        self._handlers = ReadingLogs(self._node, None)
+
+    def write(self, text, *, age_s=0, name="web-a.0", rotated=0):
+        log = self.directory / f"{name}.log"
+        with open(part(log, rotated), "ab") as file, open(part(times_of(log), rotated), "a") as times:
+            file.write(text.encode() if isinstance(text, str) else text)
+            times.write(f"{file.tell()} {int((time.time() - age_s) * 1000)}\n")
+
+    def page(self, **query):
+        return self._handlers.output(SimpleNamespace(parameters={"role": "shop"}, query=query))
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    return {name: Node(tmp_path / name) for name in "ab"}
+
+
+@pytest.fixture
+def node(nodes):
+    return nodes["a"]
+
+
+@pytest.fixture
+def run(nodes, monkeypatch, capsys):
+    """Run the command; returns the texts of its lines, and its stderr."""
+
+    def get(path, into=None):
+        if path == "/v1/nodes":
+            return nodes
+        query = dict(parse_qsl(urlsplit(path).query))
+        return msgspec.json.decode(msgspec.json.encode(nodes[query.pop("node")].page(**query)), type=into)
+
+    def run(words):
+        assert logs.logs([*words.split(), "--json"]) == 0
+        out, err = capsys.readouterr()
+        return [json.loads(line)["text"] for line in out.splitlines()], err
+
+    monkeypatch.setattr(logs, "choose_cluster", lambda _: None)
+    monkeypatch.setattr(logs, "tunnel", lambda _: contextlib.nullcontext(SimpleNamespace(get=get)))
+    return run
+
+
+def numbered(*bounds):
+    return "".join(f"{number}\n" for number in range(*bounds))
+
+
+def test_grep_searches_the_whole_range_across_rotations(node, run):
+    node.write("Traceback, too old\n", age_s=3600, rotated=2)
+    node.write(f"Traceback one\n{numbered(30_000)}Trace", age_s=300, rotated=2)
+    node.write("back ", age_s=250, rotated=1)
+    node.write(f"two\n\x1b[31mTRACE\x1b[0mBACK\r\n{numbered(30_000)}", age_s=200)
+    assert run("shop --since 10m --grep Traceback") == (["Traceback one", "Traceback two"], "")
+    assert run("shop --grep Traceback --until 10m")[0] == ["Traceback, too old"]
+    assert run("shop --grep traceback -i -n 1")[0] == ["\x1b[31mTRACE\x1b[0mBACK"]
+
+
+def test_a_time_range_is_complete_and_ordered_across_pages_instances_and_nodes(nodes, run):
+    for turn in range(8):
+        text = numbered(turn * 4000, (turn + 1) * 4000)
+        nodes["aab"[turn % 3]].write(text, age_s=8000 - turn * 1000, name=f"web-a.{turn % 2}")
+    assert run("shop --since 7500s --until 1500s") == (numbered(4000, 28_000).split(), "")
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_context_equals_a_naive_search_wherever_blocks_and_pages_end(node, run, monkeypatch, seed):
+    rng = random.Random(seed)
+    monkeypatch.setattr("manor.lithos.formats.output.BLOCK_BYTES", rng.randrange(30, 300))
+    monkeypatch.setattr(log_search, "PAGE_WITHIN_S", 0)
+    lines = [f"é{number}{'error' * (rng.random() < 0.03)}" for number in range(500)]
+    data, context = "".join(f"{line}\n" for line in lines).encode(), seed % 4
+    cut = rng.randrange(len(data))
+    node.write(data[:cut], rotated=1)
+    node.write(data[cut:])
+    expected = [
+        line for i, line in enumerate(lines) if "error" in "".join(lines[max(0, i - context) : i + context + 1])
+    ]
+    assert run(f"shop --grep error -C {context} -n 1000") == (expected, "")
+
+
+def test_every_omission_is_reported(nodes, node, run):
+    node.write(numbered(100))
+    assert run("shop") == (numbered(100).split(), "")
+    node.write("100\n")
+    lines, err = run("shop")
+    assert lines == numbered(1, 101).split() and "only the last 100 lines of a;" in err
+    assert "`wbe` has no logs; these have: shop/web-a.0" in run("shop/wbe")[1]
+    node.write("oldest\n", age_s=3600, rotated=1)
+    node.sandbox.write_text("output-count: 1\n")
+    assert "log rotation has kept nothing older than" in run("shop --since 2h")[1]
+    assert run("shop --since 30m")[1] == ""
+    node.sandbox.write_text("output-to: journal\n")
+    assert "use journalctl" in run("shop")[1]
+
+    def time_out(**_):
+        raise NoAnswer("timed out")
+
+    nodes["b"].page = time_out
+    assert "b: its output is missing: timed out" in run("shop")[1]
+
+
+def test_a_daemon_an_instance_or_a_job_is_selected(node, run):
+    names = ["web-a.0", "web-a.1", "web-b.0", "webhook-a.0", "cmd.migrate"]
+    for age, name in enumerate(reversed(names)):
+        node.write(f"{name}\n", name=name, age_s=age * 1000)
+    assert run("shop")[0] == names
+    assert run("shop/web")[0] == names[:3]
+    assert run("shop/web-a.1")[0] == ["web-a.1"]
+    assert run("shop/migrate")[0] == ["cmd.migrate"]
+    assert [line.text for line in node.page(instance="shop/web-b.0").lines] == ["web-b.0"]
+
+
+def test_very_long_and_unfinished_lines_arrive_whole(node, run):
+    text = "€" * 21_844 + "needle" + "€" * 700_000  # the needle spans the first two pieces
+    node.write(f"{text}\nPassword: ")
+    assert "".join(run("shop")[0]) == f"{text}Password: "
+    assert "".join(run("shop --grep needle")[0]) == text
+
+
+def test_following_loses_nothing_when_the_node_restarts(node):
+    node.write("one\n", age_s=60)
+    cursor = node.page().next
+    node.write("two\n")
+    node.restart()
+    page = node.page(after=cursor)
+    assert [line.text for line in page.lines] == ["two"] and "may repeat" in page.warnings[0]
+    node.write("new instance\n", name="web-b.0")
+    assert [line.text for line in node.page(after=page.next).lines] == ["new instance"]
+
+
+def test_a_node_that_cannot_filter_is_searched_by_the_client(node, run):
+    now = int(time.time() * 1000)
+    stored = [OutputLine(now, "shop/web-a.0", text) for text in ["Traceback", *numbered(25_000).split()]]
+
+    def legacy_page(after=None, last=200, **_):
+        start = len(stored) - int(last) if after is None else int(after.partition("-")[0])
+        lines = stored[start : start + LINES_MAX]
+        return OutputPage(lines, f"{start + len(lines)}-{now}")
+
+    node.page = legacy_page
+    lines, err = run("shop --since 10m --grep Traceback -C 1")
+    assert lines == ["Traceback", "0"] and "a: runs an older version" in err
+    lines, err = run("shop -n 2")
+    assert lines == ["24998", "24999"] and "only the last 2 lines" in err
+
+
+@pytest.mark.parametrize("query", [{"until": "soon"}, {"since": "9" * 20}, {"context": "101"}, {"order": "up"}])
+def test_a_bad_parameter_is_named(node, query):
+    with pytest.raises(HttpProblem, match=next(iter(query))):
+        node.page(**query)
+
+
+@pytest.mark.parametrize(
+    ("text", "plain", "coloured"),
+    [
+        ("\x1b[1;32mINFO\x1b[m up\r", "INFO up", "\x1b[1;32mINFO\x1b[m up\x1b[0m"),
+        ("\x1b[2J\x1b]0;title\x07\x1b(Bok\a\t!", "ok\t!", "ok\t!"),
+        ("a\x9bb\x00\x1b", "a�b��", "a�b��"),
+        ("\r10%\r99%", "10%\na web | 99%", "99%"),
+    ],
+)
+def test_only_colours_reach_the_terminal(text, plain, coloured):
+    line = OutputLine(0, "web", text)
+    assert logs.format_line("a", line) == f"a web | {plain}"
+    assert logs.format_line("a", line, colour=True).endswith(f" | {coloured}")
