@@ -1,4 +1,4 @@
-"""`manor push` to real daemons: sent once, spread from node to node, and fetched later by who was off."""
+"""`manor push` to real daemons: one upload, node-to-node spread, and catch-up after downtime."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_sent_once_and_spread_and_fetched_by_who_was_off(tmp_path: Path, capsys:
             cluster.states(name, {"delta": "dead"})
         until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["state"] == "dead")
         assert push(cluster, "alpha", make_image(tmp_path / "third", 3), "--name", "app.3") == 0
-        assert "delta is off; it fetches what it needs when it is back" in capsys.readouterr().out
+        assert "delta is down; it fetches what it needs when it is back" in capsys.readouterr().out
         assert have(cluster, "app.3", names[:3])
     finally:
         cluster.close()

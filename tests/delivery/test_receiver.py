@@ -1,4 +1,4 @@
-"""Manifests, and a receiver that trusts nothing of what arrives."""
+"""Manifests, and verification of untrusted uploads."""
 
 from __future__ import annotations
 
@@ -180,6 +180,26 @@ def test_an_interrupted_push_beside_another_harms_no_image(node: Node, tmp_path:
     Path(begun["staging"]).mkdir(exist_ok=True)
     (Path(begun["staging"]) / begun["objects"][0]).write_text("half")
     assert build(node.images / "app.1")[0].id == manifest.id
+
+
+def test_an_object_enters_the_store_only_after_it_is_on_disk(node, tmp_path, monkeypatch):
+    at_sync = []
+    store = node.images / ".objects"
+    monkeypatch.setattr("manor.delivery.objects.sync_file_system", lambda _: at_sync.append(os.listdir(store)))
+    node.deliver(image(tmp_path / "a"))
+    assert at_sync == [[]]
+    assert len(os.listdir(store)) == 2
+
+
+def test_objects_that_a_power_loss_truncated_are_replaced(node, tmp_path):
+    root, store = image(tmp_path / "a", large="x" * 600_000, twin="x" * 600_000), node.images / ".objects"
+    manifest, _ = build(root)
+    store.mkdir(parents=True)
+    for name in manifest.objects:
+        (store / name).touch()
+    node.deliver(root)
+    assert build(node.images / "app.1")[0] == manifest
+    assert node.receiver.begin("site", "app.2", manifest.text)["objects"] == []
 
 
 def test_what_was_copied_by_hand_counts_if_it_is_the_same(node: Node, tmp_path: Path) -> None:

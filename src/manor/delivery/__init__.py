@@ -1,5 +1,5 @@
-"""Images and releases on their way to nodes; it is told where they go, and knows neither verwalter nor lithos.
+"""Image and release delivery to nodes. Independent of verwalter and lithos: callers say where images go.
 
-Read `manifest.py` first: what an image is, to delivery. Then the two sides: `receiver.py` verifies and reveals,
-`push.py` sends. `rsync_daemon.py` is how nodes feed each other, `releases.py` what is said of a version in the end.
+Start with `manifest.py`, which defines an image. `push.py` uploads one and `spread.py` follows it to the other nodes.
+`receiver.py` and `objects.py` verify and install it. `releases.py` stores the release, which is published last.
 """

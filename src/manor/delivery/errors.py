@@ -1,12 +1,13 @@
-"""What can go wrong with a delivery.
+"""Delivery errors and their exit statuses. Each docstring is an example message.
 
 DeliveryError          1  refused or failed
-    ImageMalformed     7  this tree or index is no image that can be delivered
+    ImageMalformed     7  the tree or manifest is not a deliverable image
     NameTaken          8  the name exists with other contents
-    BadUsage           2  an option, or a combination of options, that means nothing
-    NotSupported       2  an option that is described but not there yet
-    Corrupt            1  what arrived is not what was announced
-    Busy               1  a node sends to as many others as it may
+    BadUsage           2  invalid options or names
+    NotSupported       2  an unsupported kind of input
+    Corrupt            1  an upload does not match the manifest
+    Busy               1  a node is at its limit of concurrent transfers
+    Unreachable        1  a node does not respond
     NoSpace            1  the node's disk is too full
 """
 
@@ -16,7 +17,7 @@ from manor.config.errors import ManorError
 
 
 class DeliveryError(ManorError):
-    """The root of this room's failures."""
+    """Base class of delivery errors."""
 
 
 class ImageMalformed(DeliveryError):
@@ -38,7 +39,7 @@ class BadUsage(DeliveryError):
 
 
 class NotSupported(DeliveryError):
-    """`--method p2p` is not supported yet"""
+    """`app.tar: pushing an archive` is not supported yet"""
 
     exit_status = 2
 
@@ -51,7 +52,11 @@ class Corrupt(DeliveryError):
 
 
 class Busy(DeliveryError):
-    """beta sends to others already"""
+    """10.0.0.2 is at its limit of transfers"""
+
+
+class Unreachable(DeliveryError):
+    """10.0.0.2:8379 is unreachable: Connection refused"""
 
 
 class NoSpace(DeliveryError):

@@ -1,15 +1,13 @@
-"""Reading an image inside the id map it was built with, by the ordinary user who built it.
+"""Read a rootless-built image from inside a user namespace with its id map.
 
-Theory of operation. Files of an image built rootless belong to subordinate ids; its builder is root over them only
-inside a user namespace with the image's id map. So what reads the image, our own look at it and rsync, runs in one.
-But the remote shell must not: in there ssh would take its user for root and look for root's keys. Therefore rsync is
-given `outside` as its remote shell, which passes its arguments and its three standard descriptors out through a socket
-to the pusher, and the pusher starts the real one with them.
+Such an image's files belong to subordinate ids, so the manifest builder and rsync must run in the namespace. ssh must
+not: it would consider itself root and use root's keys. rsync's remote shell is therefore the `outside` helper, which
+passes its arguments and standard descriptors over a socket to the pushing process, where the real ssh starts.
 
-    python -m manor.delivery.id_mapped make                     hold a new namespace until standard input ends
-    python -m manor.delivery.id_mapped enter FD COMMAND...      become COMMAND inside the namespace of FD
+    python -m manor.delivery.id_mapped make                     hold a new namespace until stdin closes
+    python -m manor.delivery.id_mapped enter FD COMMAND...      execute COMMAND in the namespace of FD
     python -m manor.delivery.id_mapped read ROOT                print the number of set-id files and the manifest
-    python -m manor.delivery.id_mapped outside SOCKET ARG...    the remote shell that leaves
+    python -m manor.delivery.id_mapped outside SOCKET ARG...    run the remote shell outside the namespace
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ _SELF: Final = (sys.executable, "-m", "manor.delivery.id_mapped")
 
 @dataclass(frozen=True, slots=True)
 class IdMapped:
-    """An open user namespace, and a door that leads out of it."""
+    """An open user namespace, and the socket that starts remote shells outside it."""
 
     namespace: int  # a descriptor
     socket_path: Path
@@ -59,22 +57,18 @@ class IdMapped:
         return parse(manifest), int(set_id)
 
     def command(self, words: Sequence[str]) -> list[str]:
-        """The command line that runs another one inside; pass `namespace` to it."""
+        """Wrap a command to run in the namespace. It must inherit the `namespace` descriptor."""
         return [*_SELF, "enter", str(self.namespace), *words]
 
     @property
     def remote_shell(self) -> str:
-        """What rsync inside is to be given as its remote shell."""
+        """The `--rsh` for an rsync in the namespace."""
         return shlex.join([*_SELF, "outside", os.fspath(self.socket_path)])
 
 
 @contextlib.contextmanager
 def open_id_map(source: Source, remote_shell: str) -> Iterator[IdMapped]:
-    """Make the namespace of an image, and start real remote shells for whoever asks from inside.
-
-    Raises:
-        DeliveryError: the map cannot be had; the reason.
-    """
+    """Create an image's user namespace and serve its remote shells. Raises DeliveryError."""
     namespace = _make_namespace(source)
     try:
         with tempfile.TemporaryDirectory(prefix="manor-push-") as directory:  # mode 0700
@@ -134,7 +128,7 @@ def _start_remote_shell(connection: socket.socket, remote_shell: str) -> None:
             connection.send(str(status).encode())
 
 
-# Inside: what the command lines above do.
+# The helper subcommands.
 
 
 def _make() -> int:
@@ -172,7 +166,7 @@ def _outside(path: str, arguments: Sequence[str]) -> int:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.connect(path)
         socket.send_fds(connection, [json.dumps(list(arguments)).encode()], [0, 1, 2])
-        for descriptor in (0, 1):  # else the real one's end of the pipes would not be their end
+        for descriptor in (0, 1):  # otherwise rsync would see no EOF when ssh exits
             os.close(descriptor)
         answer = connection.recv(16)
     return int(answer) & 0xFF if answer else 255

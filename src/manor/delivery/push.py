@@ -1,6 +1,8 @@
-"""The pushing side: an image to one node, which the others get it from; then the release to all.
+"""Push an image to a cluster, then publish its release.
 
-manifest --begin--> which objects are wanted --rsync--> --commit--> --spread--> until all have it --release-->
+begin (which objects are missing?) -> rsync to one node -> commit -> spread to the others -> publish the release
+
+Every request is idempotent and is retried, so any node may restart at any step.
 """
 
 from __future__ import annotations
@@ -8,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -19,21 +20,23 @@ from urllib.parse import quote
 import yaml
 
 from manor.delivery import rsync
+from manor.delivery.attributes import runs_without_attributes
 from manor.delivery.errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name
 from manor.delivery.progress import Display
 from manor.delivery.releases import check_metadata
+from manor.delivery.retry import retrying
 from manor.delivery.source import Source, find_source
+from manor.delivery.spread import Spread, report_down
 from manor.http.client import Client, ClientError, Refused
 
-POLL_S: Final = 0.2
-TRIES: Final = 3  # of sending damaged objects again
-PARALLEL: Final = 8  # nodes, where each gets it from here
-NEVER_S: Final = 5.0  # a node that failed so long has failed
+TRIES: Final = 3  # uploads to one node, when objects arrive corrupt
+PARALLEL: Final = 8  # nodes contacted at once
+S_PER_FILE: Final = 0.002  # allowed for a commit on a slow disk
 
-THE_USUAL_WAY: Final = rsync.Way()
+DEFAULT_TRANSPORT: Final = rsync.Way()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,26 +50,29 @@ class Options:
     metadata: Path | Mapping[str, Any] | None = None  # a release file, or what is in one
     wait: str = "all"  # or majority, none
     timeout_s: float = 1800.0
-    way: rsync.Way = THE_USUAL_WAY
+    way: rsync.Way = DEFAULT_TRANSPORT
     direct: bool = False
     dry_run: bool = False
 
 
 def push(options: Options, agent: Client, display: Display) -> int:
-    """The exit status: 0, or 1 if some nodes have not got it. Raises ManorError."""
+    """Return the exit status: 0, or 1 if a node did not get the image. Raises ManorError."""
     source = find_source(options.image)
     name = options.name or source.name
     if name is None:
-        raise BadUsage("`--name` is needed: this is no image of vagga, which has a name of its own")
+        raise BadUsage("`--name` is needed: only images built by vagga have a default name")
     check_sandbox_name(options.sandbox)
     check_image_name(name)
     release = _release(options, name)
     with contextlib.ExitStack() as stack:
         inside = stack.enter_context(open_id_map(source, options.way.remote_shell)) if source.needs_id_map else None
-        manifest, set_id = build(source.root) if inside is None else inside.read(source.root)
+        if inside is None:
+            manifest, set_id = build(source.root, uid_map=source.uid_map, gid_map=source.gid_map)
+        else:
+            manifest, set_id = inside.read(source.root)
         if set_id:
             display.say(f"{set_id} files with set-id bits are delivered without them")
-        pushing = _Pushing(options, agent, display, source, name, manifest, inside)
+        pushing = _Push(options, agent, display, source, name, manifest, inside)
         return pushing.run(release)
 
 
@@ -82,7 +88,7 @@ def _release(options: Options, image: str) -> bytes | None:
 
 
 def read_release(file: Path, image: str) -> dict[str, Any]:
-    """A release; daemons and commands that name no image have this one. Raises BadUsage, ConfigError."""
+    """Read a release file, with `image` as the default of its daemons and commands. Raises BadUsage, ConfigError."""
     try:
         document = check_metadata(file.read_bytes(), str(file))
     except OSError as error:
@@ -90,7 +96,7 @@ def read_release(file: Path, image: str) -> dict[str, Any]:
     for kind in ("daemons", "commands"):
         processes = document.get(kind) or {}
         if not isinstance(processes, dict):
-            raise BadUsage(f"{file}:1:1: `{kind}` is no mapping; one such as `web: {{config: …}}` would be right")
+            raise BadUsage(f"{file}:1:1: `{kind}` must be a mapping, such as `web: {{config: …}}`")
         for process in processes.values():
             if isinstance(process, dict):
                 process.setdefault("image", image)
@@ -98,7 +104,7 @@ def read_release(file: Path, image: str) -> dict[str, Any]:
 
 
 @dataclass(slots=True)
-class _Pushing:
+class _Push:
     options: Options
     agent: Client
     display: Display
@@ -111,11 +117,13 @@ class _Pushing:
         options, display = self.options, self.display
         nodes: Mapping[str, Any] = self.agent.get("/v1/nodes")
         targets = self._targets(nodes)
+        asked = str(self._request(self.agent, "GET", "/v1/status")["hostname"])
+        if self.manifest.version > 1:
+            self._negotiate_format(asked, targets, nodes)
         size = sum(entry.size for entry in self.manifest.objects.values())
         display.say(f"{options.sandbox}/{self.name} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}")
         if options.dry_run:
             return 0
-        asked = str(self.agent.get("/v1/status")["hostname"])
         first = asked if asked in targets else targets[0]
         by_ssh = options.way.by_ssh  # another command knows the nodes by their names
         self._deliver(first, None if first == asked else first, nodes[first]["address"] if by_ssh else None)
@@ -133,30 +141,61 @@ class _Pushing:
         having = [host for host, one in nodes.items() if sandbox in ((one["report"] or {}).get("sandboxes") or {})]
         for host in self.options.nodes:
             if host not in having:
-                raise BadUsage(f"`{host}` has no sandbox `{sandbox}`; {', '.join(having) or 'nobody'} has")
+                raise BadUsage(
+                    f"`{host}` has no sandbox `{sandbox}`; nodes that have it: {', '.join(having) or 'none'}"
+                )
         if not having:
-            raise BadUsage(
-                f"no node has the sandbox `{self.options.sandbox}`; a file in /etc/lithos/sandboxes makes one"
-            )
+            raise BadUsage(f"no node has the sandbox `{self.options.sandbox}`; define it in /etc/lithos/sandboxes")
         if self.options.nodes:
             return list(self.options.nodes)
         off = [host for host in having if nodes[host].get("state") == "dead"]
         for host in off:
-            self.display.say(f"{host} is off; it fetches what it needs when it is back")
+            report_down(self.display, host)
         return [host for host in having if host not in off]
 
-    # One node.
+    def _negotiate_format(self, asked: str, targets: Sequence[str], nodes: Mapping[str, Any]) -> None:
+        """Before anything is uploaded, name the nodes that are too old for the manifest."""
+        plain = self.manifest.without_attributes()
+        sandboxes = (nodes[host]["report"]["sandboxes"].get(self.options.sandbox) for host in targets)
+        if any(sandbox and sandbox["images"].get(self.name) == plain.id for sandbox in sandboxes):
+            self.display.say(f"{self.name} is already on the cluster without file owners and modes, and stays so")
+            self.manifest = plain
+            return
+        old = [asked]  # an old node cannot forward the request either
+        if self._reads_manifest(self.agent, asked):
+            with ThreadPoolExecutor(PARALLEL) as pool:
+                results = pool.map(lambda host: self._reads_manifest(self.agent, host), targets)
+                old = [host for host, is_new in zip(targets, results, strict=True) if not is_new]
+        if old and runs_without_attributes(self.source.root):
+            self.display.say(f"{self.name} goes without file owners and modes: manor on {', '.join(old)} is too old")
+            self.manifest = plain
+        elif old:
+            raise DeliveryError(
+                f"{self.name} has file owners and modes, which manor on {', '.join(old)} is too old to receive; "
+                "upgrade with `manor setup`"
+            )
+
+    def _reads_manifest(self, agent: Client, host: str) -> bool:
+        try:
+            formats = self._request(agent, "GET", f"/v1/delivery/formats?node={quote(host)}")
+        except Refused as error:
+            if (address := error.document.get("address")) and agent is self.agent:  # no cluster key, so no forwarding
+                return self._reads_manifest(agent.at(address), host)
+            return error.document.get("error") != "no such path"  # the delivery itself handles unreachable nodes
+        return self.manifest.version in formats["manifest"]
+
+    def _agent_at(self, address: str) -> Client:
+        port = self.agent.url.rpartition(":")[2].rstrip("/")
+        return self.agent.at(f"[{address}]:{port}" if ":" in str(address) else f"{address}:{port}")
 
     def _deliver(self, host: str, through: str | None, address: str | None, agent: Client | None = None) -> None:
-        """Raises DeliveryError, ClientError."""
+        """Upload the image to one node. Raises DeliveryError, ClientError."""
         agent, query = agent or self.agent, "" if through is None else f"?node={quote(through)}"
         what = {"sandbox": self.options.sandbox, "name": self.name}
         for attempt in range(1, TRIES + 1):
             self.display.node(host, "waiting")
-            with _worded():
-                begun = agent.send(
-                    "POST", f"/v1/delivery/begin{query}", {**what, "manifest": self.manifest.text.decode("ascii")}
-                )
+            body = {**what, "manifest": self.manifest.text.decode("ascii")}
+            begun = self._request(agent, "POST", f"/v1/delivery/begin{query}", body)
             if begun["state"] == "have":
                 break
             try:
@@ -165,8 +204,7 @@ class _Pushing:
                     lambda percent: self.display.node(host, "sending", percent),
                 )  # fmt: skip
                 self.display.node(host, "verifying")
-                with _worded():
-                    agent.send("POST", f"/v1/delivery/commit{query}", {**what, "id": self.manifest.id})
+                self._request(agent, "POST", f"/v1/delivery/commit{query}", {**what, "id": self.manifest.id})
                 break
             except (Corrupt, rsync.RsyncFailed) as error:
                 if attempt == TRIES:
@@ -174,60 +212,24 @@ class _Pushing:
                     raise DeliveryError(f"{host}: {error}") from error
         self.display.node(host, "ready")
 
-    # All others.
-
     def _spread(self, others: Sequence[str], nodes: Mapping[str, Any]) -> list[str]:
-        """Hosts that have not got it."""
+        """Get the image to the other nodes, and return those that failed."""
         if self.options.direct:
             return self._send_to_each(others, nodes)
         what = {"sandbox": self.options.sandbox, "name": self.name, "id": self.manifest.id}
         try:
-            told = self.agent.send("POST", "/v1/delivery/spread", {**what, "nodes": list(others)})
+            return Spread(self.agent, self.display, what, others).run(self.options.wait, self.options.timeout_s)
         except Refused as error:
             if error.document.get("code") != "no-key":
                 raise
             return self._send_to_each(others, nodes)
-        for host, reason in told["failed"].items():
-            self.display.node(host, "failed", error=reason)
-        return self._follow([host for host in others if host not in told["failed"]], list(told["failed"]))
-
-    def _follow(self, others: Sequence[str], failed: list[str]) -> list[str]:
-        left, until = set(others), time.monotonic() + self.options.timeout_s
-        if self.options.wait == "none":
-            return []
-        path = f"/v1/delivery/status/{quote(self.options.sandbox)}/{quote(self.name)}"
-        failing: dict[str, float] = {}
-        while left and time.monotonic() < until:
-            with contextlib.suppress(ClientError):  # a node may restart, a leader change: ask again
-                for host, one in self.agent.get(path).items():
-                    if host not in left:
-                        continue
-                    if one["state"] != "failed":
-                        failing.pop(host, None)
-                    elif time.monotonic() - failing.setdefault(host, time.monotonic()) < NEVER_S:
-                        continue
-                    percent = None if one["done"] is None else int(100 * one["done"])
-                    state = "sending" if one["state"] == "receiving" else one["state"]
-                    self.display.node(host, state, percent, one["error"] or "" if state == "failed" else "")
-                    if state in ("ready", "failed"):
-                        left.discard(host)
-                    if state == "failed":
-                        failed.append(host)
-            if self.options.wait == "majority" and 2 * (1 + len(others) - len(left) - len(failed)) > 1 + len(others):
-                return []
-            if left:
-                time.sleep(POLL_S)
-        return [*failed, *sorted(left)]
 
     def _send_to_each(self, others: Sequence[str], nodes: Mapping[str, Any]) -> list[str]:
         failed = []
 
         def one(host: str) -> None:
-            address = nodes[host]["address"]
-            port = self.agent.url.rpartition(":")[2].rstrip("/")
-            at = f"[{address}]" if ":" in str(address) else address
             try:
-                self._deliver(host, None, address, self.agent.at(f"{at}:{port}"))
+                self._deliver(host, None, nodes[host]["address"], self._agent_at(nodes[host]["address"]))
             except (DeliveryError, ClientError) as error:
                 self.display.node(host, "failed", error=str(error))
                 failed.append(host)
@@ -237,16 +239,23 @@ class _Pushing:
         return failed
 
     def _publish(self, release: bytes) -> list[str]:
-        """The release to every node; those that did not take it. Who is off gets it when it is back."""
+        """Send the release to all nodes, and return those that refused it. Unreachable ones fetch it later."""
         role, version = self.options.role, self.options.version
         path = f"/v1/delivery/runtime/{quote(str(role))}/{quote(str(version))}"
-        with _worded():
-            answers = self.agent.send("PUT", path, release)["nodes"]
-        self.display.say(f"{role}/{version}: {sum(text == 'ready' for text in answers.values())} nodes know it")
-        for host, text in answers.items():
-            if text != "ready":
-                self.display.say(f"{host}: {text}")
-        return [host for host, text in answers.items() if text != "ready"]
+        response = self._request(self.agent, "PUT", path, release)
+        errors = {host: text for host, text in response["nodes"].items() if text != "ready"}
+        self.display.say(f"{role}/{version}: published to {len(response['nodes']) - len(errors)} nodes")
+        for host in response.get("unreachable", ()):
+            del errors[host]
+            report_down(self.display, host)
+        for host, text in errors.items():
+            self.display.say(f"{host}: {text}")
+        return list(errors)
+
+    def _request(self, agent: Client, method: str, path: str, body: Any = None) -> Any:
+        """Committing a huge image can outlast the client's timeout; the retry then waits for that commit."""
+        with _delivery_errors():
+            return retrying(lambda: agent.send(method, path, body), extra_s=len(self.manifest.entries) * S_PER_FILE)
 
 
 def send(
@@ -258,8 +267,7 @@ def send(
     inside: IdMapped | None,
     on_percent: Callable[[int], None],
 ) -> None:
-    """The wanted objects into the node's staging directory, as flat files: rsync is given links with their names, which
-    it follows. Raises RsyncFailed."""
+    """Upload the missing objects. rsync follows a directory of symlinks named after them. Raises RsyncFailed."""
     with tempfile.TemporaryDirectory(prefix="manor-push-") as directory:
         for name in begun["objects"]:
             path = os.path.join(os.fsencode(source.root), manifest.objects[name].path)
@@ -272,8 +280,8 @@ def send(
 
 
 @contextlib.contextmanager
-def _worded() -> Iterator[None]:
-    """Refusals as this room's errors."""
+def _delivery_errors() -> Iterator[None]:
+    """Translate HTTP refusals to delivery errors."""
     try:
         yield
     except Refused as error:

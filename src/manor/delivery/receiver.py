@@ -1,13 +1,12 @@
-"""The receiving side: objects come into a staging directory, are verified, and become an image by one rename.
+"""Receive images on a node: objects are uploaded to a staging directory, verified, and published by one rename.
 
-    IMAGE_DIR/.staging/ID/    where objects arrive, by whatever way the sender has
-    IMAGE_DIR/.objects/       the verified ones; all images share them by hard links
-    IMAGE_DIR/.new.ID.XXXX/   the tree while it is built
-    IMAGE_DIR/NAME            whole or not there
+    IMAGE_DIR/.staging/ID/    uploads, by any transport
+    IMAGE_DIR/.objects/       verified objects, which images share through hard links
+    IMAGE_DIR/.new.ID.XXXX/   a tree being built
+    IMAGE_DIR/NAME            a complete image
 
-Theory of operation. What arrives is trusted in nothing: an object is first copied, since its sender may still have it
-open, and then hashed; no symlink is followed, and the tree is built from the manifest alone. So an interrupted or
-hostile transfer harms staging only. All of it blocks: call it in threads.
+The tree is built from the manifest alone, so an interrupted or hostile upload can damage only the staging directory.
+All methods block: call them in a thread.
 """
 
 from __future__ import annotations
@@ -16,8 +15,6 @@ import contextlib
 import os
 import pwd
 import secrets
-import shutil
-import stat
 import threading
 import time
 from collections.abc import Callable
@@ -26,29 +23,29 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.delivery.errors import BadUsage, Corrupt, NameTaken, NoSpace
-from manor.delivery.manifest import EXECUTABLE, Entry, Manifest, build, hash_file, parse
+from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
-from manor.kernel.file_systems import sync_file_system
-from manor.kernel.files import remove_tree, write_whole
+from manor.delivery.objects import build_tree, missing_objects
+from manor.kernel.files import remove_tree, sync_directory, write_whole
 
 STAGING: Final = ".staging"
 OBJECTS: Final = ".objects"
 UNFINISHED: Final = ".new."
-KEPT_S: Final = 24 * 3600.0  # of what failed attempts left
+KEPT_S: Final = 24 * 3600.0  # before garbage is collected
 SPACE_FACTOR: Final = 1.05
 WRONG_NAMED: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the images of a sandbox lie, and how many components their names have."""
+    """A sandbox's image directory, and the number of path components in its image names."""
 
     image_dir: Path
     levels: int = 1
 
 
 class BadObjects(Corrupt):
-    """Objects that are missing or have other contents; `names` may be sent again."""
+    """Objects are missing or corrupt; `names` should be uploaded again."""
 
     def __init__(self, names: list[str]) -> None:
         super().__init__(f"{len(names)} objects are missing or damaged, {names[0]} first")
@@ -56,18 +53,18 @@ class BadObjects(Corrupt):
 
 
 class Receiver:
-    """One node's end of deliveries."""
+    """Installs images in one node's sandboxes."""
 
     def __init__(self, places: Callable[[str], Place | None], state_dir: Path) -> None:
-        """`places`: sandbox -> where its images go; None for one that this node does not have."""
+        """`places` looks up a sandbox, and returns None if this node lacks it."""
         self._places, self._state = places, state_dir
         self._locks: dict[tuple[str, str], threading.Lock] = {}
         self._guard = threading.Lock()
-        self._ids: dict[Path, tuple[int, str]] = {}  # manifest file -> its time, its hash
+        self._ids: dict[Path, tuple[int, str]] = {}  # manifest file -> (mtime, image id)
         self._coming: dict[tuple[str, str], Manifest] = {}
 
     def begin(self, sandbox: str, name: str, text: bytes) -> dict[str, Any]:
-        """Whether the image is here, or else which objects it needs, and where to put them.
+        """Start a delivery: report that the image is present, or which objects to upload where.
 
         Raises:
             BadUsage, ImageMalformed: names or manifest; NameTaken: other contents under this name; NoSpace.
@@ -76,16 +73,15 @@ class Receiver:
         if self.has(sandbox, name, manifest.id):
             return {"state": "have", "id": manifest.id}
         staging, objects = self._directories(place, manifest.id)
-        wanted = [entry for name, entry in sorted(manifest.objects.items()) if not (objects / name).exists()]
-        sizes = [entry.size for entry in wanted]
-        needed = (sum(sizes) + max(sizes, default=0)) * SPACE_FACTOR  # `commit` copies one after the other
+        wanted = missing_objects(objects, manifest)
+        sizes = sorted(entry.size for entry in wanted)
+        needed = (sum(sizes) + sum(sizes[-HASHERS:])) * SPACE_FACTOR  # a file exists twice while it is copied
         free = _free_bytes(place.image_dir)
         if needed > free:
             raise NoSpace(f"{free >> 20} MiB are free below {place.image_dir}, {int(needed) >> 20} MiB are needed")
         kept = self._state / "coming" / manifest.id
-        if not kept.exists():
-            kept.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(kept, text)
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        write_whole(kept, text)
         os.utime(staging)  # `sweep` counts the day from the last attempt
         self._coming[sandbox, name] = manifest
         return {
@@ -93,11 +89,11 @@ class Receiver:
             "id": manifest.id,
             "staging": os.fspath(staging),
             "user": pwd.getpwuid(os.geteuid()).pw_name,
-            "objects": [entry.object for entry in wanted],
+            "objects": sorted(entry.object for entry in wanted),
         }
 
     def commit(self, sandbox: str, name: str, id: str) -> None:
-        """Verify what has come and make it visible.
+        """Verify the uploads and publish the image atomically. Idempotent.
 
         Raises:
             BadObjects: objects must be sent again; NameTaken: the name has other contents; BadUsage: never begun.
@@ -107,23 +103,16 @@ class Receiver:
         with self._lock(sandbox, id):
             if self.has(sandbox, name, id):
                 return
-            try:
-                manifest = parse((self._state / "coming" / id).read_bytes())
-            except FileNotFoundError:
-                raise BadUsage(f"{sandbox}/{name} was not begun here; `begin` comes first") from None
-            staging, objects = self._directories(place, id)
-            wrong = [one for one, entry in manifest.objects.items() if not _verified(staging, objects, entry)]
-            if wrong:
-                raise BadObjects(sorted(wrong))
-            self._reveal(sandbox, name, place, manifest)
+            self._install(sandbox, name, place, self._begun_manifest(sandbox, name, id))
             self._coming.pop((sandbox, name), None)
             with contextlib.suppress(OSError):  # another push of the same image may still write there
-                remove_tree(staging)
+                remove_tree(place.image_dir / STAGING / id)
 
     def has(self, sandbox: str, name: str, id: str) -> bool:
-        """Whether this image is here under this name. One that was copied by hand counts if its contents are those.
+        """Whether this image is present under this name, even if it was copied by hand.
 
-        Raises NameTaken: the name exists with other contents."""
+        Raises NameTaken: the name exists with other contents.
+        """
         place = self._place(sandbox, name)
         if not (place.image_dir / name).is_dir():
             return False
@@ -149,7 +138,7 @@ class Receiver:
             return None
 
     def manifest(self, id: str) -> bytes | None:
-        """The text of an image that is whole here."""
+        """The manifest of a complete image, by id."""
         check_id(id)
         for path in self._state.glob("*/**/*.manifest"):
             sandbox = path.relative_to(self._state).parts[0]
@@ -159,7 +148,7 @@ class Receiver:
         return None
 
     def incoming(self, sandbox: str) -> dict[str, float]:
-        """Images on their way, each with the share of its bytes that is here."""
+        """Deliveries in progress, each with the fraction of its bytes that has arrived."""
         found = {}
         for (of, name), manifest in list(self._coming.items()):
             place = self._places(sandbox) if of == sandbox else None
@@ -167,16 +156,13 @@ class Receiver:
                 continue
             staging, objects = place.image_dir / STAGING / manifest.id, place.image_dir / OBJECTS
             total = sum(entry.size for entry in manifest.objects.values()) or 1
-            here = sum(
-                entry.size
-                for one, entry in manifest.objects.items()
-                if (objects / one).exists() or (staging / one).exists()
-            )
+            arrived = {*_list_directory(staging), *_list_directory(objects)}
+            here = sum(entry.size for one, entry in manifest.objects.items() if one in arrived)
             found[name] = round(here / total, 3)
         return found
 
     def recent(self, sandbox: str, within_s: float) -> list[str]:
-        """Names of images that were delivered lately."""
+        """Names of recently delivered images."""
         root, since = self._state / sandbox, time.time() - within_s
         return [
             str(path.relative_to(root)).removesuffix(".manifest")
@@ -185,7 +171,7 @@ class Receiver:
         ]
 
     def sweep(self, sandbox: str) -> None:
-        """What nobody needs any more, if it was not touched for a day."""
+        """Garbage-collect unreferenced objects, manifests and failed deliveries that are over a day old."""
         place, before = self._places(sandbox), time.time() - KEPT_S
         if place is None:
             return
@@ -208,13 +194,11 @@ class Receiver:
             if path.stat().st_mtime < before:
                 path.unlink()
 
-    # Inside.
-
     def _place(self, sandbox: str, name: str) -> Place:
         check_sandbox_name(sandbox)
         place = self._places(sandbox)
         if place is None:
-            raise BadUsage(f"this node has no sandbox `{sandbox}`; a file in /etc/lithos/sandboxes makes one")
+            raise BadUsage(f"this node has no sandbox `{sandbox}`; define it in /etc/lithos/sandboxes")
         check_image_name(name, place.levels)
         return place
 
@@ -237,69 +221,41 @@ class Receiver:
         path.parent.mkdir(parents=True, exist_ok=True)
         write_whole(path, manifest.text, durable=True)
 
-    def _reveal(self, sandbox: str, name: str, place: Place, manifest: Manifest) -> None:
-        objects = place.image_dir / OBJECTS
+    def _begun_manifest(self, sandbox: str, name: str, id: str) -> Manifest:
+        manifest = self._coming.get((sandbox, name))
+        if manifest is None or manifest.id != id:  # the daemon has restarted since `begin`
+            with contextlib.suppress(FileNotFoundError):
+                manifest = parse((self._state / "coming" / id).read_bytes())
+        if manifest is None or manifest.id != id:
+            raise BadUsage(f"no delivery of {sandbox}/{name} is in progress; call `begin` first")
+        return manifest
+
+    def _install(self, sandbox: str, name: str, place: Place, manifest: Manifest) -> None:
+        staging, objects = self._directories(place, manifest.id)
         new = place.image_dir / f"{UNFINISHED}{manifest.id[:8]}.{secrets.token_hex(4)}"
         new.mkdir(mode=0o755)
         try:
-            for entry in manifest.entries:
-                target = os.path.join(os.fsencode(new), entry.path)
-                if entry.kind == "d":
-                    os.mkdir(target, 0o755)
-                elif entry.kind == "l":
-                    os.symlink(entry.target, target)
-                else:
-                    _link(objects / entry.object, target)
-            sync_file_system(place.image_dir)  # thousands of files: one wait for the disk, not one for each
+            if bad := build_tree(new, manifest, staging, objects):
+                raise BadObjects(bad)
             visible = place.image_dir / name
             visible.parent.mkdir(parents=True, exist_ok=True)
             try:
                 os.rename(new, visible)
             except OSError:
-                if not self.has(sandbox, name, manifest.id):  # raises NameTaken where somebody was faster
+                if not self.has(sandbox, name, manifest.id):  # raises NameTaken if another image won the race
                     raise
+            sync_directory(visible.parent)
             self._keep_manifest(sandbox, name, manifest)
         finally:
             if new.exists():
                 remove_tree(new)
 
 
-def _verified(staging: Path, objects: Path, entry: Entry) -> bool:
-    """Whether the object is among the verified ones, where a copy of what has come goes if it is what its name says."""
-    if (objects / entry.object).exists():
-        return True
-    arrived, checked = staging / entry.object, objects / f".{entry.object}.{secrets.token_hex(4)}"
+def _list_directory(directory: Path) -> list[str]:
     try:
-        _copy(arrived, checked, entry.size)
-        if hash_file(os.open(checked, os.O_RDONLY)) != entry.hash:
-            raise OSError
-        os.chmod(checked, 0o755 if entry.object.endswith(EXECUTABLE) else 0o644)
-        os.rename(checked, objects / entry.object)
-    except OSError:
-        checked.unlink(missing_ok=True)
-        return False
-    finally:
-        with contextlib.suppress(OSError):
-            remove_tree(arrived)
-    return True
-
-
-def _copy(arrived: Path, target: Path, size: int) -> None:
-    """Into a file that is ours alone: its sender could go on writing to the one that arrived after it was verified."""
-    with open(os.open(arrived, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as source, open(target, "xb") as own:
-        status = os.fstat(source.fileno())
-        if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or status.st_size != size:
-            raise OSError
-        while size and (count := os.copy_file_range(source.fileno(), own.fileno(), size)):  # a reflink, if possible
-            size -= count
-    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
-
-
-def _link(source: Path, target: bytes) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # as many links as the file system knows, or none at all
-        shutil.copy2(source, os.fsdecode(target))
+        return os.listdir(directory)
+    except OSError:  # a commit has just removed it
+        return []
 
 
 def _free_bytes(directory: Path) -> int:

@@ -1,4 +1,4 @@
-"""Metadata of versions, `runtime/ROLE/VERSION.yaml`: delivered last, and never replaced by another content."""
+"""Release metadata, stored as `runtime/ROLE/VERSION.yaml`. A release is immutable."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from manor.delivery.errors import BadUsage, NameTaken
 from manor.delivery.names import check_role_version
 from manor.kernel.files import write_whole
 
-METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # what a reader of the runtime tree takes
+METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime files
 
 
 def check_metadata(text: bytes, file: str) -> dict[str, Any]:
-    """The document of a metadata file, a mapping; ConfigError or BadUsage if it is none."""
+    """Parse a release file. Raises ConfigError, or BadUsage unless it is a mapping."""
     if len(text) > METADATA_BYTES_MAX:
         raise BadUsage(f"{file}:1:1: {len(text)} bytes; at most {METADATA_BYTES_MAX} are read")
     document = load_data(text, file)
@@ -24,13 +24,13 @@ def check_metadata(text: bytes, file: str) -> dict[str, Any]:
 
 
 class Releases:
-    """Those of one node."""
+    """The releases on one node."""
 
     def __init__(self, runtime_dir: Path) -> None:
         self._directory = runtime_dir
 
     def put(self, role: str, version: str, text: bytes) -> None:
-        """The same content again is success, however it is written. Raises NameTaken, ConfigError, BadUsage."""
+        """Store a release; idempotent for equal data in any formatting. Raises NameTaken, ConfigError, BadUsage."""
         check_role_version(role, version)
         path = self._directory / role / f"{version}.yaml"
         document = check_metadata(text, f"{role}/{version}.yaml")
@@ -45,6 +45,11 @@ class Releases:
         check_role_version(role, version)
         path = self._directory / role / f"{version}.yaml"
         return path.read_bytes() if path.exists() else None
+
+    def versions(self) -> dict[str, list[str]]:
+        """Role -> its versions."""
+        roles = (path for path in self._directory.glob("[!.]*") if path.is_dir())
+        return {role.name: sorted(path.stem for path in role.glob("v[0-9]*.yaml")) for role in roles}
 
     def has(self, role: str, version: str) -> bool:
         return (self._directory / role / f"{version}.yaml").exists()

@@ -1,6 +1,6 @@
-"""Objects from node to node: rsync's own daemon, read-only, for members who know the cluster's key.
+"""Config and command lines for node-to-node transfers: a read-only rsync daemon that requires the cluster key.
 
-The way is not encrypted; what counts is the id of an image, which came signed.
+Transfers are not encrypted. Integrity comes from the manifest, whose id arrives in a signed request.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from typing import Final
 from manor.kernel.files import write_whole
 from manor.trust.keys import PurposeKeys
 
-TRANSFERS_MAX: Final = 2  # at a time; whoever waits finds another source meanwhile
+TRANSFERS_MAX: Final = 2  # concurrent; a refused node tries another source
 SILENCE_S: Final = 60
 
 
 def write_config(
     directory: Path, address: str, port: int, sandboxes: Mapping[str, Path], members: Iterable[str], keys: PurposeKeys
 ) -> Path:
-    """The daemon's files; it reads them anew for every connection. `sandboxes`: name -> directory of objects."""
+    """Write the config, which rsync rereads on every connection. `sandboxes` maps names to object directories."""
     users = {_user(number): secret for number, secret in ((key.number, key.secret) for key in keys.keys)}
     secrets, config = directory / "rsyncd.secrets", directory / "rsyncd.conf"
     allowed = " ".join(sorted(members)) or "127.0.0.1"
-    # Only root may choose, and then must: without a word rsync becomes `nobody`, and any other user cannot.
+    # Started by root, rsync switches to `nobody` unless `uid` is set. Other users may not set it.
     own = f"uid = {os.geteuid()}\ngid = {os.getegid()}\n" if os.geteuid() == 0 else ""
     text = f"""{own}use chroot = no
 address = {address}
@@ -47,7 +47,7 @@ secrets file = {secrets}
 
 
 def daemon_command(config: Path) -> list[str]:
-    """It ends with the process that starts it."""
+    """The daemon exits when its parent does."""
     words = ["setpriv", "--pdeathsig", "TERM", "rsync", "--daemon", "--no-detach"]
     return [*words, f"--config={config}", "--log-file=/dev/null"]
 
@@ -55,7 +55,7 @@ def daemon_command(config: Path) -> list[str]:
 def fetch_command(
     own_address: str, address: str, port: int, sandbox: str, staging: str, keys: PurposeKeys
 ) -> tuple[list[str], dict[str, str]]:
-    """Command and environment; names of objects go to its standard input. Times are kept: browsers look at them."""
+    """Command and environment; object names go to stdin. Keeps mtimes, so all nodes serve the same `Last-Modified`."""
     host = f"[{address}]" if ":" in address else address
     key = keys.keys[0]
     words = ["rsync", "--times", "--partial", "--files-from=-", f"--address={own_address}"]

@@ -1,7 +1,7 @@
-"""The image to push: where it is, how it is called, what it contains.
+"""Locate the image to push, with its name and id maps.
 
-An image of vagga is the directory `.roots/NAME.HASH/root`, mostly named by the link `.vagga/NAME`; beside it lie
-`uid_map` and `gid_map`, and its files may belong to subordinate ids of the user who built it.
+A vagga image is the directory `.roots/NAME.HASH/root`, usually reached through the symlink `.vagga/NAME`. The `uid_map`
+and `gid_map` beside it translate the subordinate ids that own its files.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ class Source:
 
     @property
     def needs_id_map(self) -> bool:
-        """Can the caller read it only inside the map? Root reads everything as it is."""
+        """Whether reading it takes a user namespace. Root needs none."""
         return self.uid_map is not None and os.geteuid() != 0
 
 
 def find_source(image: Path) -> Source:
-    """Raises BadUsage if there is no directory, NotSupported for an archive."""
+    """Raises BadUsage if there not a directory, NotSupported for an archive."""
     if image.name.endswith(ARCHIVES) and not image.is_dir():
         raise NotSupported(f"{image.name}: pushing an archive")
     try:
         root = image.resolve(strict=True)
     except OSError as error:
-        raise BadUsage(f"{image}: {error.strerror}; an image directory or a link to one would be right") from error
+        raise BadUsage(f"{image}: {error.strerror}; expected an image directory or a symlink to one") from error
     if not root.is_dir():
-        raise BadUsage(f"{image}: is no directory; an image directory or a link to one would be right")
+        raise BadUsage(f"{image}: not a directory; expected an image directory or a symlink to one")
     maps = [root.parent / "uid_map", root.parent / "gid_map"]
     if not all(path.is_file() for path in maps):
         return Source(root, None, None, None)
     try:
         uid_map, gid_map = (parse_map(path.read_text()) for path in maps)
     except (ValueError, TypeError) as error:
-        raise ImageMalformed(f"{root.parent}: uid_map or gid_map is no id map, three numbers a line") from error
+        raise ImageMalformed(f"{root.parent}: uid_map or gid_map must have three numbers per line") from error
     name = root.parent.name if root.name == "root" else root.name
     return Source(root, name, uid_map, gid_map)

@@ -1,4 +1,4 @@
-"""What a node does with images beside delivering them: it shares them, and removes those that nobody uses."""
+"""Image garbage collection and the rsync daemon, in a real verwalter."""
 
 from __future__ import annotations
 

@@ -1,0 +1,116 @@
+"""A sandbox's content-addressed object store, and building an image's tree from it.
+
+Uploads are untrusted. Each is copied while it is hashed, because the sender may still have the file open, and symlinks
+are never followed. A copy enters the store only after it is on disk, so a power loss cannot leave a truncated object
+under a valid name. Paths are strings here: `pathlib` would cost more than the system calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import stat
+from pathlib import Path
+from typing import Final
+
+from manor.delivery.attributes import ATTRIBUTES_FILE, format_attributes
+from manor.delivery.manifest import CHUNK_BYTES, DEFAULT_MODES, Entry, Manifest, map_files
+from manor.kernel.file_systems import sync_file_system
+from manor.kernel.files import remove_tree, write_whole
+
+_READ_UNTRUSTED: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+
+
+def missing_objects(store: Path, manifest: Manifest) -> list[Entry]:
+    """One entry for each object that the store lacks."""
+    missing, prefix = [], f"{store}/"
+    for name, entry in manifest.objects.items():
+        try:
+            if os.stat(prefix + name).st_size != entry.size:
+                missing.append(entry)
+        except FileNotFoundError:
+            missing.append(entry)
+    return missing
+
+
+def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> list[str]:
+    """Fill the empty directory `root` from the store and the uploads, and sync it to disk.
+
+    Returns the objects that are missing or corrupt. If any, the tree is incomplete but valid uploads are kept.
+    """
+    top = os.fsencode(root) + b"/"
+    for entry in manifest.entries:
+        if entry.kind == "d":
+            os.mkdir(top + entry.path, DEFAULT_MODES["d"])
+    wanted = missing_objects(store, manifest)
+    results = map_files(lambda entry: _take_upload(f"{staging}/{entry.object}", top + entry.path, entry), wanted)
+    copies = {entry.object: top + entry.path for entry, is_valid in results if is_valid}
+    bad = sorted(entry.object for entry in wanted if entry.object not in copies)
+    if not bad:
+        _link_entries(top, manifest, copies, os.fsencode(store) + b"/")
+        if manifest.attributes:
+            write_whole(root / ATTRIBUTES_FILE, format_attributes(manifest.attributes.items()))
+    sync_file_system(root)  # one wait for the disk instead of an fsync per file
+    for name, path in copies.items():
+        _add_object(path, f"{store}/{name}")
+    return bad
+
+
+def _take_upload(upload: str, target: bytes, entry: Entry) -> bool:
+    """Copy and delete an upload. Returns whether it has the announced content; raises OSError if the disk fails."""
+    try:
+        source = os.open(upload, _READ_UNTRUSTED)
+    except OSError:
+        remove_tree(upload)
+        return False
+    try:
+        status = os.fstat(source)
+        remove_tree(upload)
+        if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or status.st_size != entry.size:
+            return False
+        return _copy_and_hash(source, status, target, DEFAULT_MODES[entry.kind]) == entry.hash
+    finally:
+        os.close(source)
+
+
+def _copy_and_hash(source: int, status: os.stat_result, target: bytes, mode: int) -> str:
+    digest, left = hashlib.sha256(), status.st_size
+    copy = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        while left and (chunk := os.read(source, min(left, CHUNK_BYTES))):
+            digest.update(chunk)
+            left -= len(chunk)
+            while chunk:
+                chunk = chunk[os.write(copy, chunk) :]
+        os.fchmod(copy, mode)  # whatever the umask is
+        os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+    finally:
+        os.close(copy)
+    return digest.hexdigest()
+
+
+def _link_entries(top: bytes, manifest: Manifest, copies: dict[str, bytes], store: bytes) -> None:
+    for entry in manifest.entries:
+        target = top + entry.path
+        if entry.kind == "l":
+            os.symlink(entry.target, target)
+        elif entry.kind != "d" and (source := copies.get(entry.object) or store + entry.object.encode()) != target:
+            try:
+                os.link(source, target)
+            except OSError:  # too many links, or a filesystem without them
+                shutil.copy2(os.fsdecode(source), os.fsdecode(target))
+
+
+def _add_object(source: bytes, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # it exists (truncated, or from a concurrent delivery), or cannot be linked
+        with contextlib.suppress(FileNotFoundError):
+            if os.stat(target).st_size == os.stat(source).st_size:
+                return
+        temporary = shutil.copy2(os.fsdecode(source), f"{target}.{os.urandom(4).hex()}")
+        with open(temporary, "rb") as file:
+            os.fsync(file.fileno())
+        os.rename(temporary, target)

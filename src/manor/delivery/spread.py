@@ -1,0 +1,98 @@
+"""Have the other nodes fetch an uploaded image from each other, and wait until they have it.
+
+A node forgets its fetches when it restarts, so the request is repeated until the node reports the image.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+from urllib.parse import quote
+
+from manor.delivery.progress import Display
+from manor.delivery.retry import RESTART_WITHIN_S, retrying
+from manor.http.client import Client
+
+POLL_S: Final = 0.2
+REPEAT_EVERY_S: Final = 5.0
+ERROR_PERSISTS_S: Final = 5.0  # a reported error may be that of an earlier attempt
+
+
+def report_down(display: Display, host: str) -> None:
+    display.say(f"{host} is down; it fetches what it needs when it is back")
+
+
+class Spread:
+    """The progress of one image on the nodes other than the first."""
+
+    def __init__(self, agent: Client, display: Display, image: Mapping[str, str], hosts: Iterable[str]) -> None:
+        """`image` has the keys `sandbox`, `name` and `id`."""
+        self._agent, self._display, self._image = agent, display, image
+        self._pending = set(hosts)
+        self._ready = 1
+        self._failed: list[str] = []
+        self._unreachable_since: dict[str, float] = {}
+        self._failing_since: dict[str, float] = {}
+
+    def run(self, wait: str, timeout_s: float) -> list[str]:
+        """Wait for `all`, a `majority` or `none`. Returns the hosts that failed or timed out; raises ClientError."""
+        total, deadline = self._ready + len(self._pending), time.monotonic() + timeout_s
+        self._request_fetch(patience_s=0.0 if wait == "none" else RESTART_WITHIN_S)
+        if wait == "none":
+            return []
+        requested_at = time.monotonic()
+        while self._pending and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+            self._poll()
+            if wait == "majority" and 2 * self._ready > total:
+                return []
+            if self._pending and time.monotonic() - requested_at > REPEAT_EVERY_S:
+                self._skip_dead_nodes()
+                self._request_fetch(patience_s=RESTART_WITHIN_S)
+                requested_at = time.monotonic()
+        for host in sorted(self._pending):
+            self._fail(host, f"timed out after {timeout_s:g} s")
+        return self._failed
+
+    def _request_fetch(self, *, patience_s: float) -> None:
+        body = {**self._image, "nodes": sorted(self._pending)}
+        reasons = retrying(lambda: self._agent.send("POST", "/v1/delivery/spread", body))["failed"]
+        now = time.monotonic()
+        self._unreachable_since = {host: self._unreachable_since.get(host, now) for host in reasons}
+        for host, since in self._unreachable_since.items():
+            if now - since >= patience_s:
+                self._fail(host, reasons[host])
+
+    def _skip_dead_nodes(self) -> None:
+        nodes = retrying(lambda: self._agent.get("/v1/nodes"))
+        for host in sorted(self._pending & self._unreachable_since.keys()):
+            if nodes.get(host, {}).get("state") == "dead":
+                self._pending.remove(host)
+                report_down(self._display, host)
+
+    def _poll(self) -> None:
+        path = f"/v1/delivery/status/{quote(self._image['sandbox'])}/{quote(self._image['name'])}"
+        for host, status in retrying(lambda: self._agent.get(path)).items():
+            if host in self._pending:
+                self._update(host, status, time.monotonic())
+
+    def _update(self, host: str, status: Mapping[str, Any], now: float) -> None:
+        state, error = status["state"], status["error"] or ""
+        if state == "ready" and status["id"] not in (None, self._image["id"]):
+            state, error = "failed", "an image of this name exists there with other contents"
+        if state == "failed":
+            if now - self._failing_since.setdefault(host, now) >= ERROR_PERSISTS_S:
+                self._fail(host, error)
+            return
+        self._failing_since.pop(host, None)
+        percent = None if status["done"] is None else int(100 * status["done"])
+        self._display.node(host, "sending" if state == "receiving" else state, percent)
+        if state == "ready":
+            self._pending.remove(host)
+            self._ready += 1
+
+    def _fail(self, host: str, reason: str) -> None:
+        self._pending.remove(host)
+        self._failed.append(host)
+        self._display.node(host, "failed", error=reason)

@@ -1,0 +1,101 @@
+"""Fetch images from other nodes: the manifest by a signed request, the missing objects by rsync."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from typing import Any, Final
+
+from manor.delivery.errors import BadUsage, Busy, DeliveryError, ImageMalformed, NameTaken, NoSpace
+from manor.delivery.retry import RESTART_WITHIN_S
+from manor.delivery.rsync_daemon import fetch_command
+from manor.verwalter.election.node import Node
+from manor.verwalter.images.peer_client import PeerClient
+from manor.verwalter.images.store import ImageStore
+from manor.verwalter.settings import Options
+
+log = logging.getLogger(__name__)
+
+FETCH_WITHIN_S: Final = 1800.0
+REPORT_AFTER_S: Final = RESTART_WITHIN_S  # of failures: the only source may be restarting
+RANDOM_SOURCES: Final = 3  # tried per round besides the known ones; trying all would overload a large cluster
+BACKOFF_RANGE_S: Final = (0.1, 5.0)
+BACKOFF_FACTOR: Final = 0.1  # of the time waited so far
+
+
+class Fetcher:
+    """Runs at most one background fetch per image. Failures are reported in the node's `delivery` error."""
+
+    def __init__(self, node: Node, client: PeerClient, store: ImageStore, options: Options) -> None:
+        self._node, self._client, self._store, self._options = node, client, store, options
+        self._running: dict[tuple[str, str, str], tuple[asyncio.Task[None], set[str]]] = {}
+
+    def start(self, sandbox: str, name: str, id: str, *, holders: set[str]) -> None:
+        """`holders` are the ids of nodes that probably have the image. A fetch in progress learns of them."""
+        key = sandbox, name, id
+        if key not in self._running:
+            task = asyncio.create_task(self._fetch(sandbox, name, id, holders))
+            task.add_done_callback(lambda _task: self._running.pop(key))
+            self._running[key] = task, holders
+        self._running[key][1].update(holders)
+
+    async def _fetch(self, sandbox: str, name: str, id: str, holders: set[str]) -> None:
+        errors, receiver, image = self._node.errors, self._store.receiver, f"{sandbox}/{name}"
+        started = failing_since = time.monotonic()
+        reason, begun = "no reachable node has it", None
+        while time.monotonic() < started + FETCH_WITHIN_S:
+            for source, address in self._sources(holders):
+                try:
+                    holders.discard(source)
+                    manifest = await self._client.request(source, "GET", f"manifest/{id}")
+                    holders.add(source)
+                    if begun is None:
+                        begun = await asyncio.to_thread(receiver.begin, sandbox, name, manifest)
+                    if begun["state"] != "have":
+                        await self._transfer(address, sandbox, begun)
+                        begun = None  # if the commit fails, the next `begin` lists the corrupt objects
+                        await asyncio.to_thread(receiver.commit, sandbox, name, id)
+                except (NameTaken, BadUsage, NoSpace, ImageMalformed) as error:  # another source would not help
+                    errors.set("delivery", f"{image}: {error}", image)
+                    return
+                except Busy:
+                    failing_since = time.monotonic()  # waiting for a free source is not a failure
+                except (DeliveryError, OSError) as error:
+                    if source in holders:
+                        reason = str(error)
+                    log.info("delivery.fetch_failed image=%s source=%s reason=%s", name, address, error)
+                else:
+                    errors.set("delivery", None, image)
+                    self._store.report_change()
+                    return
+            if time.monotonic() > failing_since + REPORT_AFTER_S:
+                errors.set("delivery", f"{image}: {reason}", image)
+            least_s, most_s = BACKOFF_RANGE_S
+            await asyncio.sleep(min(max(least_s, BACKOFF_FACTOR * (time.monotonic() - started)), most_s))
+
+    def _sources(self, holders: set[str]) -> list[tuple[str, str]]:
+        """The ids and addresses to try in one round."""
+        members = [(one.id, one.address) for one in self._node.membership.members.values() if one.address is not None]
+        random.shuffle(members)
+        others = [member for member in members if member[0] not in holders]
+        return [member for member in members if member[0] in holders] + others[:RANDOM_SOURCES]
+
+    async def _transfer(self, address: str, sandbox: str, begun: dict[str, Any]) -> None:
+        assert self._client.keys is not None, "only nodes with a cluster key fetch"
+        keys, port = self._client.keys.purpose("delivery"), self._options.settings.delivery.port
+        words, environment = fetch_command(self._options.identity.host, address, port, sandbox, begun["staging"], keys)
+        pipe = asyncio.subprocess.PIPE
+        rsync = await asyncio.create_subprocess_exec(
+            *words, env=environment, stdin=pipe, stdout=asyncio.subprocess.DEVNULL, stderr=pipe
+        )
+        try:
+            _, stderr = await rsync.communicate("".join(f"{name}\n" for name in begun["objects"]).encode())
+        finally:
+            if rsync.returncode is None:
+                rsync.kill()
+        if b"max connections" in stderr:
+            raise Busy(f"{address} is at its limit of transfers")
+        if rsync.returncode != 0:
+            raise DeliveryError(stderr.decode(errors="replace").strip().rpartition("\n")[2] or "rsync failed")

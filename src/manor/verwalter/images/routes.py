@@ -1,0 +1,155 @@
+"""The HTTP API under `/v1/delivery`, used by `manor push` and by other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
+
+from manor.config.errors import ConfigError, ManorError
+from manor.delivery.errors import BadUsage, DeliveryError, ImageMalformed, NameTaken, NoSpace, Unreachable
+from manor.delivery.manifest import HEADERS, MANIFEST_BYTES_MAX
+from manor.delivery.receiver import BadObjects
+from manor.delivery.releases import METADATA_BYTES_MAX
+from manor.http.errors import HttpProblem
+from manor.http.message import Request, Response
+from manor.http.routes import Route
+from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.election.node import Node
+from manor.verwalter.images.fetch import Fetcher
+from manor.verwalter.images.peer_client import PATH, PeerClient
+from manor.verwalter.images.store import ImageStore
+from manor.verwalter.scheduler.input import nodes_document
+from manor.verwalter.scheduler.reports import Reports
+
+RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
+BROADCAST_WITHIN_S: Final = 15.0  # well below the timeout of the client that waits for the result
+
+_STATUSES: Final = ((NameTaken, 409), (NoSpace, 507), (BadUsage, 400), (ImageMalformed, 422), (ConfigError, 422))
+
+T = TypeVar("T")
+
+
+class DeliveryApi:
+    def __init__(self, node: Node, reports: Reports, client: PeerClient, store: ImageStore, fetcher: Fetcher) -> None:
+        self._node, self._reports, self._client, self._store, self._fetcher = node, reports, client, store, fetcher
+
+    def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
+        here, leader = forwarding.anywhere, forwarding.by_leader_if_any
+        return (
+            Route("GET", f"{PATH}/formats", here(lambda _request: {"manifest": list(HEADERS)})),
+            Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=2 * MANIFEST_BYTES_MAX),
+            Route("POST", f"{PATH}/commit", here(self._commit), "dc"),
+            Route("POST", f"{PATH}/spread", here(self._spread), "d"),
+            Route("POST", f"{PATH}/fetch", self._fetch, "c"),
+            Route("GET", f"{PATH}/manifest/{{id}}", self._manifest, "c"),
+            Route("GET", f"{PATH}/status/{{sandbox}}/{{name*}}", leader(self._status)),
+            Route("PUT", RELEASE, self._put_release, "dc", METADATA_BYTES_MAX, json_body=False),
+            Route("GET", f"{PATH}/runtime", lambda _request: self._store.releases.versions(), "c"),
+            Route("GET", RELEASE, self._get_release, "c"),
+        )
+
+    async def _begin(self, request: Request) -> Any:
+        sandbox, name, text = _string_fields(request, "sandbox", "name", "manifest")
+        return await _in_thread(self._store.receiver.begin, sandbox, name, text.encode("ascii", errors="replace"))
+
+    async def _commit(self, request: Request) -> Any:
+        await _in_thread(self._store.receiver.commit, *_string_fields(request, "sandbox", "name", "id"))
+        self._store.report_change()
+        return {"ok": True}
+
+    async def _spread(self, request: Request) -> Any:
+        """Tell other nodes to fetch an image. Idempotent."""
+        sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
+        wanted = request.json().get("nodes") or []
+        if not isinstance(wanted, list) or not all(isinstance(host, str) for host in wanted):
+            raise HttpProblem(400, "`nodes` must be a list of host names")
+        if self._client.keys is None:
+            raise HttpProblem(503, "nodes need a cluster key to exchange images; upload to each", code="no-key")
+        ids = {member.hostname: member.id for member in self._node.membership.members.values()}
+        unknown = {host: "no such node" for host in wanted if host not in ids and host != self._node.identity.hostname}
+        body = json.dumps({"sandbox": sandbox, "name": name, "id": id}).encode()
+        errors = await self._broadcast({host: ids[host] for host in wanted if host in ids}, "POST", "fetch", body)
+        return {"failed": unknown | {host: str(error) for host, error in errors.items()}}
+
+    def _fetch(self, request: Request) -> Any:
+        assert request.identity is not None, "only nodes have access"
+        self._fetcher.start(*_string_fields(request, "sandbox", "name", "id"), holders={request.identity.name})
+        return {"ok": True}
+
+    async def _manifest(self, request: Request) -> Response:
+        text = await _in_thread(self._store.receiver.manifest, request.parameters["id"])
+        if text is None:
+            raise HttpProblem(404, "this node does not have the image")
+        return Response(body=text, content_type="text/plain; charset=us-ascii")
+
+    def _status(self, request: Request) -> dict[str, Any]:
+        return image_status(self._node, self._reports, request.parameters["sandbox"], request.parameters["name"])
+
+    async def _put_release(self, request: Request) -> Any:
+        """Store a release and, unless a node sent it, pass it on. Unreachable nodes catch up later."""
+        role, version = request.parameters["role"], request.parameters["version"]
+        await _in_thread(self._store.releases.put, role, version, request.body)
+        membership, others = self._node.membership, {}
+        if self._client.keys is not None and (request.identity is None or request.identity.role != "node"):
+            others = {one.hostname: one.id for one in membership.members.values() if one.id in membership.responsive}
+        errors = await self._broadcast(others, "PUT", f"runtime/{role}/{version}", request.body)
+        return {
+            "nodes": {host: str(errors.get(host, "ready")) for host in sorted({self._node.identity.hostname, *others})},
+            "unreachable": sorted(host for host, error in errors.items() if isinstance(error, Unreachable)),
+        }
+
+    async def _get_release(self, request: Request) -> Response:
+        text = await _in_thread(self._store.releases.text, request.parameters["role"], request.parameters["version"])
+        if text is None:
+            raise HttpProblem(404, "this node does not have the release")
+        return Response(body=text, content_type="application/yaml")
+
+    async def _broadcast(self, ids: Mapping[str, str], method: str, path: str, body: bytes) -> dict[str, DeliveryError]:
+        """Send a request to several nodes (host -> id) at once, and return the errors by host."""
+        errors = {}
+
+        async def send(host: str) -> None:
+            try:
+                await self._client.request(ids[host], method, path, body, BROADCAST_WITHIN_S)
+            except DeliveryError as error:
+                errors[host] = error
+
+        await asyncio.gather(*map(send, ids))
+        return errors
+
+
+def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[str, Any]:
+    """An image's progress on each host that has its sandbox, according to the node reports."""
+    found = {}
+    for host, one in nodes_document(node, reports).items():
+        report = one["report"] or {}
+        here = (report.get("sandboxes") or {}).get(sandbox)
+        if here is None:
+            continue
+        share, error = (here.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
+        state = "ready" if name in here["images"] else "waiting" if share is None else "receiving"
+        state = "failed" if state != "ready" and f"{sandbox}/{name}:" in error.split() else state
+        found[host] = {"state": state, "id": here["images"].get(name), "done": share, "error": error or None}
+    return found
+
+
+def _string_fields(request: Request, *names: str) -> list[str]:
+    document = request.json()
+    if not isinstance(document, dict) or not all(isinstance(document.get(name), str) for name in names):
+        raise HttpProblem(400, f"expected an object with the string fields {', '.join(names)}")
+    return [document[name] for name in names]
+
+
+async def _in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a blocking function, and translate its errors to HTTP statuses."""
+    try:
+        return await asyncio.to_thread(function, *arguments)
+    except BadObjects as error:
+        raise HttpProblem(422, str(error), code="wrong-objects", details={"objects": error.names}) from error
+    except ManorError as error:
+        status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 400)
+        raise HttpProblem(status, str(error)) from error
+    except OSError as error:
+        raise HttpProblem(500, f"{error.filename or 'delivery'}: {error.strerror}") from error

@@ -1,0 +1,41 @@
+"""This node's images and releases, and the images that the schedule wants here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from manor.delivery.receiver import Place, Receiver
+from manor.delivery.releases import Releases
+from manor.verwalter.render.node_report import Reporter
+from manor.verwalter.settings import Options
+
+
+class ImageStore:
+    def __init__(self, options: Options, reporter: Callable[[], Reporter]) -> None:
+        """`reporter` is a function because the reporter is created later, from this store's receiver."""
+        self._reporter = reporter
+        self.state_dir = options.storage_dir / "delivery"
+        self.receiver = Receiver(self.place, self.state_dir)
+        self.releases = Releases(options.config_dir / "runtime")
+        self.scheduled: Mapping[str, list[str]] = {}  # sandbox -> image names
+
+    @property
+    def sandboxes(self) -> Mapping[str, Place]:
+        lithos = self._reporter().lithos
+        return {} if lithos is None else lithos.sandboxes
+
+    def place(self, sandbox: str) -> Place | None:
+        return self.sandboxes.get(sandbox)
+
+    def missing(self) -> list[tuple[str, str]]:
+        """The sandbox and name of each scheduled image that is not here."""
+        return [
+            (sandbox, name)
+            for sandbox, names in self.scheduled.items()
+            if (place := self.place(sandbox)) is not None
+            for name in names
+            if not (place.image_dir / name).exists()
+        ]
+
+    def report_change(self) -> None:
+        self._reporter().look_at_images_soon()

@@ -1,0 +1,128 @@
+"""Delivery to real daemons that crash and restart in the middle of it."""
+
+import contextlib
+
+import pytest
+
+from manor.delivery.manifest import build
+from manor.delivery.progress import LinesDisplay
+from manor.delivery.push import Options, push
+from manor.http.client import Client
+from manor.trust.keys import generate_key
+from tests.delivery.test_push import make_image
+from tests.verwalter.cluster import Cluster, until, with_sandbox
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("restarts")
+    (directory / "cluster.key").touch(mode=0o600)
+    (directory / "cluster.key").write_text(generate_key())
+    with contextlib.closing(Cluster(directory, ("alpha", "beta", "gamma"))) as cluster:
+        with_sandbox(cluster)
+        cluster.start()
+        yield cluster
+
+
+def settle(cluster):
+    """Return the leader and both followers, once each of them sees all reports."""
+    for name in cluster.names:
+        until(lambda name=name: sum(bool(one["report"]) for one in (cluster.ask(name, "nodes")[1] or {}).values()) == 3)
+    leader = cluster.wait_leader()
+    return leader, *(name for name in cluster.names if name != leader)
+
+
+def restart(cluster, name):
+    cluster.kill(name)
+    cluster.start(name)
+
+
+def push_with_faults(cluster, entry, image, version, faults, **options):
+    """`faults` maps a delivery route to a function that runs just before the first request to it."""
+
+    class Interrupted(Client):
+        def ask(self, method, path, *arguments, **keywords):
+            faults.pop(path.removeprefix("/v1/delivery/").partition("/")[0], lambda: None)()
+            return super().ask(method, path, *arguments, **keywords)
+
+    defaults = {"role": "site", "version": version, "metadata": {"daemons": {}}, "timeout_s": 200}
+    agent = Interrupted(f"{cluster.address[entry]}:{cluster.port}")
+    status = push(Options(image=image, sandbox="site", name=version, **defaults | options), agent, LinesDisplay())
+    assert not faults
+    return status
+
+
+def assert_delivered(cluster, image, version):
+    for name in cluster.names:
+        assert build(cluster.directory / name / "images" / version) == build(image)
+        until((cluster.directory / name / f"etc/runtime/site/{version}.yaml").exists)
+
+
+def test_the_leader_gets_a_release_and_an_image_that_it_missed(cluster, tmp_path):
+    leader, first, second = settle(cluster)
+    image = make_image(tmp_path, 5, "missed")
+    assert push_with_faults(cluster, first, image, "v2", {}, metadata=None, nodes=(first, second)) == 0
+    for name in (first, second):
+        cluster.write(name, "runtime/site/v2.yaml", "daemons: {web: {image: v2, config: /config/web.yaml}}\n")
+    action = {"role": "site", "action": "force_version", "version": "v2"}
+    until((cluster.directory / leader / "etc/runtime/site/v2.yaml").exists)
+    until(lambda: (cluster.ask(leader, "action", action)[1] or {}).get("ok"))
+    until((cluster.directory / leader / "images/v2").exists)
+    assert_delivered(cluster, image, "v2")
+
+
+def test_the_entry_node_restarts_before_every_step(cluster, tmp_path):
+    _, entry, _ = settle(cluster)
+    image = make_image(tmp_path, 5, "entry")
+    (image / "config").mkdir(mode=0o700)
+    (image / "config/image.yaml").touch()
+    faults = dict.fromkeys(("begin", "commit", "spread", "status", "runtime"), lambda: restart(cluster, entry))
+    assert push_with_faults(cluster, entry, image, "v3", faults) == 0
+    assert_delivered(cluster, image, "v3")
+
+
+def test_other_nodes_restart_before_and_during_their_fetch(cluster, tmp_path):
+    entry, first, second = settle(cluster)
+    image = make_image(tmp_path, 5, "others")
+
+    def lose_the_fetch():
+        cluster.kill(second)
+        objects.with_name("hidden").rename(objects)
+        cluster.start(second)
+
+    def stall_fetches():
+        objects.rename(objects.with_name("hidden"))
+        restart(cluster, first)
+
+    objects = cluster.directory / entry / "images/.objects"
+    faults = {"spread": stall_fetches, "status": lose_the_fetch, "runtime": lambda: restart(cluster, first)}
+    assert push_with_faults(cluster, entry, image, "v4", faults) == 0
+    assert_delivered(cluster, image, "v4")
+
+
+def test_other_contents_under_the_same_name_do_not_count_as_delivered(cluster, tmp_path, capsys):
+    entry, other, _ = settle(cluster)
+    old, new = (make_image(tmp_path / text, 5, text) for text in ("old", "new"))
+    assert push_with_faults(cluster, other, old, "v5", {}, metadata=None, nodes=(other,)) == 0
+    until(lambda: cluster.ask(entry, "delivery/status/site/v5")[1][other]["id"])
+    assert push_with_faults(cluster, entry, new, "v5", {}) == 1
+    assert f"{other}: failed: an image of this name exists there" in capsys.readouterr().out
+
+
+def test_a_node_that_dies_is_skipped(cluster, tmp_path, capsys):
+    entry, victim, _ = settle(cluster)
+
+    def die():
+        cluster.kill(victim)
+        for name in cluster.names:
+            cluster.states(name, {victim: "dead"})
+
+    try:
+        assert push_with_faults(cluster, entry, make_image(tmp_path, 5, "dies"), "v6", {"spread": die}) == 0
+    finally:
+        for name in cluster.names:
+            cluster.states(name, {})
+        cluster.start(victim)
+    assert f"{victim} is down; it fetches" in capsys.readouterr().out
