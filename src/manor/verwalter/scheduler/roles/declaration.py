@@ -9,12 +9,12 @@ from typing import Annotated, Any, Final, Literal
 from zoneinfo import ZoneInfo
 
 import msgspec
-from croniter import croniter
 
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.config.units import Check, Duration, Parse, Pattern, Range, Size, parse_duration, parse_int
 from manor.verwalter.schedule import ADDRESS_OF, COUNT_MAX, LITHOS
+from manor.verwalter.scheduler.roles.cron import schedule_problem
 
 DAY_S: Final = 86_400.0
 OF_THE_ROLE: Final = ""  # a name that was left out
@@ -173,7 +173,7 @@ class Daemon(_Options, frozen=True, kw_only=True):
 
 def _parse_hold(text: str) -> float:
     """Seconds; infinite for `manual`."""
-    return float("inf") if text == "manual" else parse_duration(text)
+    return float("inf") if text == "manual" else parse_duration(text, bare_seconds=True)
 
 
 Hold = Annotated[float, Parse(_parse_hold)]
@@ -231,20 +231,10 @@ def _is_zone(name: str) -> str | None:
     return None
 
 
-def _is_schedule(text: str) -> str | None:
-    if text.startswith("every "):
-        try:
-            return None if parse_duration(text.removeprefix("every ")) >= 1 else "at least a second would be right"
-        except ValueError as error:
-            return str(error)
-    right = len(text.split()) == 5 and croniter.is_valid(text)
-    return None if right else f"`{text}` is no schedule; `17 3 * * *` or `every 15m` would be right"
-
-
 class Command(_Options, frozen=True, kw_only=True):
     """Without a `schedule` it is there for updates and people, wherever the role has instances."""
 
-    schedule: Annotated[str, Check(_is_schedule)] | None = None
+    schedule: Annotated[str, Check(schedule_problem)] | None = None
     timezone: Annotated[str, Check(_is_zone)] = "UTC"
     on: Literal["one", "each"] = "one"
     args: tuple[str, ...] = ()

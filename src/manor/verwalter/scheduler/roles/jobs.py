@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
 from typing import Any, Final
-from zoneinfo import ZoneInfo
 
 import msgspec
-from croniter import croniter
 
-from manor.config.units import parse_duration
+from manor.verwalter.scheduler.roles import cron
 from manor.verwalter.scheduler.roles.declaration import Command
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import tie_value
@@ -18,7 +15,6 @@ from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Cron, Run
 
 ENDED: Final = ("done", "failed", "unknown")
-GAP_MINUTES_MAX: Final = 24 * 60  # no time zone ever left out more
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -103,15 +99,16 @@ def start_due(this: RoleRound) -> None:
             continue
         due = due_time(command, this.now)
         known = this.state.cron.get(name)
-        this.wake(next_time(command, this.now))
+        if (next_at := next_time(command, this.now)) is not None:
+            this.wake(next_at)
         if known is not None and due <= known.last_ts:
             continue
         run = None
         if known is not None:
             if this.now - due > command.start_deadline * 1000:
                 this.say(f"{name} missed its time")
-            elif command.overlap == "forbid" and known.run in this.state.runs:
-                this.say(f"{name} skipped, the run before goes on")
+            elif command.overlap == "forbid" and any(one.command == name for one in this.state.runs.values()):
+                this.say(f"{name} skipped, the previous run has not finished")
             else:
                 hosts = (
                     [None]
@@ -149,36 +146,11 @@ def _running(node: Node) -> int:
     return sum(job["status"] == "running" for job in node.jobs.values())
 
 
-# Time.
-
-
 def due_time(command: Command, now: int) -> int:
-    """The latest moment at or before `now` that the schedule names, ms."""
-    assert command.schedule is not None
-    if command.schedule.startswith("every "):
-        length = int(parse_duration(command.schedule.removeprefix("every ")) * 1000)
-        return now - now % length
-    local = datetime.fromtimestamp(now / 1000, ZoneInfo(command.timezone)).replace(tzinfo=None)
-    match = croniter(command.schedule, local + timedelta(seconds=1)).get_prev(datetime)
-    return _moment(match, ZoneInfo(command.timezone))
+    """The command's latest due time at or before `now`, in ms; 0 if there is none."""
+    return 0 if command.schedule is None else cron.last_due(command.schedule, command.timezone, now) or 0
 
 
-def next_time(command: Command, now: int) -> int:
-    assert command.schedule is not None
-    if command.schedule.startswith("every "):
-        length = int(parse_duration(command.schedule.removeprefix("every ")) * 1000)
-        return now - now % length + length
-    local = datetime.fromtimestamp(now / 1000, ZoneInfo(command.timezone)).replace(tzinfo=None)
-    match = croniter(command.schedule, local).get_next(datetime)
-    return max(now + 1000, _moment(match, ZoneInfo(command.timezone)))
-
-
-def _moment(local: datetime, zone: ZoneInfo) -> int:
-    """A local time in ms since 1970. One that the clocks left out is the next that exists; of a doubled one the
-    first."""
-    for _ in range(GAP_MINUTES_MAX):
-        moment = local.replace(tzinfo=zone)
-        if moment.astimezone(UTC).astimezone(zone).replace(tzinfo=None) == local:
-            return int(moment.timestamp() * 1000)
-        local += timedelta(minutes=1)
-    raise AssertionError(f"{zone} has no time after {local}")
+def next_time(command: Command, now: int) -> int | None:
+    """The command's first due time after `now`, in ms; None if there is none."""
+    return None if command.schedule is None else cron.next_due(command.schedule, command.timezone, now)
