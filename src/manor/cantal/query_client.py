@@ -258,6 +258,17 @@ class BlockingClient:
         return self._runner.run(work)
 
 
+def query_problem(text: str) -> str | None:
+    """Why the text is not a PromQL query for a number or an instant vector, or None. Needs no agent."""
+    from manor.cantal.promql import syntax  # slow to import
+
+    try:
+        kind = syntax.kind(syntax.parse(text))
+    except syntax.BadQuery as error:
+        return str(error)
+    return None if kind in ("scalar", "instant vector") else f"it returns a {kind}, not a number or an instant vector"
+
+
 def _converted(body: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)

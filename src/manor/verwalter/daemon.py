@@ -1,59 +1,25 @@
-"""verwalter: decide what runs where. Start reading here.
+"""Entry point of the `verwalter` daemon. Start reading here.
 
-Options and settings are read, the node's place in its cluster is settled, what is insecure is refused; then
-`running.Daemon` puts the parts together and runs them until it is told to stop. The rooms, in the order in which a
-change passes them: `leading` (who decides), `deciding` (what), `applying` (how it gets onto this machine), `api`.
+`command_line.py` reads flags and settings; `service.py` wires the components together and runs them. A change passes
+through `election/` (who leads), `scheduler/` (what runs where) and `render/` (applying it on this node).
 """
 
 from __future__ import annotations
 
-import argparse
-import ipaddress
-import logging
-import os
-import socket
+import signal
 import sys
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Final
-
-import msgspec
-
-from manor import VERSION
-from manor.config.errors import ManorError
-from manor.config.loader import ConfigError
-from manor.kernel.threads import preload_msgspec_types
-from manor.ports import CANTAL_PORT
-from manor.trust.keys import CLUSTER_KEY_FILE
-from manor.trust.tokens import TOKENS_FILE
-from manor.verwalter.settings import (
-    Identity,
-    Options,
-    Secrets,
-    Settings,
-    UnusableStart,
-    full_name,
-    machine_id,
-    read_secrets,
-    read_settings,
-)
-
-LOG_LEVELS: Final = {
-    "error": logging.ERROR,
-    "warn": logging.WARNING,
-    "warning": logging.WARNING,
-    "info": logging.INFO,
-    "debug": logging.DEBUG,
-}
-
-
-class Insecure(ManorError):
-    """listening on 0.0.0.0 needs a cluster key and tokens; …"""
-
-    exit_status = 6
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    # Before the slow imports: a reload during startup must not kill the daemon, which is about to read every file.
+    # A handler rather than SIG_IGN, which child processes would inherit.
+    signal.signal(signal.SIGHUP, lambda *_: None)
+    from manor.config.errors import ConfigError, ManorError
+    from manor.kernel.threads import preload_msgspec_types
+    from manor.verwalter.command_line import configure_logging, parse_arguments, read_options, refuse_insecure
+    from manor.verwalter.settings import read_secrets
+
     arguments = parse_arguments(argv)
     configure_logging(arguments)
     try:
@@ -72,118 +38,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         for line in str(error).strip().splitlines():
             print(f"verwalter: {line}", file=sys.stderr)
         return 3 if isinstance(error, ConfigError) else error.exit_status
-
-
-def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser("verwalter", description="Decide what runs where on the nodes of a cluster.")
-    add = parser.add_argument
-    add("--config-dir", type=Path, default=Path("/etc/verwalter"), metavar="DIR")
-    add("--storage-dir", type=Path, default=Path("/var/lib/verwalter"), metavar="DIR")
-    add("--log-dir", type=Path, default=Path("/var/log/verwalter"), metavar="DIR")
-    add("--config", type=Path, metavar="FILE", help="settings; by default verwalter.yaml of the config directory")
-    add("--host", metavar="ADDR", help="listening address, TCP and UDP; 127.0.0.1 by default")
-    add("--bind-localhost", action="store_true", help="HTTP on 127.0.0.1 too")
-    add("--port", type=int, metavar="N", help="8379 by default; equal on all nodes")
-    add("--cluster", metavar="NAME", help="packets of another cluster are dropped")
-    add("--hostname", metavar="NAME", help="this node's name in the schedule; by default the host name")
-    add("--name", metavar="NAME", help="this node's name for people; by default the qualified host name")
-    add("--override-machine-id", metavar="HEX32", help="instead of /etc/machine-id")
-    add("--cantal-url", default=f"http://127.0.0.1:{CANTAL_PORT}", metavar="URL", help="the local cantal")
-    add("--use-sudo", action="store_true", help="start verwalter-render through sudo")
-    add("-n", "--dry-run", action="store_true", help="render without changing this machine")
-    add("--allow-minority-cluster", action="store_true", help="count only peers that respond when votes are counted")
-    add("--no-candidate", action="store_true", help="vote and follow, never stand for election")
-    add("--insecure", action="store_true", help="listen for others without a cluster key or tokens")
-    add("--check", action="store_true", help="read every configuration, print problems, exit")
-    add("--key-file", type=Path, default=CLUSTER_KEY_FILE, metavar="FILE", help="the cluster key")
-    add("--tokens-file", type=Path, default=TOKENS_FILE, metavar="FILE", help="who may ask")
-    add("--log-level", choices=sorted(LOG_LEVELS), metavar="LEVEL", help="error, warn, info or debug")
-    add("--log-format", choices=("text", "json"), default="text")
-    add("--version", action="version", version=f"verwalter v{VERSION}")
-    return parser.parse_args(argv)
-
-
-def read_options(arguments: argparse.Namespace) -> Options:
-    """Flags over the settings file. Raises ConfigError, BadMachineId, UnusableStart."""
-    file = arguments.config or arguments.config_dir / "verwalter.yaml"
-    settings = with_flags(read_settings(file, must_exist=arguments.config is not None), arguments)
-    if not 0 < settings.port < 65536:
-        raise UnusableStart(f"--port {settings.port}: a number from 1 to 65535 would be right")
-    hostname = settings.hostname or socket.gethostname()
-    return Options(
-        identity=Identity(
-            id=machine_id(arguments.override_machine_id),
-            hostname=hostname,
-            name=settings.name or full_name(hostname),
-            cluster=settings.cluster,
-            host=settings.host,
-            port=settings.port,
-        ),
-        settings=settings,
-        settings_file=file,
-        settings_must_exist=arguments.config is not None,
-        config_dir=arguments.config_dir,
-        storage_dir=arguments.storage_dir,
-        log_dir=arguments.log_dir,
-        cantal_url=arguments.cantal_url.rstrip("/"),
-        bind_localhost=arguments.bind_localhost,
-        dry_run=arguments.dry_run,
-        insecure=arguments.insecure,
-        key_file=arguments.key_file,
-        tokens_file=arguments.tokens_file,
-    )
-
-
-def with_flags(settings: Settings, arguments: argparse.Namespace) -> Settings:
-    """The settings with every flag that was given."""
-    given = {
-        name: getattr(arguments, name)
-        for name in ("host", "port", "hostname", "name", "cluster")
-        if getattr(arguments, name) is not None
-    }
-    for name in ("use_sudo", "allow_minority_cluster"):
-        if getattr(arguments, name):
-            given[name] = True
-    if arguments.no_candidate:
-        given["candidate"] = False
-    return msgspec.structs.replace(settings, **given)
-
-
-def refuse_insecure(options: Options, secrets: Secrets) -> str | None:
-    """A warning to show, where the flag allows what is otherwise refused.
-
-    Raises:
-        Insecure: others can reach the address, and there is no cluster key or there are no tokens.
-    """
-    host = options.identity.host
-    if _only_this_machine(host):
-        return None
-    missing = []
-    if secrets.cluster_keys is None:
-        missing.append(f"a cluster key (`verwalter-ctl key generate --file {options.key_file}`)")
-    if secrets.tokens is None:
-        missing.append(f"tokens (`verwalter-ctl token create NAME --role admin --file {options.tokens_file}`)")
-    if missing and not options.insecure:
-        raise Insecure(
-            f"listening on {host}, where others can reach it, needs {' and '.join(missing)}; or `--insecure`"
-        )
-    return f"listening on {host} without {' and '.join(missing)}" if missing else None
-
-
-def _only_this_machine(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
-def configure_logging(arguments: argparse.Namespace) -> None:
-    """The flag, then MANOR_LOG, then `warn`."""
-    name = arguments.log_level or os.environ.get("MANOR_LOG", "")
-    text = "%(asctime)s %(levelname)s %(name)s %(message)s"
-    if arguments.log_format == "json":
-        text = '{"at": "%(asctime)s", "level": "%(levelname)s", "module": "%(name)s", "message": "%(message)s"}'
-    logging.basicConfig(level=LOG_LEVELS.get(name.lower(), logging.WARNING), format=text, stream=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -23,6 +24,8 @@ from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.kernel.inotify import Watches
 
+log = logging.getLogger(__name__)
+
 DEPTH_MAX: Final = 16
 FILES_MAX: Final = 100_000
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -32,6 +35,7 @@ _CHANGES: Final = 0xFCE  # sys/inotify.h: whatever is written, made, moved or de
 WATCHES_MAX: Final = 1_000  # of one tree; the system's own limit is 8,192 a user or more
 LOOK_EVERY_S: Final = 5.0  # where nobody tells of all changes
 LOOK_ANYWAY_S: Final = 60.0
+POLL_S: Final = 1.0  # without inotify
 QUIET_S: Final = 0.2
 ACT_AT_LATEST_S: Final = 10.0  # after the first of changes that do not end
 
@@ -126,20 +130,32 @@ def _read_file(path: Path) -> Any:
 async def watch(directory: Path, act: Callable[[], Awaitable[None]]) -> None:
     """Call `act` at once, and after changes below `directory` when it is quiet. Until cancelled."""
     acted = None
-    watches = Watches()
+    watches = open_watches()
     try:
         while True:
-            is_told = await asyncio.to_thread(_watch_below, watches, directory)
+            is_watched = watches is not None and await asyncio.to_thread(_watch_below, watches, directory)
             found = await asyncio.to_thread(signature, directory)
             if found != acted:
                 acted = found
                 await act()
-            if await _changes(watches, LOOK_ANYWAY_S if is_told else LOOK_EVERY_S):
+            if watches is None:
+                await asyncio.sleep(POLL_S)
+            elif await _changes(watches, LOOK_ANYWAY_S if is_watched else LOOK_EVERY_S):
                 began = time.monotonic()
                 while await _changes(watches, QUIET_S) and time.monotonic() - began < ACT_AT_LATEST_S:
                     pass
     finally:
-        watches.close()
+        if watches is not None:
+            watches.close()
+
+
+def open_watches() -> Watches | None:
+    """An inotify instance, or None if this user has none left; the caller then polls."""
+    try:
+        return Watches()
+    except OSError as error:
+        log.warning("inotify.unavailable reason=%s; polling instead (raise fs.inotify.max_user_instances)", error)
+        return None
 
 
 def _watch_below(watches: Watches, directory: Path) -> bool:

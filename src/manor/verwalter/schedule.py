@@ -28,7 +28,7 @@ SHELF_BYTES_MAX: Final = 128 * 1024 * 1024  # four of the largest schedules
 DIFFERENCES_MAX: Final = 10_000
 COUNT_MAX: Final = 100_000  # instances of one entry
 LITHOS: Final = "lithos"  # the template of roles that name none
-ADDRESS_OF: Final = re.compile(r"@\{([^/{}]+/[^/{}]+)\}")  # in variables: where a daemon of a role runs
+ADDRESS_OF: Final = re.compile(r"@\{([^/{}]+/[^/{}]+)\}")  # `@{ROLE/DAEMON}` in variables
 
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 

@@ -355,3 +355,37 @@ def test_told_to_end_it_takes_its_private_files_and_its_command_along(machine: M
     assert list(private.iterdir()) == []
     with pytest.raises(ProcessLookupError):
         os.kill(int(pid.read_text()), 0)
+
+
+@pytest.mark.parametrize("arguments", [["@/nonexistent"], ["@/"], ["{}", "--schedule", "/nonexistent"]])
+def test_an_unreadable_input_file_is_one_line(arguments, capsys):
+    assert main(arguments) == 3
+    assert capsys.readouterr().err.startswith("verwalter-render: cannot read /")
+
+
+@pytest.mark.parametrize("made_by_a_command", [False, True])
+def test_a_symlink_does_not_lead_out_of_allow_paths(machine, tmp_path, made_by_a_command):
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    machine.limit(f"allow-paths: [{machine.out}]")
+    if made_by_a_command:
+        machine.commands(f"!Cmd [ln, -s, {outside}, {machine.out}/link]", copy(machine, "link/new/a"))
+    else:
+        (machine.out / "link").symlink_to(outside)
+        machine.commands(copy(machine, "link/new/a"))
+    status, said = machine.render()
+    assert status != 0 and f"leads through a symlink to {outside}/new/a" in said
+    assert list(outside.iterdir()) == []
+
+
+@pytest.mark.parametrize("allowed", ["link", "link/*.conf", "link/a.conf"])
+def test_an_allowed_path_may_itself_contain_a_symlink(machine, tmp_path, allowed):
+    (tmp_path / "link").symlink_to(machine.out)
+    assert Limits(allow_paths=(f"{tmp_path}/{allowed}",)).path_refusal(f"{tmp_path}/link/a.conf") is None
+
+
+def test_the_escape_for_a_literal_reference(machine):
+    machine.template("t.j2", "{{ daemons.web.variables.x }}")
+    machine.commands(copy(machine))
+    machine.render(daemons={"web": {"variables": {"x": "@{@}{db/main} me@@{db/main}"}}})
+    assert machine.files == {"a": "@{db/main} me@127.0.0.1"}

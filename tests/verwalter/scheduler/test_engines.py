@@ -236,3 +236,15 @@ def test_the_process_ends_with_its_daemon(tmp_path: Path) -> None:
     while worker.exists() and b"deciding.worker" in (worker / "cmdline").read_bytes():
         assert time.monotonic() < deadline
         time.sleep(0.05)
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"main.py": "def scheduler(input): return {'vars': {'x': [1.5, float('nan')]}}"},
+        {"main.lua": ENTRY % "return {vars={x={1.5, 1/0}}}"},
+    ],
+)
+def test_nan_and_infinity_are_errors_with_their_path(files):
+    with pytest.raises(SchedulerFailed, match=r"NaN or infinity at `schedule\.vars\.x\.1`"):
+        run(files)

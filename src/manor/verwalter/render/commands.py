@@ -158,6 +158,11 @@ class _Command(msgspec.Struct, frozen=True, kw_only=True):
         """Announce, then do; with `dry_run` only announce. Raises CommandFailed."""
         raise NotImplementedError
 
+    def _check_again(self, task: Task) -> None:
+        """An earlier command may have created a symlink since the check that precedes all commands."""
+        if refusal := self.refusal(task.names, task.limits):
+            raise CommandFailed(refusal)
+
 
 class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
     """`!Cmd [PROGRAM, ARGUMENT...]`: run it as we are."""
@@ -231,6 +236,7 @@ class Copy(_Command, frozen=True, kw_only=True, tag="Copy"):
         task.announce("Copy", f"{{src: {source}, dest: {dest}, mode: {self.mode:04o}}}")
         if task.dry_run:
             return
+        self._check_again(task)
         with _told(f"`!Copy` to {dest}"):
             content = source.read_bytes()
             if stands_already(dest, content, self.mode):
@@ -273,6 +279,7 @@ class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
         task.announce("SplitText", f"{{src: {source}, dest: {dest}, mode: {self.mode:04o}}}")
         if task.dry_run:
             return
+        self._check_again(task)
         with _told(f"`!SplitText` to {dest}"):
             sections = dict(self._cut(Path(source).read_text()))
             folder, before, after = Path(dest).parent, *Path(dest).name.split("(*)")

@@ -36,6 +36,7 @@ from manor.verwalter.render.protocol import (
     Done,
     Order,
     answer_instances,
+    resolve_addresses,
     template_place,
     template_problem,
 )
@@ -201,6 +202,25 @@ class Deployer:
     def failed(self) -> tuple[str, ...]:
         return tuple(sorted(name for name, role in self.deployed.items() if not role.ok and name not in self.orphaned))
 
+    def template_variables(self, envelope: Envelope) -> dict[str, dict[str, Any]]:
+        """Role -> the variables its templates get on this node. `deployment_id` is that of the last deployment."""
+        addresses, found = envelope.data.get("addresses") or {}, {}
+        for role, variables in variables_of_node(envelope.data, self._options.identity.hostname).items():
+            last = self.deployed.get(role)
+            built_in = self._built_in_variables(role, envelope, last.deployment if last is not None else "")
+            found[role] = resolve_addresses({**variables, **built_in}, addresses.get)
+        return found
+
+    def _built_in_variables(self, role: str, envelope: Envelope, deployment_id: str) -> dict[str, Any]:
+        return {
+            "role": role,
+            "node": self._options.identity.hostname,
+            "cluster": self._options.identity.cluster,
+            "machine": self.machine,
+            "timestamp": datetime.fromtimestamp(envelope.timestamp / 1000, UTC).isoformat(timespec="seconds"),
+            "deployment_id": deployment_id,
+        }
+
     # Deployments.
 
     async def run(self) -> None:
@@ -326,22 +346,13 @@ class Deployer:
         if work.refusal is not None:
             log.warning("role.refused role=%r reason=%s", work.role, work.refusal)
             return Done(number=0, status=3, error=work.refusal), None
-        options, identity = self._options, self._options.identity
-        data = envelope.data
-        own = {
-            "role": work.role,
-            "node": identity.hostname,
-            "cluster": identity.cluster,
-            "machine": self.machine,
-            "timestamp": datetime.fromtimestamp(envelope.timestamp / 1000, UTC).isoformat(timespec="seconds"),
-            "deployment_id": id,
-        }
+        options, data = self._options, envelope.data
         mentions = (await asyncio.to_thread(self._template_hash, work.template))[1]
         order = Order(
             kind="render",
             config_dir=str(options.config_dir),
             timeout_s=options.settings.render.timeout,
-            variables={**work.variables, **own},
+            variables={**work.variables, **self._built_in_variables(work.role, envelope, id)},
             instances=data.get("instances", {}),
             addresses=data.get("addresses", {}),
             full_schedule={key: value for key, value in data.items() if key != "state"} if mentions else None,

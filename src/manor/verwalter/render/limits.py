@@ -5,7 +5,8 @@ from __future__ import annotations
 import fnmatch
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from glob import escape
 from pathlib import Path
 from typing import Final
 
@@ -38,10 +39,22 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         *above, name = path.split("/")
         if not above or above[0] or name in ("", ".") or ".." in (*above, name):
             return f"`{path}` is no whole path of a file; from the root, without `..`, would be right"
-        parts = Path(path).parts
-        if self.allow_paths is None or any(is_below(parts, Path(glob).parts) for glob in self.allow_paths):
+        if self.allow_paths is None:
             return None
-        return f"{path} is not in `allow-paths` below sandbox/; allowed: {_listed(self.allow_paths)}"
+        real = Path(os.path.realpath(os.path.dirname(path)), name)  # a symlink at `path` is replaced, not followed
+        if any(is_below(real.parts, pattern) for glob in self.allow_paths for pattern in _resolved_patterns(glob)):
+            return None
+        shown = path if real == Path(path) else f"{path} leads through a symlink to {real}, which"
+        return f"{shown} is not in `allow-paths` below sandbox/; allowed: {_listed(self.allow_paths)}"
+
+
+def _resolved_patterns(glob: str) -> Iterator[tuple[str, ...]]:
+    """The pattern with symlinks resolved in its literal prefix: allowing `/var/run/app` allows `/run/app`."""
+    parts = Path(glob).parts
+    literal = next((number for number, part in enumerate(parts) if escape(part) != part), len(parts))
+    for length in {literal, min(literal, len(parts) - 1)}:
+        if os.path.isdir(prefix := Path("/", *parts[:length])) or length < len(parts):
+            yield (*Path(escape(os.path.realpath(prefix))).parts, *parts[length:])
 
 
 def _listed(allowed: Sequence[str]) -> str:

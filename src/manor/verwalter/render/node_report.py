@@ -22,6 +22,7 @@ from manor.kernel.inotify import Watches
 from manor.lithos import process_config as lithos
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
+from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.reports import (
     REPORT_BYTES_MAX,
@@ -156,7 +157,10 @@ class Reporter:
 
     async def run(self) -> None:
         """Until cancelled."""
-        loop, watches = asyncio.get_running_loop(), Watches()
+        loop, watches = asyncio.get_running_loop(), open_watches()
+        if watches is None:
+            await self._keep_reporting(None)
+            return
 
         def hear() -> None:
             watches.read()
@@ -169,7 +173,7 @@ class Reporter:
             loop.remove_reader(watches.fd)
             watches.close()
 
-    async def _keep_reporting(self, watches: Watches) -> None:
+    async def _keep_reporting(self, watches: Watches | None) -> None:
         made_at, report, essence, look_every_s = float("-inf"), self._report(), b"", LOOK_EVERY_S
         is_told = False
         while True:
@@ -180,7 +184,7 @@ class Reporter:
             if now - self._images_at >= IMAGES_EVERY_S:
                 self._images_at = now
                 await asyncio.to_thread(self._look_at_images)
-                look_every_s = MAKE_EVERY_S if self._is_watched(watches) else LOOK_EVERY_S
+                look_every_s = MAKE_EVERY_S if watches is not None and self._is_watched(watches) else LOOK_EVERY_S
             self._look_at_status()
             if self.woken.is_set() or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
                 self.woken.clear()

@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import os
 import pwd
-import re
 import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -26,12 +25,10 @@ from manor.config.loader import load_file
 from manor.verwalter.render.commands import AnyCommand, Task, UnknownName, expand, signature
 from manor.verwalter.render.errors import BadInput, BadTemplate, BadTemplateName, CommandFailed
 from manor.verwalter.render.limits import Limits
-from manor.verwalter.render.protocol import REMOVE_SUFFIX, RENDER_SUFFIX, ROLE_NAME, template_problem
+from manor.verwalter.render.protocol import REMOVE_SUFFIX, RENDER_SUFFIX, ROLE_NAME, resolve_addresses, template_problem
 from manor.verwalter.render.templates import SUFFIX, Asked, Templates, template_files
-from manor.verwalter.schedule import ADDRESS_OF
 
 SECRET_SUFFIX: Final = f".secret{SUFFIX}"
-NOWHERE: Final = "127.0.0.1"  # before it has ever run
 OWN_NAMES: Final = ("role", "node", "deployment_id", "template_dir")
 
 
@@ -101,31 +98,12 @@ def render_role(work: Work) -> str:
     return found
 
 
-def _with_addresses(variables: Mapping[str, Any], asked: Asked) -> dict[str, Any]:
-    """In variables of daemons and commands, `@{ROLE/DAEMON}` is the address of the machine where that runs."""
-
-    def address(named: re.Match[str]) -> str:
-        return asked.address(named[1]) or NOWHERE
-
-    def filled(entry: Any) -> Any:
-        if not isinstance(entry, dict) or not isinstance(entry.get("variables"), dict):
-            return entry
-        texts = {name: text for name, text in entry["variables"].items() if isinstance(text, str)}
-        return {**entry, "variables": entry["variables"] | {n: ADDRESS_OF.sub(address, t) for n, t in texts.items()}}
-
-    found = dict(variables)
-    for kind in ("daemons", "commands"):
-        if isinstance(found.get(kind), dict):
-            found[kind] = {name: filled(entry) for name, entry in found[kind].items()}
-    return found
-
-
 def _prepared(work: Work, templates: Templates, private: Path) -> Iterator[_Ready]:
     suffix = REMOVE_SUFFIX if work.variables.get("removed") is True else RENDER_SUFFIX
     found = [name for name in template_files(work.template_dir, work.root) if name.endswith(suffix)]
     if not found:
         raise BadTemplate(f"{work.template_dir}: no `*{suffix}`; a template directory has at least one")
-    variables = _with_addresses(work.variables, work.asked)
+    variables = resolve_addresses(work.variables, work.asked.address)
     own = (work.role, str(work.variables.get("node", "")), work.deployment, str(work.template_dir))
     for place, name in enumerate(found):
         path = work.template_dir / name

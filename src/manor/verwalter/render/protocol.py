@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import msgspec
 
 from manor import VERSION
-from manor.verwalter.schedule import LITHOS
+from manor.verwalter.schedule import ADDRESS_OF, LITHOS
 
 RENDER_SUFFIX: Final = ".render.yaml"
 REMOVE_SUFFIX: Final = ".remove.yaml"
 ROLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 TEMPLATE_DEPTH_MAX: Final = 4
+UNKNOWN_ADDRESS: Final = "127.0.0.1"  # of a daemon that has never run
 BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
@@ -72,3 +73,22 @@ def template_place(config_dir: Path, template: str) -> tuple[Path, Path]:
 def answer_instances(instances: Mapping[str, Any], role: str, daemon: str) -> list[Any]:
     found = (instances.get(role) or {}).get(daemon)
     return found if isinstance(found, list) else []
+
+
+def resolve_addresses(variables: Mapping[str, Any], address_of: Callable[[str], str | None]) -> dict[str, Any]:
+    """Replace `@{ROLE/DAEMON}` by its address, and `@{@}` by `@`, in the `variables` of daemons and commands."""
+
+    def resolve(text: str) -> str:
+        return ADDRESS_OF.sub(lambda found: address_of(found[1]) or UNKNOWN_ADDRESS, text).replace("@{@}", "@")
+
+    def resolve_entry(entry: Any) -> Any:
+        if not isinstance(entry, dict) or not isinstance(entry.get("variables"), dict):
+            return entry
+        values = {name: resolve(one) if isinstance(one, str) else one for name, one in entry["variables"].items()}
+        return {**entry, "variables": values}
+
+    found = dict(variables)
+    for kind in ("daemons", "commands"):
+        if isinstance(found.get(kind), dict):
+            found[kind] = {name: resolve_entry(entry) for name, entry in found[kind].items()}
+    return found

@@ -57,8 +57,19 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="verwalter-render", description="Render one role on this machine.")
     parser.add_argument("variables", nargs="?", metavar="VARS_JSON|@FILE", help="the variables, a JSON object")
-    parser.add_argument("--schedule", type=Path, metavar="FILE", help="for `instances` and `full_schedule`")
-    parser.add_argument("--config-dir", type=Path, default=Path("/etc/verwalter"), metavar="D")
+    parser.add_argument(
+        "--schedule",
+        type=Path,
+        metavar="FILE",
+        help="a schedule in JSON, for templates that use `instances` or `full_schedule`",
+    )
+    parser.add_argument(
+        "--config-dir",
+        type=Path,
+        default=Path("/etc/verwalter"),
+        metavar="D",
+        help="directory with templates/ and sandbox/ (default: %(default)s)",
+    )
     parser.add_argument("--dry-run", action="store_true", help="print what would be done, do nothing")
     parser.add_argument(
         "-C", "--check", dest="check", type=Path, metavar="DIR", help="render the templates of DIR; implies --dry-run"
@@ -73,9 +84,11 @@ def render_by_hand(options: argparse.Namespace) -> None:
     if options.variables is None:
         raise BadInput('no variables; a JSON object such as \'{"role": "site", "template": "site/v1"}\' would be right')
     given = options.variables
-    variables = _object(Path(given[1:]).read_bytes() if given.startswith("@") else given.encode(), "variables")
-    schedule = _object(options.schedule.read_bytes(), "schedule") if options.schedule is not None else {}
+    variables = _object(_read(Path(given[1:])) if given.startswith("@") else os.fsencode(given), "variables")
+    schedule = _object(_read(options.schedule), "schedule") if options.schedule is not None else {}
     data = schedule.get("data", schedule)
+    if not isinstance(data, dict):
+        raise BadInput(f"{options.schedule}: `data` is not a JSON object")
     config_dir = trusted_config_dir(options.config_dir)
     checking: Path | None = options.check
     check_names({**variables, "template": "checked"} if checking is not None else variables)
@@ -96,6 +109,13 @@ def render_by_hand(options: argparse.Namespace) -> None:
             dry_run=options.dry_run or checking is not None,
         )
     )
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise BadInput(f"cannot read {path}: {error.strerror}") from error
 
 
 def _object(text: bytes, what: str) -> dict[str, Any]:

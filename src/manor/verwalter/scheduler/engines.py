@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import importlib
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -140,7 +141,21 @@ def checked(schedule: Any, log: Any = "", answers: Any = None) -> Result:
         raise SchedulerFailed("scheduler returned a log that is no text")
     if answers is not None and not isinstance(answers, Mapping) and answers != []:
         raise SchedulerFailed("scheduler returned answers that are no object")
+    for name, value in (("schedule", schedule), ("answers", answers)):
+        if (path := _find_non_finite(value)) is not None:
+            raise SchedulerFailed(f"scheduler returned NaN or infinity at `{name}{path}`; JSON has no such number", log)
     return Result(schedule=schedule, log=log, answers={str(key): value for key, value in dict(answers or {}).items()})
+
+
+def _find_non_finite(value: object) -> str | None:
+    """The path of the first NaN or infinity, which the JSON encoder would silently turn into `null`."""
+    if isinstance(value, float):
+        return None if math.isfinite(value) else ""
+    if isinstance(value, dict | list | tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            if not isinstance(item, str) and (path := _find_non_finite(item)) is not None:
+                return f".{key}{path}"
+    return None
 
 
 class Log:

@@ -49,9 +49,13 @@ class Metrics:
             del self._errors[name]
         await asyncio.gather(*(one(name, text) for name, text in asked.items()))
 
-    def values(self, now: float) -> dict[str, Samples]:
-        """Without what is too old to decide by."""
-        return {name: samples for name, (at, _, samples) in self._values.items() if now - at <= STALE_AFTER_S}
+    def values(self, now: float, queries: Mapping[str, str] | None = None) -> dict[str, Samples]:
+        """Results that are not stale. With `queries`, only results of exactly those: a name may be reused."""
+        return {
+            name: samples
+            for name, (at, text, samples) in self._values.items()
+            if now - at <= STALE_AFTER_S and (queries is None or queries.get(name) == text)
+        }
 
     def errors(self) -> dict[str, str]:
         return dict(sorted(self._errors.items()))

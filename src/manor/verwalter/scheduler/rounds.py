@@ -127,6 +127,7 @@ class Rounds:
         self._config_dir = config_dir
         self._woken = asyncio.Event()
         self._beside: asyncio.Task[None] | None = None  # shadows and the check of purity
+        self._purity_checked: Runner | None = None
         self._states: dict[str, str] = {}  # of the nodes, as the last round may have seen them
 
     # Schedulers.
@@ -290,7 +291,7 @@ class Rounds:
                 restored=leadership.restored,
                 actions=given,
                 round_number=leadership.number,
-                metrics=self.metrics.values(began),
+                metrics=self.metrics.values(began, leadership.queries),
                 metrics_errors=self.metrics.errors(),
             )
             round = msgspec.structs.replace(round, input=_input_text(document))
@@ -398,12 +399,13 @@ class Rounds:
 
     async def _run_beside(self, number: int, runner: Runner, input: msgspec.Raw, result: Result) -> None:
         """Whether the scheduler is pure, now and then; and what its shadows would do. The next round stops all this."""
-        if number == 1 or number % PURITY_EVERY == 0:
+        if number == 1 or runner is not self._purity_checked or number % PURITY_EVERY == 0:
             with contextlib.suppress(SchedulerFailed, SchedulerLoadFailed):
                 again = await runner.run_later(input)
                 found = differences(result.schedule, again.schedule, state=True)
                 text = f"equal input gives different results, the first at `{found[0].path}`" if found else None
                 self.node.errors.set("scheduler_impure", text)
+                self._purity_checked = runner
         for shadow in self.shadows.values():
             await self._run_shadow(shadow, input)
 

@@ -180,6 +180,10 @@ def _answer(run: Run, ask: Ask, limits: Load) -> ToDaemon:
         return Failed(error=str(error), log=error.log)
     except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
         return Failed(error=f"scheduler returned something that is no JSON: {error}")
+    except MemoryError:
+        raise
+    except Exception as error:  # otherwise the only message would be "scheduler process died"
+        return Failed(error=f"scheduler raised {type(error).__name__}: {error}")
     if size > limits.result_bytes_max:
         return Failed(error=f"scheduler exceeded its limit of {limits.result_bytes_max >> 20} MiB for a schedule")
     return answer

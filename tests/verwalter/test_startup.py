@@ -1,0 +1,64 @@
+"""Validation before a start, and a daemon that starts under bad conditions."""
+
+import asyncio
+import errno
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from manor.verwalter import metadata
+from manor.verwalter.config_check import find_problems
+from tests.verwalter.cluster import ALONE, running_cluster, until
+
+
+def test_invalid_promql_is_reported_with_its_position(tmp_path):
+    (tmp_path / "scheduler/v1").mkdir(parents=True)
+    (tmp_path / "scheduler/v1/roles.yaml").write_text("""schema: 1
+roles:
+  a: {daemons: {web: {instances: {autoscale: {metric: "sum(up", target: 1, min: 1, max: 2}}}}}
+  b: {update: {health: {metric: "errors[5m]", max: 1}}}
+  c: {update: {health: {metric: 'sum(errors{process=~"$new"})', max: 1}}}
+""")
+    syntax, kind = find_problems(tmp_path)
+    assert "roles.yaml:3:55: invalid PromQL: parse error" in syntax
+    assert "roles.yaml:4:33: invalid PromQL: it returns a range vector" in kind
+
+
+def test_without_inotify_changes_are_found_by_polling(tmp_path, monkeypatch):
+    def exhausted():
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(metadata, "Watches", exhausted)
+    monkeypatch.setattr(metadata, "POLL_S", 0.01)
+
+    async def main():
+        seen = asyncio.Queue()
+        task = asyncio.create_task(metadata.watch(tmp_path, lambda: seen.put(metadata.read_tree(tmp_path).values)))
+        async with asyncio.timeout(60):
+            assert await seen.get() == {}
+            (tmp_path / "a.yaml").write_text("1")
+            assert await seen.get() == {"a": 1}
+        task.cancel()
+
+    asyncio.run(main())
+
+
+@pytest.mark.system
+def test_sighup_during_startup_and_an_impure_scheduler_after_it(tmp_path):
+    with running_cluster(tmp_path, "a", settings=ALONE) as cluster:
+        daemon = cluster.processes["a"]
+        until(lambda: re.search("msgspec", Path(f"/proc/{daemon.pid}/maps").read_text()), "the first imports")
+
+        def has_scheduled():
+            assert daemon.poll() is None
+            status = cluster.status("a")
+            if not status:
+                cluster.signal("a", signal.SIGHUP)
+            return status.get("schedule_id")
+
+        until(has_scheduled)
+        cluster.write("a", "scheduler/v1/main.py", "import os\ndef scheduler(_): return {'pid': os.getpid()}\n")
+        until(lambda: "scheduler_impure" in cluster.status("a")["errors"], "the purity check")
+        assert cluster.status("a")["scheduler"]["rounds"] < 100
