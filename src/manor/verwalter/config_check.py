@@ -44,8 +44,8 @@ def find_problems(config_dir: Path, settings_file: Path | None = None) -> Iterat
     except ManorError as error:
         yield from str(error).strip().splitlines()
     schedulers = sorted(path for path in (config_dir / "scheduler").glob("*") if path.is_dir())
-    if not schedulers:
-        yield f"{config_dir / 'scheduler'}:1:1: no scheduler; a directory `v1` with `roles.yaml` would be right"
+    if not schedulers and not settings.roles_from_releases:
+        yield f"{config_dir / 'scheduler'}:1:1: no scheduler; create `v1/roles.yaml`, or set `roles-from-releases`"
     for directory in schedulers:
         yield from scheduler_problems(directory, settings)
     for name in ("runtime", "machine"):

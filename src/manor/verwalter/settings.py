@@ -157,6 +157,7 @@ class Settings(_Options, frozen=True, kw_only=True):
     use_sudo: bool = False
     allow_minority_cluster: bool = False
     candidate: bool = True
+    roles_from_releases: bool = False
     node_suspect: Time = 3.0
     node_dead: Time = 15.0
     forget_after: Time | None = None

@@ -8,7 +8,7 @@ from typing import Any
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load as load_yaml
 from manor.verwalter.scheduler.engines import Sources, load
-from manor.verwalter.scheduler.simulation import ClusterFile, Play, PlayedRound
+from manor.verwalter.scheduler.simulation import ClusterFile, NewVersion, Play, PlayedRound
 
 CLUSTER = """
 nodes: {n: {count: 3}}
@@ -68,3 +68,40 @@ def after(play: Play, minutes: float) -> PlayedRound:
 
 def changes(rounds: Iterator[PlayedRound]) -> list[str]:
     return [line for round in rounds for line in round.outcome.changes]
+
+
+def release(play, version, *, name="site", broken=False):
+    """Deliver a version like v1 in which every image is new."""
+    play._release(NewVersion(role=name, name=version, like="v1", broken=broken))
+
+
+def running(play):
+    """(host, instance name) -> the simulated process, which is a new object after each restart."""
+    return {(host, name): one for host, machine in play.machines.items() for name, one in machine.instances.items()}
+
+
+def images(play):
+    return {one.image for one in running(play).values()}
+
+
+def settle(play):
+    """Run rounds until no update is running and all instances are ready."""
+    for round in play.rounds(30):
+        busy = any(
+            "update" in one or "waits_for" in one or one["unplaced"] for one in round.outcome.data["roles"].values()
+        )
+        if not busy and round.ready == round.wanted:
+            return round
+    raise AssertionError(f"not settled: {round.outcome.data['roles']}")
+
+
+def edit_input(play, edit):
+    """Let `edit` change each round's input before the scheduler sees it."""
+    make = play._input
+
+    def edited():
+        document = make()
+        edit(document)
+        return document
+
+    play._input = edited

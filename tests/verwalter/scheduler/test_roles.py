@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import pkgutil
 from typing import Any
 
 import pytest
@@ -232,7 +233,7 @@ def test_the_way_back_to_a_version_that_never_came_up_is_no_trap() -> None:
     while total(play.round(), "-a") == 3:
         play.now += 1_000
     assert answer_to(play, role="site", action="revert")["ok"]
-    assert "on its way back to v1" in answer_to(play, role="site", action="start_update", version="v3")["error"]
+    assert "a rollback to v1 is running" in answer_to(play, role="site", action="start_update", version="v3")["error"]
     after(play, 1)
     assert answer_to(play, role="site", action="force_version", version="v2")["ok"]
     after(play, 0.5)
@@ -500,3 +501,32 @@ def test_an_address_changes_only_when_its_daemon_runs_elsewhere() -> None:
     play = made_up(text, cluster, events)
     seen = [round.outcome.data.get("addresses", {}).get("redis/server") for round in play.rounds(3)]
     assert [address for address, _ in itertools.groupby(seen)] == ["10.0.0.2", "10.0.0.1"], "never nowhere"
+
+
+@pytest.mark.parametrize(
+    "where",
+    ["jobs.start_due", "auto_update.follow_policy", "round.part_of", "slots.has_served", "operator_actions.apply"],
+)
+def test_an_exception_freezes_its_own_role_only(monkeypatch, where):
+    cluster = CLUSTER.replace("{site:", "{redis: {v1: {daemons: {server: {image: r.1}}}}, site:")
+    play = made_up(site(2) + "  redis: {daemons: {server: {}}}", cluster)
+    before = after(play, 0.2)
+    original = pkgutil.resolve_name(f"manor.verwalter.scheduler.roles.{where}")
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            f"manor.verwalter.scheduler.roles.{where}",
+            lambda this, *more: 1 / 0 if this.name == "site" else original(this, *more),
+        )
+        play.act(role="site", action="scale", daemon="web", count=5)
+        play.act(role="redis", action="scale", daemon="server", count=3)
+        frozen = play.round()
+    assert [answer["ok"] for answer in frozen.answers.values()] == [False, True]
+    assert role(frozen)["info"]["error"] == "ZeroDivisionError: division by zero"
+    assert counts(frozen) == counts(before) and frozen.wanted["redis/server"] == 3
+    assert role(play.round()) == role(before)
+
+
+def test_a_daemon_that_the_release_lacks_is_named_once():
+    play = made_up(site(2).replace("web:", "wbe:"))
+    assert changes(play.rounds(2)).count("site: daemon `wbe` is declared, but version v1 has only `web`") == 1
+    assert role(play.round())["missing_daemons"] == {"wbe": "version v1 has only `web`"}

@@ -26,6 +26,7 @@ from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.reports import (
     REPORT_BYTES_MAX,
+    STATE_FORMAT,
     Instance,
     Job,
     NodeReport,
@@ -202,6 +203,7 @@ class Reporter:
             id=node.identity.id,
             hostname=node.identity.hostname,
             version=VERSION,
+            state_format=STATE_FORMAT,
             at=node.outside.wall_ms(),
             schedule=None if stable is None else stable.hash,
             roles={

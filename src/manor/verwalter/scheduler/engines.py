@@ -80,6 +80,10 @@ ENGINES: Final = (  # the first whose file is there decides
 )
 
 
+# Runs where `roles-from-releases` is on and there is no scheduler directory.
+BUILT_IN: Final = Sources(directory="built-in", files={"roles.yaml": b"schema: 1\nroles: {}\n"})
+
+
 def read_sources(directory: Path) -> Sources:
     """Raises SchedulerLoadFailed: not there, unreadable, or too large."""
     files: dict[str, bytes] = {}

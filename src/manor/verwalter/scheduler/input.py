@@ -62,6 +62,7 @@ def scheduler_input(
         ],
         "actions": dict(actions),
         "runtime": runtime.values,
+        "roles_from_releases": node.settings.roles_from_releases,
         "runtime_errors": [{"path": trouble.path, "message": trouble.message} for trouble in runtime.troubles],
         "nodes": nodes_document(node, reports),
         "metrics": dict(metrics),

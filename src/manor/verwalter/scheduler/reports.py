@@ -10,6 +10,7 @@ import msgspec
 from manor.config.errors import ManorError
 
 REPORT_BYTES_MAX: Final = 256 * 1024
+STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 
 Label = str | int | float | bool | None
 
@@ -28,6 +29,8 @@ class RoleReport(msgspec.Struct, kw_only=True):
 class Sandbox(msgspec.Struct, kw_only=True):
     images: dict[str, str | None] = {}  # name -> id of its manifest, where it has one
     incoming: dict[str, float] = {}
+    volumes: list[str] | None = None  # named volumes stored on the node; None: unknown
+    free_gib: int = 0  # on the file system of the volumes
 
 
 class Instance(msgspec.Struct, kw_only=True):
@@ -73,6 +76,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     sandboxes: dict[str, Sandbox] = {}
     instances: dict[str, Instance] | None = None  # None: there is no lithos
     jobs: dict[str, Job] = {}
+    state_format: int = 1  # the newest STATE_FORMAT that the node would understand as leader
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

@@ -30,7 +30,7 @@ from manor.verwalter.schedule import (
 )
 from manor.verwalter.scheduler.actions import PendingActions
 from manor.verwalter.scheduler.endpoints import add_instances
-from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed, read_sources
+from manor.verwalter.scheduler.engines import BUILT_IN, Result, SchedulerFailed, SchedulerLoadFailed, read_sources
 from manor.verwalter.scheduler.history import History, Round
 from manor.verwalter.scheduler.input import moment, scheduler_input
 from manor.verwalter.scheduler.metrics import Metrics
@@ -136,8 +136,11 @@ class Rounds:
         """Read the active scheduler and the shadows again; one that does not load leaves the old one working."""
         settings, errors = self.node.settings.scheduler, self.node.errors
         active = active_directory(self._config_dir, settings.active)
-        if active is None:
-            errors.set("scheduler_load", "cannot load: no directory below `scheduler/`; `scheduler/v1` would be right")
+        had_directory = self.runner is not None and self.runner.sources is not BUILT_IN
+        if active is None and (had_directory or not self.node.settings.roles_from_releases):
+            errors.set(
+                "scheduler_load", "cannot load: no directory below `scheduler/`; create `scheduler/v1`", "active"
+            )
         else:
             found = await self._loaded(active, "active", self.runner)
             if found is not None and found is not self.runner:
@@ -154,12 +157,12 @@ class Rounds:
                 if known is not None:
                     await known.runner.close()
 
-    async def _loaded(self, directory: Path, source: str, known: Runner | None) -> Runner | None:
+    async def _loaded(self, directory: Path | None, source: str, known: Runner | None) -> Runner | None:
         """The scheduler of a directory; the known one if nothing has changed."""
         errors = self.node.errors
         runner = None
         try:
-            sources = await asyncio.to_thread(read_sources, directory)
+            sources = BUILT_IN if directory is None else await asyncio.to_thread(read_sources, directory)
             if known is not None and known.hash == sources.hash and known.sources.directory == sources.directory:
                 errors.set("scheduler_load", None, source)
                 return known
@@ -169,7 +172,7 @@ class Rounds:
             errors.set("scheduler_load", str(error), source)
             return None
         errors.set("scheduler_load", None, source)
-        log.info("scheduler.loaded engine=%s directory=%s hash=%s", loaded.engine, directory, runner.hash[:8])
+        log.info("scheduler.loaded engine=%s directory=%s hash=%s", loaded.engine, sources.directory, runner.hash[:8])
         return runner
 
     async def close(self) -> None:

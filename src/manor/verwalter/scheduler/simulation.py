@@ -144,6 +144,7 @@ class Play:
         self._versions: dict[str, NewVersion] = {}  # image -> what is special about it
         self._cut: set[str] = set()
         self._round = 0
+        self._stopped_at = 0  # when an instance was last stopped: its node's report triggers a round
         self._hash, self._timestamp = "", START_MS
 
     def act(self, **action: Any) -> None:
@@ -179,7 +180,7 @@ class Play:
 
     def _next(self, outcome: Outcome) -> int:
         """When something happens next that is a reason for a round."""
-        moments: list[float] = [self.now + IDLE_MS]
+        moments: list[float] = [self.now + IDLE_MS, self._stopped_at + APPLY_MS]
         if outcome.next_run is not None:
             moments.append(outcome.next_run)
         if outcome.data.get("query_metrics"):
@@ -221,6 +222,8 @@ class Play:
         image = f"{version.role}.{version.name}"
         of_role[version.name] = {
             kind: {name: {**process, "image": image} for name, process in processes.items()}
+            if kind in ("daemons", "commands")
+            else processes
             for kind, processes in of_role[version.like].items()
         }
         self._versions[image] = version
@@ -237,7 +240,7 @@ class Play:
             "parents": [] if self.schedule is None else [self.schedule],
             "parent_info": [] if self.schedule is None else [info],
             "actions": dict(self.actions),
-            "runtime": self.runtime, "runtime_errors": [],
+            "runtime": self.runtime, "runtime_errors": [], "roles_from_releases": True,
             "nodes": {host: self._node(self.machines[host], number) for number, host in enumerate(hosts, 1)},
             "metrics": self._metrics(), "metrics_errors": {},
             "partition": {
@@ -321,6 +324,8 @@ class Play:
                 machine.jobs.setdefault(job["id"], self.now + APPLY_MS)
             known = machine.instances
             machine.instances = {}
+            if known.keys() - there[host].keys():
+                self._stopped_at = self.now
             for name, image in there[host].items():
                 same = known.get(name)
                 machine.instances[name] = same if same is not None and same.image == image else self._start(image)

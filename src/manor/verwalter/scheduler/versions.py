@@ -62,11 +62,14 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     image: str
     config: str = ""  # in the image; `read_versions` fills in /config/NAME.yaml
     resources: Needs = Needs()
+    named_volumes: tuple[str, ...] = ()  # that its container config mounts
+    exposed_ports: tuple[str, ...] = ()  # that its container config exposes, such as `5432/tcp`
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
     daemons: dict[str, Process] = {}
     commands: dict[str, Process] = {}
+    role: Any = None  # the role's declaration, unparsed; see `roles/releases.py`
 
     @property
     def images(self) -> list[str]:
@@ -104,7 +107,9 @@ def _complete(version: Version) -> Version:
             for name, one in processes.items()
         }
 
-    return Version(daemons=with_config(version.daemons), commands=with_config(version.commands))
+    return msgspec.structs.replace(
+        version, daemons=with_config(version.daemons), commands=with_config(version.commands)
+    )
 
 
 def version_problem(value: Any) -> str | None:

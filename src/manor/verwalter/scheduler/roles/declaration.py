@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import graphlib
 import re
 from collections.abc import Iterable
 from typing import Annotated, Any, Final, Literal
@@ -15,6 +16,7 @@ from manor.config.loader import load
 from manor.config.units import Check, Duration, Parse, Pattern, Range, Size, parse_duration, parse_int
 from manor.verwalter.schedule import ADDRESS_OF, COUNT_MAX, LITHOS
 from manor.verwalter.scheduler.roles.cron import schedule_problem
+from manor.verwalter.scheduler.services import HostName, ListenPort
 
 DAY_S: Final = 86_400.0
 OF_THE_ROLE: Final = ""  # a name that was left out
@@ -169,6 +171,10 @@ class Daemon(_Options, frozen=True, kw_only=True):
     resources: Resources | None = None
     variables: dict[str, str] = {}
     ports: dict[Name, Ports] = {}
+    update_order: Literal["start-first", "stop-first"] | None = None  # None: stop-first if it has a volume
+    volumes: tuple[Name, ...] = ()
+    listen: tuple[ListenPort, ...] | None = None  # None: the ports that its container config exposes
+    aliases: tuple[HostName, ...] = ()
 
 
 def _parse_hold(text: str) -> float:
@@ -242,6 +248,8 @@ class Command(_Options, frozen=True, kw_only=True):
     overlap: Literal["forbid", "allow"] = "forbid"
     start_deadline: Time = 600.0
     variables: dict[str, str] = {}
+    before_deploy: bool = False
+    after: tuple[Name, ...] = ()  # daemons of the role that must be ready before it runs in an update
 
 
 class Role(_Options, frozen=True, kw_only=True):
@@ -256,8 +264,20 @@ class Role(_Options, frozen=True, kw_only=True):
     daemons: dict[Name, Daemon] = {}
     commands: dict[Name, Command] = {}
     in_minority: Literal["keep", "full", "stop"] = "keep"
+    with_: tuple[Name, ...] = msgspec.field(name="with", default=())
+    networks: tuple[Name, ...] = ()
+
+    @property
+    def steps(self) -> tuple[Step, ...]:
+        """All steps of an update: the `before-deploy` commands by name, then the declared ones."""
+        listed = {step.run for step in self.update.steps}
+        first = sorted(name for name, command in self.commands.items() if command.before_deploy and name not in listed)
+        return (*(Step(run=name) for name in first), *self.update.steps)
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        for name, command in self.commands.items():
+            for missing in (daemon for daemon in command.after if daemon not in self.daemons):
+                yield ("commands", name, "after"), f"no daemon `{missing}` in this role; list it under `daemons`"
         for number, step in enumerate(self.update.steps):
             if step.run is not None and step.run not in self.commands:
                 known = ", ".join(f"`{name}`" for name in self.commands) or "none"
@@ -285,6 +305,14 @@ class Declaration(_Options, frozen=True, kw_only=True):
     roles: dict[Name, Role]
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        for name, role in self.roles.items():
+            for missing in (other for other in role.with_ if other not in self.roles):
+                yield ("roles", name, "with"), f"no role `{missing}`; there are {', '.join(self.roles)}"
+        try:
+            graphlib.TopologicalSorter({name: role.with_ for name, role in self.roles.items()}).prepare()
+        except graphlib.CycleError as error:
+            cycle = error.args[1]
+            yield ("roles", cycle[0], "with"), f"`with` forms a cycle ({', '.join(cycle)}); one direction is enough"
         known = {f"{name}/{daemon}" for name, role in self.roles.items() for daemon in role.daemons}
         entries = [
             (("roles", name, kind, key, "variables"), entry.variables)

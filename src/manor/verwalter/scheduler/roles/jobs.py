@@ -13,6 +13,7 @@ from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Cron, Run
+from manor.verwalter.scheduler.roles.volumes import locate
 
 ENDED: Final = ("done", "failed", "unknown")
 
@@ -40,6 +41,8 @@ def start(
     while (id := f"{this.name}.{command}.{seconds}{suffix}") in this.state.runs:
         seconds += 1
     able = [node for node in this.nodes.values() if _is_able(node, this, setup.image) and host in (None, node.host)]
+    if (location := locate(this, setup)) is not None:
+        able = [node for node in able if node.host == location.host]
     if not able:
         return None
     chosen = min(able, key=lambda node: (_running(node), tie_value(this.name, id, node.host)))
@@ -54,6 +57,15 @@ def start(
     this.state.runs = {**this.state.runs, id: run}
     this.say(f"run {command} on {chosen.host}")
     return id
+
+
+def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
+    """Why `start` found no node."""
+    setup = this.state.slots[slot].commands.get(command)
+    if setup is None:
+        return f"version {this.state.slots[slot].version} has no command `{command}`"
+    location = locate(this, setup)
+    return "no active node has its image" if location is None else location.reason
 
 
 def outcome(this: RoleRound, id: str) -> Outcome | None:
@@ -100,6 +112,7 @@ def start_due(this: RoleRound) -> None:
         due = due_time(command, this.now)
         known = this.state.cron.get(name)
         if (next_at := next_time(command, this.now)) is not None:
+            this.next_runs[name] = next_at
             this.wake(next_at)
         if known is not None and due <= known.last_ts:
             continue
@@ -118,7 +131,7 @@ def start_due(this: RoleRound) -> None:
                 ids = [start(this, name, this.state.slot, host=host, at=due) for host in hosts]
                 run = next((id for id in ids if id is not None), None)
                 if run is None:
-                    this.say(f"{name} has no node to run on")
+                    this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
         this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from manor.verwalter.scheduler.reports import STATE_FORMAT
 from manor.verwalter.scheduler.roles.declaration import Declaration, PortRange, holds
 from manor.verwalter.scheduler.roles.state import Mode
 
@@ -29,6 +30,8 @@ class Node:
     instances: Mapping[str, Mapping[str, Any]] | None  # by `SANDBOX/PROCESS.N`; None: there is no lithos
     jobs: Mapping[str, Mapping[str, Any]]
     roles: Mapping[str, Mapping[str, Any]]  # how their configuration was applied
+    schedule: str | None = None  # hash of the schedule it has stored
+    outdated: bool = False  # as leader it would not understand all of the state
 
     def unmet(self, expressions: Iterable[str]) -> str | None:
         """The first condition that does not hold."""
@@ -73,6 +76,8 @@ def read_nodes(
             instances=report.get("instances") if report else {},
             jobs=report.get("jobs") or {},
             roles=report.get("roles") or {},
+            schedule=report.get("schedule"),
+            outdated=report.get("state_format", STATE_FORMAT) < STATE_FORMAT,
         )
     return result
 

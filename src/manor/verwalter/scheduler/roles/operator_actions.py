@@ -10,10 +10,10 @@ import msgspec
 
 from manor.config.units import parse_duration
 from manor.verwalter.schedule import COUNT_MAX
-from manor.verwalter.scheduler.roles import jobs, rollout
+from manor.verwalter.scheduler.roles import jobs, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState, Mode, Override, Update
+from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, Update
 
 Action = Mapping[str, Any]
 
@@ -37,19 +37,19 @@ def apply(this: RoleRound, action: Action) -> str:
 def _start_update(this: RoleRound, action: Action) -> str:
     version, state = _usable(this, action.get("version")), this.state
     if state.update is not None and state.update.switched_ts is not None:
-        rollout.finish(this, state.update.target)  # the old side of a blue-green update has had its time
-    if state.update is not None and state.update.backward and rollout.is_lost(this):
-        rollout.finish(this, state.update.source)
-    if state.update is not None and rollout.has_served(this):
+        slots.finish(this, state.update.target)  # the old side of a blue-green update has had its time
+    if state.update is not None and state.update.backward and slots.is_lost(this):
+        slots.finish(this, state.update.source)
+    if state.update is not None and slots.has_served(this):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
-            raise Refused(f"an update is on its way back to {source}; wait for its end, or `force` a version")
+            raise Refused(f"a rollback to {source} is running; wait until it ends, or `force` a version")
         raise Refused(f"an update to {target} is running; revert it or wait for its end")
     if version == state.version:
-        raise Refused(f"{version} is the present version already; `restart` starts its instances anew")
+        raise Refused(f"{version} is the current version already; `restart` replaces its instances")
     state.failed = {name: one for name, one in state.failed.items() if name != version}
     text = f"update {state.version} -> {version}"
-    rollout.begin(this, version)
+    slots.begin(this, version)
     return text
 
 
@@ -58,9 +58,11 @@ def _force_version(this: RoleRound, action: Action) -> str:
     slot = "b" if state.slot == "a" else "a"
     if state.update is not None and state.slots[state.update.target].version == version:
         slot = state.update.target
-    state.previous = state.version if state.version != version else state.previous
-    state.preparing_ts = None
-    rollout.replace(this, slot, version)
+    if state.update is not None and this.incoming_version not in (None, version, state.version):
+        abandoned = Failure(ts=this.now, reason=f"replaced by {version}", manual=True)
+        slots.reject(this, state.slots[state.update.target].version, abandoned)
+    state.preparing_ts, state.preparing_run = None, None
+    slots.replace(this, slot, version, restart=version == state.version and state.update is None)
     return f"version set to {version} at once"
 
 
@@ -91,16 +93,32 @@ def _resume(this: RoleRound, _action: Action) -> str:
 def _revert(this: RoleRound, _action: Action) -> str:
     update = _running(this)
     if update.backward:
-        raise Refused("the update is on its way back already")
+        raise Refused("the update is being rolled back already")
     source = this.state.slots[update.source].version
-    rollout.turn_back(this, None)
+    rollback.revert_update(this, None)
     return f"back to {source}"
+
+
+def _rollback(this: RoleRound, action: Action) -> str:
+    """`version`, if given, is where the caller expects it to lead: a repeated request then does not go further."""
+    state, target, expected = this.state, rollback.rollback_target(this), action.get("version")
+    if expected == state.version and expected != target and this.incoming_version in (None, expected):
+        return f"{expected} is the current version already"
+    if target is None:
+        raise Refused(f"no version has served before {state.version}; start an update to a version by its name")
+    if expected not in (None, target):
+        raise Refused(f"a rollback would lead to {target} now, not to {expected}")
+    for setup in this.new_slot(target).daemons.values() if state.update is None else ():
+        if not any(not node.reported or node.has_image(this.sandbox, setup.image) for node in this.nodes.values()):
+            raise Refused(f"no node has the image {setup.image} of {target} any more; deploy that code again")
+    rollback.roll_back(this)
+    return f"rollback to {target}"
 
 
 def _proceed(this: RoleRound, _action: Action) -> str:
     update = _running(this)
     if update.hold_ts is None or update.backward:
-        raise Refused("the update holds nowhere")
+        raise Refused("the update is not waiting at a `hold`")
     update.proceed = True
     return "update proceeds"
 
@@ -128,7 +146,7 @@ def _restart(this: RoleRound, _action: Action) -> str:
     state = this.state
     if state.update is not None:
         raise Refused("an update is running; its instances are new anyway")
-    rollout.begin(this, state.version)
+    slots.begin(this, state.version, restart=True)
     return f"restart of {state.version}"
 
 
@@ -142,7 +160,7 @@ def _run(this: RoleRound, action: Action) -> str:
         raise Refused(f"unknown node `{host}`")
     id = jobs.start(this, command, this.state.slot, args=args, host=host)
     if id is None:
-        raise Refused("no node that could run it has its image")
+        raise Refused(f"cannot run {command}: {jobs.why_not_startable(this, command, this.state.slot)}")
     return id
 
 
@@ -160,6 +178,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "pause": _pause,
     "resume": _resume,
     "revert": _revert,
+    "rollback": _rollback,
     "proceed": _proceed,
     "auto_update": _auto_update,
     "scale": _scale,
@@ -183,7 +202,7 @@ def apply_to_cluster(cluster: ClusterState, nodes: Mapping[str, Node], action: A
     by = str(action.get("by") or "")
     if name == "forget_node":
         if nodes[host].state in ("alive", "unmanaged"):
-            raise Refused(f"{host} lives; stop its verwalter first")
+            raise Refused(f"{host} is alive; stop its verwalter first")
         cluster.forgotten = {**cluster.forgotten, host: now}
         cluster.modes = {other: mode for other, mode in cluster.modes.items() if other != host}
         return f"{host} is forgotten"
@@ -203,7 +222,7 @@ def _time(value: object, now: int) -> int | None:
         return value
     try:
         return now + int(parse_duration(str(value)) * 1000)
-    except ValueError:
+    except (ValueError, OverflowError):
         pass
     try:
         moment = datetime.fromisoformat(str(value))

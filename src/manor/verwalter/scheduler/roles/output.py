@@ -7,29 +7,35 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles import rollout
-from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode
+from manor.verwalter.scheduler.roles import pacing, rollout, volumes
+from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.rollback import rollback_target
+from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.state import Setup, plain
+from manor.verwalter.scheduler.roles.update_health import health_query
 
 SETTLED_MS: Final = 5_000  # within this time a node has rendered what it got, and its instances are seen to restart
 
 
 @dataclass(slots=True)
 class Part:
+    """One role's share of the schedule."""
+
     role: dict[str, Any]
     nodes: dict[str, dict[str, Any]]  # host name -> variables of the role there
     state: object
     images: list[str] = field(default_factory=list)
     reasons: dict[str, Any] = field(default_factory=dict)
+    queries: dict[str, str] = field(default_factory=dict)
 
 
 def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> Part:
     """Everything the role says in this round. `newest` is the schedule before it."""
     role, versions, state = this.role, this.versions, this.state
-    named = {state.version, state.previous, *(slot.version for slot in state.slots.values())}
+    named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
     newest_ones = versions.newest_first[: role.keep_versions]
     alive = [name for name in versions.newest_first if name in newest_ones or name in named]
     templates = _old_templates(this, newest)
@@ -44,12 +50,10 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         "unplaced": {key: one.unplaced for key, one in placed.items() if one.unplaced},
         "info": {"title": role.title or this.name},
     }
-    if versions.bad:
-        part["bad_versions"] = dict(versions.bad)
-    if state.failed:
-        part["failed_versions"] = {
-            version: {"reason": one.reason, "entries": one.entries} for version, one in sorted(state.failed.items())
-        }
+    part.setdefault("rollback_to", rollback_target(this))
+    part = {key: value for key, value in _details(this, placed).items() if value} | part  # `vars` may use these names
+    if state.update is None and state.rejected_setups:
+        part["info"]["error"] = "the changed declaration was rolled back; fix it, or `restart` the role to try again"
     if state.update is not None:
         part["update"] = _update(this)
     elif this.waits_for:
@@ -59,11 +63,77 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         for host in state.hosts
         if host in this.nodes and this.nodes[host].state != "dead"
     }
-    return Part(part, nodes, plain(state), sorted(images), _reasons(this, placed, newest))
+    return Part(part, nodes, plain(state), sorted(images), _reasons(this, placed, newest), metric_queries(this))
+
+
+def metric_queries(this: RoleRound) -> dict[str, str]:
+    """The PromQL queries for autoscaling and for the health of an update, by name."""
+    return health_query(this) | {
+        f"{this.name}.{key}.scale": daemon.instances.autoscale.metric
+        for key, daemon in this.role.daemons.items()
+        if isinstance(daemon.instances, Scaled)
+    }
+
+
+def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
+    """Fields of the role that are left out of the schedule when empty."""
+    role, state = this.role, this.state
+    current = this.versions.usable.get(state.version) or state.slots[state.slot]
+    contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
+    return {
+        "bad_versions": dict(this.versions.bad),
+        "failed_versions": {
+            version: {"reason": one.reason, "entries": one.entries, **({"manual": True} if one.manual else {})}
+            for version, one in sorted(state.failed.items())
+        },
+        "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
+        "missing_daemons": {
+            key: f"version {state.version} has {f'only {contained}' if contained else 'no daemons'}"
+            for key in role.daemons
+            if all(key not in slot.daemons for slot in state.slots.values())
+        },
+        "jobs": {
+            name: {"schedule": command.schedule, "next_at": this.next_runs.get(name)}
+            for name, command in role.commands.items()
+        },
+        "declared_by": "release" if this.from_release else None,
+        "with": list(role.with_),
+        "volumes": volumes.pinned_hosts(this),
+        "services": _services(this),
+        "networks": list(role.networks),
+    }
+
+
+def _why_unplaced(placed: Placed) -> str:
+    """One line: the rules that exclude nodes, each with a few of those nodes."""
+    by_reason: dict[str, list[str]] = {}
+    for host, reason in sorted(placed.excluded.items()):
+        by_reason.setdefault(reason, []).append(host)
+    if len(by_reason) == 1 and (only := next(iter(by_reason))).startswith("volume "):
+        return only
+    return "; ".join(
+        f"{', '.join(hosts[:3])}{f' and {len(hosts) - 3} more' if len(hosts) > 3 else ''}: {reason}"
+        for reason, hosts in by_reason.items()
+    )
+
+
+def _services(this: RoleRound) -> dict[str, dict[str, list[str]]]:
+    """Ports and aliases for service discovery; during an update those of both versions."""
+    found: dict[str, dict[str, list[str]]] = {}
+    for slot in this.state.slots.values():
+        for key, daemon in this.role_of(slot).daemons.items():
+            exposed = slot.daemons[key].exposed_ports if key in slot.daemons else ()
+            if ports := exposed if daemon.listen is None else daemon.listen:
+                known = found.get(key, {"listen": [], "aliases": []})
+                found[key] = {
+                    "listen": sorted({*known["listen"], *(port if "/" in port else f"{port}/tcp" for port in ports)}),
+                    "aliases": sorted({*known["aliases"], *daemon.aliases}),
+                }
+    return found
 
 
 def _update(this: RoleRound) -> dict[str, Any]:
-    update, steps = this.state.update, this.role.update.steps
+    update, steps = this.state.update, this.role.steps
     assert update is not None
     step = steps[update.step] if update.step < len(steps) else rollout.EVERYTHING
     shown: dict[str, Any] = {
@@ -74,6 +144,8 @@ def _update(this: RoleRound) -> dict[str, Any]:
         "paused": update.paused_ts is not None,
         "waits_for": this.waits_for,
     }
+    if update.rollback:
+        shown["rollback"] = True
     return {**shown, "reason": update.reason} if update.reason else shown
 
 
@@ -109,9 +181,11 @@ def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
 
 def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
     """One lithos entry for all instances, or one for each where they have ports of their own."""
+    # Blue-green hides one slot from load balancers, but a stop-first daemon has no second set to fall back on.
+    always_active = this.role.update.strategy == "blue-green" and pacing.stops_first(this, key)
     entry = {
         "daemon": key,
-        "slot": slot,
+        "slot": this.state.slot if always_active else slot,
         "version": this.state.slots[slot].version,
         "image": setup.image,
         "config": setup.config,

@@ -58,6 +58,14 @@ class Budget:
         return True
 
 
+@dataclass(frozen=True, slots=True)
+class Location:
+    """The only node on which a user of named volumes may run; None if there is none now."""
+
+    host: str | None
+    reason: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
     """One daemon, and how many instances of it are wanted in each slot."""
@@ -71,6 +79,9 @@ class Request:
     needs: Mapping[str, Needs]  # slot -> of one instance
     most: Mapping[str, int] = field(default_factory=dict)  # host name -> instances, where ports limit them
     avoid: Mapping[str, str] = field(default_factory=dict)  # host name -> who is there that must not be beside it
+    locations: Mapping[str, Location | None] = field(default_factory=dict)  # by slot
+    outgoing: str | None = None  # a slot that `rules` do not evict from: they belong to the release that replaces it
+    in_place: bool = False  # stop-first: new instances go where old ones have stopped
 
 
 @dataclass(slots=True)
@@ -80,17 +91,23 @@ class Placed:
     excluded: dict[str, str] = field(default_factory=dict)  # host name -> the first rule that excludes it
 
 
-def may_keep(request: Request, node: Node) -> bool:
-    """A node keeps what it has while it is not dead and does not break a rule as far as is known."""
-    known_bad = node.reported and node.unmet(request.rules.require) is not None
+def may_keep(request: Request, node: Node, slot: str = "") -> bool:
+    """A node keeps its instances while it is not dead and is not known to break a rule."""
+    if (location := request.locations.get(slot)) is not None and location.host != node.host:
+        return False
+    known_bad = slot != request.outgoing and node.reported and node.unmet(request.rules.require) is not None
     return node.state != "dead" and not node.leaves_at_once and not known_bad
 
 
 def exclusion(request: Request, node: Node, slot: str) -> str | None:
     """Why nothing new may be placed on a node, room aside."""
+    location = request.locations.get(slot)
+    if location is not None and location.host != node.host:
+        return location.reason
     if node.state != "alive":
         return node.state
-    if node.mode != "active":
+    stays_despite_drain = location is not None and node.mode == "drain" and not node.leaves_at_once
+    if node.mode != "active" and not stays_despite_drain:
         return node.mode
     if not node.reported:
         return "no report yet"
@@ -108,6 +125,8 @@ def place(
     result = Placed({slot: {} for slot in request.wanted})
     # Each side is spread for itself: when the other one is gone, what is left is even.
     tallies = {slot: _Tally(request.rules.spread, nodes) for slot in request.wanted}
+    if request.in_place:
+        tallies = dict.fromkeys(request.wanted, _Tally(request.rules.spread, nodes))
     total: Counts = defaultdict(int)
     ties = _Ties(request.role, request.daemon)
     most = request.rules.max_per_node
@@ -128,7 +147,7 @@ def place(
 
     for slot in request.wanted:
         for host, count in sorted(before.get(slot, {}).items()):
-            if host in nodes and may_keep(request, nodes[host]):
+            if host in nodes and may_keep(request, nodes[host], slot):
                 for _ in range(count):
                     if full(host, slot) is None:
                         put(slot, host)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from manor.config.errors import ManorError
 from manor.verwalter.scheduler.roles.declaration import Daemon
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
@@ -68,7 +69,9 @@ class PortBook:
                     here[index] = {}
                     for variable, one in sorted(daemon.ports.items()):
                         free = (port for port in range(one.first, one.last + 1) if port not in taken | own[host])
-                        here[index][variable] = next(free)  # placement has counted them
+                        if (port := next(free, None)) is None:  # placement counts each range by itself
+                            raise ManorError(f"{key}: no free port in {one.first}-{one.last} on {host}; widen `ports`")
+                        here[index][variable] = port
                         own[host].add(here[index][variable])
         this.state.ports = {**this.state.ports, **ports}
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+
 from manor.verwalter.scheduler.roles.declaration import OF_THE_ROLE, Daemon, Role
 from manor.verwalter.scheduler.roles.nodes import READY, Node
-from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
-from manor.verwalter.scheduler.versions import Versions
+from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot, VolumePin
+from manor.verwalter.scheduler.versions import Process, Versions
 
 
 @dataclass(slots=True)
@@ -34,11 +38,25 @@ class RoleRound:
     wanted: dict[str, int] = field(default_factory=dict)  # of daemons whose instances are counted in the cluster
     hosts: dict[str, dict[str, int]] = field(default_factory=dict)  # of daemons with so many on each node
     why: dict[str, str] = field(default_factory=dict)  # daemon -> why so many
-    waits_for: str | None = None  # what the update stands still for
+    waits_for: str | None = None  # what the update is waiting for
+    next_runs: dict[str, int] = field(default_factory=dict)  # command -> its next due time
+    from_release: bool = False  # `role` comes from the releases in the slots, not from roles.yaml
+    partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
+    complete: bool = False  # its update only waits for those of its partners
+    pins: Mapping[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
+    unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
 
     @property
     def sandbox(self) -> str | None:
         return self.name if self.role.sandbox == OF_THE_ROLE else self.role.sandbox
+
+    @property
+    def incoming_version(self) -> str | None:
+        """The other version that an update is moving forward to, if there is one."""
+        update, slots = self.state.update, self.state.slots
+        if update is None or update.backward or slots[update.target].version == slots[update.source].version:
+            return None
+        return slots[update.target].version
 
     def say(self, text: str) -> None:
         self.changes.append(f"{self.name}: {text}")
@@ -52,24 +70,67 @@ class RoleRound:
         return sum(self.hosts[daemon].values()) if daemon in self.hosts else self.wanted[daemon]
 
     def new_slot(self, version: str) -> Slot:
-        """What instances of a version are started with now; as before, if its metadata are gone."""
+        """What instances of a version would be started with now; as before, if its release file is gone."""
         known = next((slot for slot in self.state.slots.values() if slot.version == version), None)
         if version not in self.versions.usable and known is not None:
             return known
-        found = self.versions.usable[version]
+        release = self.versions.usable[version]
+        role = declared_role(release.role, release.daemons, release.commands) if self.from_release else self.role
         daemons = {
-            key: _setup(found.daemons[key], daemon) for key, daemon in self.role.daemons.items() if key in found.daemons
+            key: _setup(release.daemons[key], one) for key, one in role.daemons.items() if key in release.daemons
         }
         commands = {
-            key: Setup(image=found.commands[key].image, config=found.commands[key].config, variables=command.variables)
-            for key, command in self.role.commands.items()
-            if key in found.commands
+            key: Setup(
+                image=one.image,
+                config=one.config,
+                variables=role.commands[key].variables,
+                volumes=sorted(one.named_volumes),
+            )
+            for key, one in release.commands.items()
+            if key in role.commands
         }
-        return Slot(version=version, daemons=daemons, commands=commands)
+        declaration = release.role if self.from_release else None
+        return Slot(version=version, daemons=daemons, commands=commands, declaration=declaration)
+
+    def role_of(self, slot: Slot) -> Role:
+        """The declaration that applies to a slot's instances."""
+        return declared_role(slot.declaration, slot.daemons, slot.commands) if self.from_release else self.role
+
+    def refresh_role(self) -> None:
+        """After the slots changed: the release that is being rolled out declares the role.
+
+        Daemons that only the outgoing release has stay declared until the update ends.
+        """
+        if not self.from_release:
+            return
+        state, update = self.state, self.state.update
+        self.role = self.role_of(state.slots[state.slot if update is None else update.growing])
+        if update is not None:
+            outgoing = self.role_of(state.slots[update.shrinking])
+            self.role = msgspec.structs.replace(
+                self.role,
+                daemons=outgoing.daemons | self.role.daemons,
+                update=outgoing.update if update.backward else self.role.update,  # undo it by the same strategy
+            )
+
+    def suffix(self, daemon: str, slot: str) -> str:
+        """`a` or `b`, the end of the daemon's entry name. An unchanged daemon keeps it from slot to slot."""
+        if slot not in self.state.slots:  # it was dropped
+            return other_slot(self.suffix(daemon, self.state.slot))
+        return self.state.slots[slot].suffixes.get(daemon, slot)
+
+    def is_unchanged(self, daemon: str) -> bool:
+        """Whether both slots share the daemon's instances, so that the update does not restart them."""
+        slots = [name for name, slot in self.state.slots.items() if daemon in slot.daemons]
+        return len(slots) == 2 and self.suffix(daemon, slots[0]) == self.suffix(daemon, slots[1])
+
+    def changed_daemons(self, slot: str) -> list[str]:
+        return [daemon for daemon in sorted(self.state.slots[slot].daemons) if not self.is_unchanged(daemon)]
 
     def entry(self, daemon: str, slot: str, index: int | None = None) -> str:
         """The name of the lithos entry."""
-        return f"{daemon}-{slot}" if index is None else f"{daemon}-{slot}-{index}"
+        name = f"{daemon}-{self.suffix(daemon, slot)}"
+        return name if index is None else f"{name}-{index}"
 
     def placed(self, daemon: str, slot: str, *, in_maintenance: bool = False) -> dict[str, int]:
         """Host name -> instances, without nodes in maintenance; or on those alone."""
@@ -81,13 +142,13 @@ class RoleRound:
         node = self.nodes.get(host)
         return node is not None and node.mode == "maintenance" and node.state != "dead"
 
-    def ready(self, daemon: str, slot: str, hosts: Mapping[str, int], *, since: int = 0) -> int:
+    def ready(self, daemon: str, slot: str, hosts: Mapping[str, int], *, since: int = 0, any_age: bool = False) -> int:
         """How many of the placed instances have served for `min-age`, by the nodes' reports.
 
         Args:
             since: on nodes without lithos, which report no instances, they count from this moment.
         """
-        min_age = int(self.role.update.min_age * 1000)
+        min_age = 0 if any_age else int(self.role.update.min_age * 1000)
         setup = self.state.slots[slot].daemons.get(daemon)
         total = 0
         for host, count in hosts.items():
@@ -103,23 +164,37 @@ class RoleRound:
                     total += self._is_old(one["since"], min_age)
         return total
 
-    def lingering(self, daemon: str, slot: str) -> int:
-        """Instances of a slot that nodes still report, whatever is wanted."""
-        prefix = f"{self.sandbox}/{daemon}-{slot}"
+    def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:
+        """Instances of a slot that still run or are stopping. A node that has not reported yet may have one."""
+        pattern = self._instance_pattern([daemon], slot)
+        hosts = self.state.hosts if host is None else [host]
         return sum(
-            name.startswith((f"{prefix}.", f"{prefix}-"))
-            for node in self.nodes.values()
-            if node.state != "dead"
-            for name in node.instances or ()
+            sum(pattern.fullmatch(name) is not None for name in node.instances or ())
+            if node.reported
+            else node.state != "unmanaged"
+            for node in map(self.nodes.get, hosts)
+            if node is not None and node.state != "dead" and node.mode != "maintenance"
         )
+
+    def _instance_pattern(self, daemons: list[str], slot: str) -> re.Pattern[str]:
+        entries = "|".join(re.escape(f"{self.sandbox}/{self.entry(daemon, slot)}") for daemon in daemons)
+        return re.compile(rf"({entries})(-[0-9]+)?\.[0-9]+")
+
+    def failing_entries(self, slot: str) -> list[str]:
+        """The slot's new entries for which a node reports an error; all new ones if there is none."""
+        daemons = self.changed_daemons(slot)
+        failing = [
+            name for node in self.nodes.values() for name, one in (node.instances or {}).items() if one.get("error")
+        ]
+        found = [daemon for daemon in daemons if any(map(self._instance_pattern([daemon], slot).fullmatch, failing))]
+        return [self.entry(daemon, slot) for daemon in found or daemons]
 
     def trouble(self, slot: str) -> str | None:
         """Why instances of the slot do not start, as a node says."""
-        prefixes = [f"{self.sandbox}/{daemon}-{slot}" for daemon in self.state.slots[slot].daemons]
-        entries = tuple(f"{prefix}{end}" for prefix in prefixes for end in ".-")
+        pattern = self._instance_pattern(self.changed_daemons(slot), slot)
         for host, node in self.nodes.items():
             said = [(node.roles.get(self.name) or {}).get("error")]
-            said += [one.get("error") for name, one in (node.instances or {}).items() if name.startswith(entries)]
+            said += [one.get("error") for name, one in (node.instances or {}).items() if pattern.fullmatch(name)]
             if node.state != "dead" and (text := next(filter(None, said), None)):
                 return f"{host}: {text}"
         return None
@@ -132,13 +207,24 @@ class RoleRound:
 
     def _names(self, daemon: str, slot: str, host: str, count: int) -> list[str]:
         indexes = self.state.ports.get(daemon, {}).get(slot, {}).get(host)
+        entry = self.entry(daemon, slot)
         if indexes is None:
-            return [f"{daemon}-{slot}.{number}" for number in range(count)]
-        return [f"{daemon}-{slot}-{index}.0" for index in indexes]
+            return [f"{entry}.{number}" for number in range(count)]
+        return [f"{entry}-{index}.0" for index in indexes]
 
 
-def _setup(process: Any, daemon: Daemon) -> Setup:
+def other_slot(slot: str) -> str:
+    return "b" if slot == "a" else "a"
+
+
+def _setup(process: Process, daemon: Daemon) -> Setup:
     needs = daemon.resources or process.resources
     return Setup(
-        image=process.image, config=process.config, variables=daemon.variables, cpu=needs.cpu, memory=needs.memory
+        image=process.image,
+        config=process.config,
+        variables=daemon.variables,
+        cpu=needs.cpu,
+        memory=needs.memory,
+        volumes=sorted({*process.named_volumes, *daemon.volumes}),
+        exposed_ports=list(process.exposed_ports),
     )

@@ -7,28 +7,36 @@ output, and a round that decides nothing gives the schedule of the round before.
 
 from __future__ import annotations
 
+import contextlib
+import graphlib
 from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, Sources
-from manor.verwalter.scheduler.roles import jobs, operator_actions, rollout
-from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
-from manor.verwalter.scheduler.roles.declaration import Daemon, Declaration, PerNode, Pin, Scaled, read_declaration
-from manor.verwalter.scheduler.roles.nodes import Node, amounts, read_nodes
+from manor.verwalter.scheduler.roles import auto_update, jobs, operator_actions, rollout, slots, volumes
+from manor.verwalter.scheduler.roles.allocation import Allocator
+from manor.verwalter.scheduler.roles.declaration import (
+    Declaration,
+    Pin,
+    Role,
+    read_declaration,
+)
+from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
 from manor.verwalter.scheduler.roles.operator_actions import Refused
 from manor.verwalter.scheduler.roles.output import Part, part_of
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, Room, place, place_on
+from manor.verwalter.scheduler.roles.placement import Budget, Room
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortBook
+from manor.verwalter.scheduler.roles.releases import declaring_versions
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
-    Override,
     RoleState,
-    Scaling,
-    Slot,
     merge_cluster,
     merge_role,
     plain,
@@ -53,13 +61,13 @@ def load(sources: Sources) -> Run:
 
 def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain: bool = False) -> Result:
     this = _Round(declaration, document)
-    for name in declaration.roles:
-        this.prepare(name)
+    for name in this.names:
+        with this.isolated(name):
+            this.prepare(name)
+    auto_update.link_partners(this.rounds)
     this.apply_actions()
     this.read_nodes()
-    for name in declaration.roles:
-        if name in this.rounds:
-            this.evaluate(name)
+    this.evaluate()
     return this.finish(explain=explain)
 
 
@@ -80,7 +88,53 @@ class _Round:
         self.next_run = self.now + 86_400_000
         self.nodes: dict[str, Node] = {}
         self.ports = PortBook(self.rounds, self.cluster, self.now)
+        self.runtime: Mapping[str, Any] = document.get("runtime") or {}
+        self.deployed = {host: (node.get("report") or {}).get("schedule") for host, node in document["nodes"].items()}
+        self.names = [*declaration.roles, *self._declared_by_releases()]
         self.read_nodes()
+
+    def _declared_by_releases(self) -> list[str]:
+        """Also roles that only the state knows: a new leader may not have received their releases yet."""
+        found = set()
+        for name, releases in self.runtime.items() if self.document.get("roles_from_releases") else ():
+            if isinstance(releases, Mapping) and any(found_at(one, "role") is not None for one in releases.values()):
+                found.add(name)
+        for parent in self.parents:
+            for name, role in (parent.data.get("roles") or {}).items():
+                if role.get("declared_by") == "release" and found_at(parent.state(name), "place"):
+                    found.add(name)
+        roles = self.declaration.roles
+        taken = {
+            CLUSTER,
+            *roles,
+            *(role.runtime for role in roles.values()),
+            *(role.sandbox for role in roles.values()),
+        }
+        return sorted(name for name in found if name not in taken)
+
+    @contextlib.contextmanager
+    def isolated(self, name: str) -> Iterator[None]:
+        """Whatever is raised inside freezes this role, with the reason, and lets the round continue."""
+        try:
+            yield
+        except MemoryError:
+            raise
+        except Exception as error:
+            reason = str(error) if isinstance(error, ManorError) else f"{type(error).__name__}: {error}"
+            self.changes[:] = [line for line in self.changes if not line.startswith(f"{name}: ")]
+            self.parts[name] = self._as_before(name, reason)
+            for key in self.answers:
+                if found_at(self.document, "actions", key, "role") == name:
+                    self.answers[key] = {"ok": False, "error": f"role `{name}` is frozen: {reason}"}
+            if (this := self.rounds.pop(name, None)) is not None and (state := self._merged_state(name)) is not None:
+                this.state, this.complete = state, False  # its ports and jobs stay as they were
+                self.rounds[name] = this
+
+    def _merged_state(self, name: str) -> RoleState | None:
+        try:
+            return merge_role(name, self.parents, self.deployed)
+        except InvalidState as error:
+            raise ManorError(f"its state cannot be read: {error}") from error
 
     def read_nodes(self) -> None:
         """Again after actions: they may have changed the modes of nodes."""
@@ -88,8 +142,8 @@ class _Round:
         self.nodes = {host: node for host, node in nodes.items() if not self._is_forgotten(node)}
         for this in self.rounds.values():
             this.nodes = self.nodes
-        self.room = Room(self.nodes)
         self.budget = self._budget()
+        self.allocator = Allocator(self.rounds, self.nodes, Room(self.nodes), self.budget, self.ports, self.majority)
 
     def _is_forgotten(self, node: Node) -> bool:
         if node.host in self.cluster.forgotten and node.state in ("alive", "unmanaged"):
@@ -111,8 +165,8 @@ class _Round:
         placed = sum(
             count
             for this in self.rounds.values()
-            for slots in this.state.place.values()
-            for counts in slots.values()
+            for by_slot in this.state.place.values()
+            for counts in by_slot.values()
             for count in counts.values()
         )
         return Budget(max(1, int(placed * MASS_DEATH_PART)))
@@ -125,44 +179,49 @@ class _Round:
     # Before the roles are evaluated.
 
     def prepare(self, name: str) -> None:
-        """Merge the role's state; one that cannot be read freezes the role."""
-        role = self.declaration.roles[name]
-        versions = read_versions((self.document.get("runtime") or {}).get(role.runtime or name))
-        deployed = {host: (node.get("report") or {}).get("schedule") for host, node in self.document["nodes"].items()}
+        """Load the role's state, or start it on its first version."""
+        from_release, role = name not in self.declaration.roles, self.declaration.roles.get(name, Role())
+        if from_release and not self.document.get("roles_from_releases"):
+            raise ManorError("a release declares it, but `roles-from-releases` is off in the leader's verwalter.yaml")
+        versions = read_versions(self.runtime.get(role.runtime or name))
+        if from_release:
+            versions = declaring_versions(versions)
+        state = self._merged_state(name)
+        pin = role.version.pin if isinstance(role.version, Pin) else None
+        first = pin or next(iter(versions.newest_first), "")
         this = RoleRound(
-            name=name, role=role, versions=versions, state=RoleState(version="", version_ts=0, slots={}),
-            nodes=self.nodes, now=self.now, wake=self.wake,
+            name=name, role=role, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
+            state=state or RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0, unproven=True),
             values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
+            from_release=from_release, pins=self.cluster.volumes,
         )  # fmt: skip
-        try:
-            state = merge_role(name, self.parents, deployed)
-        except InvalidState as error:
-            self.parts[name] = self._as_before(name, f"its state cannot be read: {error}")
-            return
         if state is None:
-            pin = role.version.pin if isinstance(role.version, Pin) else None
-            first = pin if pin is not None else next(iter(versions.newest_first), None)
             if first not in versions.usable:
                 self.parts[name] = self._empty(
                     this, f"version {pin} is missing" if pin else "no version that can be used"
                 )
                 return
-            assert first is not None
-            state = this.state = RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0)
-            state.slots = {"a": this.new_slot(first)}
+            this.state.slots = {"a": this.new_slot(first)}
             this.say(f"first version {first}")
-        this.state = state
+        for key, slot in this.state.slots.items():
+            if from_release and slot.declaration is None:  # the role was in roles.yaml until now
+                release = versions.usable.get(slot.version) or versions.usable.get(first)
+                if release is None:
+                    raise ManorError("it is not in roles.yaml, and no release has a valid `role:` section")
+                this.state.slots[key] = msgspec.structs.replace(slot, declaration=release.role)
+        this.refresh_role()
         self.rounds[name] = this
 
     def apply_actions(self) -> None:
         given: Mapping[str, Any] = self.document.get("actions") or {}
         for key in sorted(given, key=lambda key: (int(key) if key.isdigit() else 0, key)):
-            try:
-                text = self._apply(given[key])
-            except Refused as refused:
-                self.answers[key] = {"ok": False, "error": str(refused)}
-            else:
-                self.answers[key] = {"ok": True, "message": text}
+            self.answers[key] = {"ok": False}
+            name = found_at(given[key], "role")
+            with self.isolated(name) if isinstance(name, str) and name in self.rounds else contextlib.nullcontext():
+                try:
+                    self.answers[key] = {"ok": True, "message": self._apply(given[key])}
+                except Refused as refused:
+                    self.answers[key]["error"] = str(refused)
 
     def _apply(self, action: Any) -> str:
         if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):
@@ -171,201 +230,71 @@ class _Round:
         if name == CLUSTER:
             text = operator_actions.apply_to_cluster(self.cluster, self.nodes, action, self.now)
         else:
-            this = self.rounds.get(name)
-            if this is None:
-                known = ", ".join(f"`{role}`" for role in self.declaration.roles)
-                raise Refused(
-                    f"role `{name}` has no version that can be used"
-                    if name in self.parts
-                    else f"unknown role `{name}`; known are {known}"
-                )
+            if name in self.parts:
+                raise Refused(f"role `{name}`: {self.parts[name].role['info']['error']}")
+            if name not in self.rounds:
+                raise Refused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
+            this = self.rounds[name]
             if not self.majority and this.role.in_minority == "keep":
                 raise Refused("this side of the partition has no majority; nothing is decided here")
             text = operator_actions.apply(this, action)
         self.changes.append(f"{name}: {text}{by}")
         return text
 
-    # One role.
+    # The roles.
 
-    def evaluate(self, name: str) -> None:
-        this = self.rounds[name]
-        if not self.majority and this.role.in_minority == "keep":
-            self.parts[name] = self._as_before(name, None)
-            return
-        jobs.forget_ended(this)
-        self._settle_version(this)
-        starts = rollout.prepare_first(this)
-        for key, daemon in this.role.daemons.items():
-            self._settle_count(this, key, daemon, starts=starts)
-        if this.state.update is not None:
-            rollout.advance(this)
-        if starts:
-            jobs.start_due(this)
-        placed = {key: self._place(this, key, daemon) for key, daemon in this.role.daemons.items()}
-        rollout.has_served(this)  # is remembered
-        here = {host for slots in this.state.place.values() for counts in slots.values() for host in counts}
-        here |= {run.host for run in this.state.runs.values()}
-        this.state.hosts = sorted({*this.state.hosts, *here})
-        part = self.parts[name] = part_of(this, placed, self.newest)
-        self._note_unplaced(name, part.role["unplaced"])
+    def evaluate(self) -> None:
+        """Each phase runs for all roles before the next, because roles linked by `with` affect each other."""
+        for name, this in self.rounds.items():
+            if not self.majority and this.role.in_minority == "keep":
+                self.parts[name] = self._as_before(name, None)
+        only_parent = self.parents[0].hash if len(self.parents) == 1 else None
+        volumes.confirm_pins(self.cluster.volumes, self.nodes, only_parent, self.document["partition"]["total"])
+        graph = {name: this.role.with_ for name, this in self.rounds.items()}
+        dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
+        for phase in (
+            jobs.forget_ended,
+            auto_update.follow_policy,
+            auto_update.follow_partners,
+            self._advance,
+            rollout.complete,
+        ):
+            self._for_each(dependencies_first, phase)
+        self._for_each(self.names, self._place)
 
-    def _settle_version(self, this: RoleRound) -> None:
-        """Updates that nobody asked for: to a newer or pinned version, or to other variables of the same one."""
-        state, policy = this.state, this.role.version
-        slot = state.slots[state.slot]
-        if state.update is not None or state.preparing_ts is not None:
-            return
-        automatic = state.auto_update[0] if state.auto_update is not None else policy == "latest"
-        goal = policy.pin if isinstance(policy, Pin) else next(iter(this.versions.newest_first), None)
-        if (automatic or isinstance(policy, Pin)) and goal in this.versions.usable and goal != state.version:
-            if goal not in state.failed:
-                this.say(f"update {state.version} -> {goal} (automatic)")
-                rollout.begin(this, str(goal), auto=True)
-            return
-        today = this.new_slot(state.version)
-        if rollout.differs(today, slot):
-            this.say(f"the declaration of {state.version} has changed")
-            rollout.begin(this, state.version, auto=True)
-        elif today != slot:
-            kept = {key: slot.daemons.get(key, setup) for key, setup in today.daemons.items()}
-            state.slots = {state.slot: Slot(version=slot.version, daemons=kept, commands=today.commands)}
+    def _for_each(self, names: list[str], phase: Callable[[RoleRound], None]) -> None:
+        for name in names:
+            if name not in self.parts:
+                with self.isolated(name):
+                    phase(self.rounds[name])
 
-    def _settle_count(self, this: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
-        override = this.state.overrides.get(key, Override(count=None, ts=0))
-        by = f"set by {override.by or 'an operator'}"
-        stopped = not starts or (not self.majority and this.role.in_minority == "stop")
-        match daemon.instances:
-            case PerNode(per_node=count):
-                count = 0 if stopped else count if override.count is None else override.count
-                hosts = [node.host for node in self.nodes.values() if self._belongs_to(daemon, node)]
-                this.hosts[key] = dict.fromkeys(hosts, count)
-                this.why[key] = by if override.count is not None else f"{count} on each node"
-            case Scaled(autoscale=rules):
-                state = this.state.scaling.get(key, Scaling(count=max(rules.min, 0)))
-                load = this.load(f"{key}.scale")
-                trouble = this.troubles.get(f"{this.name}.{key}.scale")
-                if override.count is not None:  # `auto` goes on from here: nothing that serves is taken away at once
-                    state = Scaling(count=min(max(override.count, rules.min), rules.max))
-                elif not stopped:
-                    state = scale(rules, state, load, self.now, complete=trouble is None)
-                    if (at := next_step_at(rules, state)) is not None:
-                        self.wake(at)
-                    if state.count != this.state.scaling.get(key, state).count:
-                        this.say(f"{key}: load {load:g} asks for {state.count}")
-                this.state.scaling = {**this.state.scaling, key: state}
-                this.wanted[key] = 0 if stopped else state.count if override.count is None else override.count
-                told = "no answer" if load is None else f"{load:g} / {rules.target:g}"
-                this.why[key] = by if override.count is not None else f"load {told}{f'; {trouble}' if trouble else ''}"
-            case int(count):
-                this.wanted[key] = 0 if stopped else count if override.count is None else override.count
-                this.why[key] = by if override.count is not None else "declared"
-        if stopped:
-            this.why[key] = this.waits_for or "no majority here"
-
-    def _belongs_to(self, daemon: Daemon, node: Node) -> bool:
-        """Nodes of a `per-node` daemon. One that is being left keeps it until everything else is gone."""
-        if node.state == "dead" or node.mode == "maintenance":
-            return False
-        if node.reported and node.unmet(daemon.placement.require) is not None:
-            return False
-        return node.mode == "active" or (node.host in self._busy() and not node.leaves_at_once)
-
-    def _busy(self) -> set[str]:
-        """Host names with instances that are counted in the cluster, as the round before left it."""
-        return {
-            host
-            for this in self.rounds.values()
-            for key, slots in this.state.place.items()
-            if key in this.role.daemons and not isinstance(this.role.daemons[key].instances, PerNode)
-            for counts in slots.values()
-            for host in counts
-        }
-
-    # Placement.
-
-    def _place(self, this: RoleRound, key: str, daemon: Daemon) -> Placed:
-        state = this.state
-        before = state.place.get(key, {})
-        kept = {slot: this.placed(key, slot, in_maintenance=True) for slot in before}
-        if key in this.hosts:
-            wanted_on = rollout.counts_on_nodes(this, key)
-            request = self._request(this, key, daemon, {slot: sum(one.values()) for slot, one in wanted_on.items()})
-            placed = place_on(request, wanted_on, before, self.nodes, self.room)
+    def _advance(self, this: RoleRound) -> None:
+        undeployed = [name for name in this.role.with_ if name not in self.rounds]
+        if undeployed and this.state.preparing_ts is not None:
+            this.waits_for = f"the first version of {undeployed[0]}"
         else:
-            this.wanted[key] = max(0, this.wanted[key] - sum(sum(one.values()) for one in kept.values()))
-            request = self._request(this, key, daemon, rollout.counts(this, key))
-            moving = {slot: this.placed(key, slot) for slot in before}
-            placed = self._place_counted(this, key, request, moving)
-        for slot, counts in kept.items():
-            for host, count in counts.items():
-                placed.slots.setdefault(slot, {})[host] = count
-        if daemon.ports:
-            self.ports.give(this, key, daemon, placed)
-        slots = {slot: dict(sorted(counts.items())) for slot, counts in sorted(placed.slots.items()) if counts}
-        state.place = {
-            **{name: one for name, one in state.place.items() if name != key},
-            **({key: slots} if slots else {}),
-        }
-        state.place = dict(sorted(state.place.items()))
-        return placed
+            rollout.prepare_first(this)
+        self.allocator.count(this)
+        if this.state.update is not None:
+            declared = this.role
+            rollout.advance(this)
+            if this.role is not declared:  # rolled back: the old release's counts apply again
+                self.allocator.count(this)
 
-    def _place_counted(self, this: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
-        """Nodes that are being left are emptied at the pace of updates: what is on them counts as the old side."""
-        slot = this.state.slot
-        leaving = {host: n for host, n in before.get(slot, {}).items() if self.nodes[host].mode == "drain"} if (
-            this.state.update is None and slot in before
-        ) else {}  # fmt: skip
-        leaving = {host: count for host, count in leaving.items() if not self.nodes[host].leaves_at_once}
-        if not leaving:
-            return place(request, before, self.nodes, self.room, self.budget)
-        settings, wanted = this.role.update, request.wanted[slot]
-        staying = {host: count for host, count in before[slot].items() if host not in leaving}
-        grows, shrinks = rollout.pace(
-            wanted,
-            sum(staying.values()),
-            sum(leaving.values()),
-            wanted,
-            this.ready(key, slot, staying, since=this.state.version_ts),
-            surge=(settings.max_surge or settings.batch).of(wanted),
-            unavailable=settings.max_unavailable.of(wanted),
-        )
-        kept: Counts = {}
-        for host, count in sorted(leaving.items()):
-            kept[host] = min(count, shrinks - sum(kept.values()))
-            self.room.take(host, request.needs[slot], kept[host])
-        placed = place(replace(request, wanted={slot: grows}), {slot: staying}, self.nodes, self.room, self.budget)
-        placed.slots[slot] |= {host: count for host, count in kept.items() if count}
-        return placed
-
-    def _request(self, this: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
-        setups = {slot: this.state.slots[slot].daemons.get(key) for slot in wanted}
-        return Request(
-            role=this.name,
-            daemon=key,
-            rules=daemon.placement,
-            sandbox=this.sandbox,
-            wanted=wanted,
-            images={slot: setup.image if setup is not None else "" for slot, setup in setups.items()},
-            needs={
-                slot: amounts(setup.cpu, setup.memory) if setup is not None else {} for slot, setup in setups.items()
-            },
-            most=self.ports.room(this, key, daemon) if daemon.ports else {},
-            avoid=self._avoided(this.name, key),
-        )
-
-    def _avoided(self, role: str, key: str) -> dict[str, str]:
-        """Host name -> the daemon there that must not share a node with this one, whichever of the two says so."""
-        found: dict[str, str] = {}
-        mine = {role, f"{role}/{key}"}
-        rules = self.declaration.roles[role].daemons[key].placement.not_with
-        for other, this in self.rounds.items():
-            for name, slots in this.state.place.items():
-                if (other, name) == (role, key) or name not in this.role.daemons:
-                    continue
-                theirs = this.role.daemons[name].placement.not_with
-                if {other, f"{other}/{name}"} & set(rules) or mine & set(theirs):
-                    found |= {host: f"{other}/{name}" for counts in slots.values() for host in counts}
-        return found
+    def _place(self, this: RoleRound) -> None:
+        state = this.state
+        volumes.pin_volumes(this, self.cluster.volumes, self.allocator.room, majority=self.majority)
+        if state.preparing_ts is None:
+            jobs.start_due(this)
+        placed = self.allocator.place(this)
+        slots.has_served(this)  # records it
+        used = {host for by_slot in state.place.values() for counts in by_slot.values() for host in counts}
+        state.hosts = sorted({*state.hosts, *used, *(run.host for run in state.runs.values())})
+        part = self.parts[this.name] = part_of(this, placed, self.newest)
+        self._note_unplaced(this.name, part.role["unplaced"])
+        for key, why in part.role.get("missing_daemons", {}).items():
+            if found_at(self.newest, "roles", this.name, "missing_daemons", key) != why:
+                this.say(f"daemon `{key}` is declared, but {why}")
 
     # Output.
 
@@ -379,10 +308,13 @@ class _Round:
         """The newest parent's part of the role, unchanged."""
         newest = next((parent for parent in self.parents if parent.state(name) is not None), None)
         data: Mapping[str, Any] = newest.data if newest is not None else {}
-        part = dict((data.get("roles") or {}).get(name) or {"template": self.declaration.roles[name].template})
+        part = dict(
+            (data.get("roles") or {}).get(name) or {"template": self.declaration.roles.get(name, Role()).template}
+        )
         if error is not None:
             part["info"] = {**(part.get("info") or {}), "error": error}
-            self.changes.append(f"{name}: frozen, {error}")
+            if found_at(self.newest, "roles", name, "info", "error") != error:
+                self.changes.append(f"{name}: frozen, {error}")
         nodes = {
             host: value["roles"][name]
             for host, value in (data.get("nodes") or {}).items()
@@ -398,6 +330,10 @@ class _Round:
             **role.vars, "template": role.template, "sandbox": this.sandbox, "version": None, "versions": [],
             "unplaced": {}, "info": {"title": role.title or this.name, "error": why},
         }  # fmt: skip
+        if this.from_release:
+            part["declared_by"] = "release"
+        if role.with_:
+            part["with"] = list(role.with_)
         if this.versions.bad:
             part["bad_versions"] = dict(this.versions.bad)
         return Part(part, {}, None)
@@ -411,7 +347,7 @@ class _Round:
                     nodes[host]["roles"][name] = there
             if part.images and part.role.get("sandbox"):
                 images[part.role["sandbox"]] |= set(part.images)
-        busy = self._busy()
+        busy = self.allocator.busy_hosts()
         operator_actions.end_modes(self.cluster, busy, self.now, lambda text: self.changes.append(f"{CLUSTER}: {text}"))
         for mode in self.cluster.modes.values():
             if mode.until_ts is not None:
@@ -428,7 +364,7 @@ class _Round:
             "roles": {name: part.role for name, part in sorted(self.parts.items())},
             "nodes": nodes,
             "state": state,
-            "query_metrics": self._queries(),
+            "query_metrics": dict(sorted(query for part in self.parts.values() for query in part.queries.items())),
             "images": {sandbox: sorted(names) for sandbox, names in sorted(images.items())},
             "jobs": self._jobs(),
         }
@@ -445,15 +381,6 @@ class _Round:
                 found[host] = resting
                 self.wake(min(resting.values()) + RESTS_MS)
         return found
-
-    def _queries(self) -> dict[str, str]:
-        found: dict[str, str] = {}
-        for name, this in self.rounds.items():
-            for key, daemon in this.role.daemons.items():
-                if isinstance(daemon.instances, Scaled):
-                    found[f"{name}.{key}.scale"] = daemon.instances.autoscale.metric
-            found |= rollout.health_query(this)
-        return dict(sorted(found.items()))
 
     def _jobs(self) -> dict[str, list[dict[str, Any]]]:
         found: dict[str, list[dict[str, Any]]] = {}

@@ -41,6 +41,8 @@ class Setup(_Fixed, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     cpu: float | None = None
     memory: int | None = None
+    volumes: list[str] = []
+    exposed_ports: list[str] = []
 
 
 class Slot(_Fixed, frozen=True, kw_only=True):
@@ -49,6 +51,8 @@ class Slot(_Fixed, frozen=True, kw_only=True):
     version: str
     daemons: dict[str, Setup] = {}
     commands: dict[str, Setup] = {}
+    suffixes: dict[str, str] = {}  # daemon -> suffix of its lithos entry, where that is not the slot's name
+    declaration: dict[str, Any] | None = None  # the release's `role:`, if that declares the role
 
 
 class Update(_State, kw_only=True):
@@ -71,6 +75,15 @@ class Update(_State, kw_only=True):
     paused_ts: int | None = None
     reason: str | None = None  # of turning back or pausing
     auto: bool = False
+    rollback: bool = False  # it leads to the previous version, at an operator's request
+
+    @property
+    def growing(self) -> str:
+        return self.source if self.backward else self.target
+
+    @property
+    def shrinking(self) -> str:
+        return self.target if self.backward else self.source
 
 
 class Failure(_Fixed, frozen=True, kw_only=True):
@@ -79,6 +92,7 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     ts: int
     reason: str
     entries: list[str] = []  # of lithos: a command, or the daemons of that side
+    manual: bool = False  # an operator rolled it back
 
 
 class Override(_Fixed, frozen=True, kw_only=True):
@@ -120,7 +134,12 @@ class RoleState(_State, kw_only=True):
     version_ts: int
     slot: str = "a"
     slots: dict[str, Slot]
-    previous: str | None = None
+    previous: str | None = None  # the version that served before this one
+    earlier: list[str] = []  # those that served before `previous`, oldest first
+    unproven: bool = False  # this version was installed without an update and has not come up yet
+    retired_ts: int | None = None  # when the last slot was dropped; the next update reuses its entry names
+    rejected_setups: dict[str, Setup] = {}  # a change of the declaration that was rolled back
+    pin: str | None = None  # as last seen in the declaration
     served: bool = False  # whether an instance was ever ready: then there is something to go back to
     update: Update | None = None
     preparing_ts: int | None = None  # the first version waits for its first commands; when they were tried last
@@ -147,6 +166,16 @@ class Mode(_Fixed, frozen=True, kw_only=True):
     drained: bool = False
 
 
+class VolumePin(_Fixed, frozen=True, kw_only=True):
+    """The node of a named volume."""
+
+    host: str
+    ts: int
+    confirmed: bool = False  # a majority has stored the choice, or the volume exists
+    stored_by: list[str] = []  # until then: the nodes that have
+    exists: bool = False  # the node has reported it
+
+
 class ClusterState(_State, kw_only=True):
     """What is remembered of the cluster as a whole."""
 
@@ -155,6 +184,7 @@ class ClusterState(_State, kw_only=True):
     died: dict[str, int] = {}  # host name -> when it was found dead
     moved_ts: int = 0  # when instances of many dead nodes were placed anew last
     released: dict[str, dict[str, int]] = {}  # host name -> port -> when it became free
+    volumes: dict[str, VolumePin] = {}  # by `SANDBOX/NAME`; a pin outlives its role, as the data does
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,4 +332,5 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         died=_latest(state.died for state in states),
         moved_ts=max((state.moved_ts for state in states), default=0),
         released=released,
+        volumes=_best((state.volumes for state in states), lambda one: (one.confirmed, one.ts, one.exists, one.host)),
     )

@@ -1,0 +1,184 @@
+"""How many instances each daemon of a role should have, and handing those counts to `placement.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from manor.verwalter.scheduler.roles import pacing, rollout, volumes
+from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
+from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
+from manor.verwalter.scheduler.roles.nodes import Node, amounts
+from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, Room, place, place_on
+from manor.verwalter.scheduler.roles.ports import PortBook
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import (
+    Override,
+    Scaling,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Allocator:
+    """The resources that all roles compete for in one round."""
+
+    rounds: Mapping[str, RoleRound]
+    nodes: Mapping[str, Node]
+    room: Room
+    budget: Budget
+    ports: PortBook
+    majority: bool
+
+    def count(self, this: RoleRound) -> None:
+        """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
+        this.wanted, this.hosts = {}, {}
+        starting = this.role.daemons.keys() if this.state.preparing_ts is None else rollout.needed_first(this)
+        for key, daemon in this.role.daemons.items():
+            self._settle_count(this, key, daemon, starts=key in starting)
+
+    def place(self, this: RoleRound) -> dict[str, Placed]:
+        state, daemons = this.state, this.role.daemons
+        state.place = {key: slots for key, slots in state.place.items() if key in daemons}
+        state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
+        return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
+
+    def _settle_count(self, this: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
+        override = this.state.overrides.get(key, Override(count=None, ts=0))
+        by = f"set by {override.by or 'an operator'}"
+        stopped = not starts or (not self.majority and this.role.in_minority == "stop")
+        match daemon.instances:
+            case PerNode(per_node=count):
+                count = 0 if stopped else count if override.count is None else override.count
+                hosts = [node.host for node in self.nodes.values() if self._belongs_to(daemon, node)]
+                this.hosts[key] = dict.fromkeys(hosts, count)
+                this.why[key] = by if override.count is not None else f"{count} on each node"
+            case Scaled(autoscale=rules):
+                state = this.state.scaling.get(key, Scaling(count=max(rules.min, 0)))
+                load = this.load(f"{key}.scale")
+                trouble = this.troubles.get(f"{this.name}.{key}.scale")
+                if override.count is not None:  # `auto` goes on from here: nothing that serves is taken away at once
+                    state = Scaling(count=min(max(override.count, rules.min), rules.max))
+                elif not stopped:
+                    state = scale(rules, state, load, this.now, complete=trouble is None)
+                    if (at := next_step_at(rules, state)) is not None:
+                        this.wake(at)
+                    if state.count != this.state.scaling.get(key, state).count:
+                        this.say(f"{key}: load {load:g} asks for {state.count}")
+                this.state.scaling = {**this.state.scaling, key: state}
+                this.wanted[key] = 0 if stopped else state.count if override.count is None else override.count
+                told = "no answer" if load is None else f"{load:g} / {rules.target:g}"
+                this.why[key] = by if override.count is not None else f"load {told}{f'; {trouble}' if trouble else ''}"
+            case int(count):
+                this.wanted[key] = 0 if stopped else count if override.count is None else override.count
+                this.why[key] = by if override.count is not None else "declared"
+        if stopped:
+            this.why[key] = this.waits_for or "no majority here"
+
+    def _belongs_to(self, daemon: Daemon, node: Node) -> bool:
+        """Nodes of a `per-node` daemon. One that is being left keeps it until everything else is gone."""
+        if node.state == "dead" or node.mode == "maintenance":
+            return False
+        if node.reported and node.unmet(daemon.placement.require) is not None:
+            return False
+        return node.mode == "active" or (node.host in self.busy_hosts() and not node.leaves_at_once)
+
+    def busy_hosts(self) -> set[str]:
+        """Host names with instances that are counted in the cluster, as the round before left it."""
+        return {
+            host
+            for this in self.rounds.values()
+            for key, slots in this.state.place.items()
+            if key in this.role.daemons and not isinstance(this.role.daemons[key].instances, PerNode)
+            for counts in slots.values()
+            for host in counts
+        }
+
+    def _place(self, this: RoleRound, key: str, daemon: Daemon) -> Placed:
+        state = this.state
+        before = state.place.get(key, {})
+        kept = {slot: this.placed(key, slot, in_maintenance=True) for slot in before}
+        if key in this.hosts:
+            wanted_on = pacing.counts_on_nodes(this, key)
+            request = self._request(this, key, daemon, {slot: sum(one.values()) for slot, one in wanted_on.items()})
+            placed = place_on(request, wanted_on, before, self.nodes, self.room)
+        else:
+            this.wanted[key] = max(0, this.wanted[key] - sum(sum(one.values()) for one in kept.values()))
+            request = self._request(this, key, daemon, pacing.counts(this, key))
+            moving = {slot: this.placed(key, slot) for slot in before}
+            placed = self._place_counted(this, key, request, moving)
+        for slot, counts in kept.items():
+            for host, count in counts.items():
+                placed.slots.setdefault(slot, {})[host] = count
+        if daemon.ports:
+            self.ports.give(this, key, daemon, placed)
+        slots = {slot: dict(sorted(counts.items())) for slot, counts in sorted(placed.slots.items()) if counts}
+        state.place = {
+            **{name: one for name, one in state.place.items() if name != key},
+            **({key: slots} if slots else {}),
+        }
+        state.place = dict(sorted(state.place.items()))
+        return placed
+
+    def _place_counted(self, this: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
+        """Nodes that are being left are emptied at the pace of updates: what is on them counts as the old side."""
+        slot = this.state.slot
+        leaving = {
+            host: count
+            for host, count in before.get(slot, {}).items()
+            if host in self.nodes and self.nodes[host].mode == "drain" and not self.nodes[host].leaves_at_once
+        }
+        if not leaving or this.state.update is not None or request.locations[slot] is not None:
+            return place(request, before, self.nodes, self.room, self.budget)
+        settings, wanted = this.role.update, request.wanted[slot]
+        staying = {host: count for host, count in before[slot].items() if host not in leaving}
+        grows, shrinks = pacing.pace(
+            wanted,
+            sum(staying.values()),
+            sum(leaving.values()),
+            wanted,
+            this.ready(key, slot, staying, since=this.state.version_ts),
+            surge=(settings.max_surge or settings.batch).of(wanted),
+            unavailable=settings.max_unavailable.of(wanted),
+        )
+        kept: Counts = {}
+        for host, count in sorted(leaving.items()):
+            kept[host] = min(count, shrinks - sum(kept.values()))
+            self.room.take(host, request.needs[slot], kept[host])
+        placed = place(replace(request, wanted={slot: grows}), {slot: staying}, self.nodes, self.room, self.budget)
+        placed.slots[slot] |= {host: count for host, count in kept.items() if count}
+        return placed
+
+    def _request(self, this: RoleRound, key: str, daemon: Daemon, wanted: Mapping[str, int]) -> Request:
+        setups = {slot: this.state.slots[slot].daemons.get(key) for slot in wanted}
+        return Request(
+            role=this.name,
+            daemon=key,
+            rules=daemon.placement,
+            sandbox=this.sandbox,
+            wanted=wanted,
+            images={slot: setup.image if setup is not None else "" for slot, setup in setups.items()},
+            needs={
+                slot: amounts(setup.cpu, setup.memory) if setup is not None else {} for slot, setup in setups.items()
+            },
+            most=self.ports.room(this, key, daemon) if daemon.ports else {},
+            avoid=self._avoided(this.name, key),
+            locations={slot: volumes.locate(this, setup) for slot, setup in setups.items()},
+            outgoing=this.state.update.shrinking if this.from_release and this.state.update is not None else None,
+            in_place=pacing.stops_first(this, key),
+        )
+
+    def _avoided(self, role: str, key: str) -> dict[str, str]:
+        """Host name -> the daemon there that must not share a node with this one, whichever of the two says so."""
+        found: dict[str, str] = {}
+        mine = {role, f"{role}/{key}"}
+        rules = self.rounds[role].role.daemons[key].placement.not_with
+        for other, this in self.rounds.items():
+            for name, slots in this.state.place.items():
+                if (other, name) == (role, key) or name not in this.role.daemons:
+                    continue
+                theirs = this.role.daemons[name].placement.not_with
+                if this.from_release and other != role:  # a release's rules do not bind other roles
+                    theirs = ()
+                if {other, f"{other}/{name}"} & set(rules) or mine & set(theirs):
+                    found |= {host: f"{other}/{name}" for counts in slots.values() for host in counts}
+        return found

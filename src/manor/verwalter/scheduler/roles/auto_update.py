@@ -1,0 +1,91 @@
+"""Updates that start by themselves: `version: latest`, a pin, a changed declaration, and roles linked by `with`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from manor.verwalter.scheduler.roles import jobs, slots
+from manor.verwalter.scheduler.roles.declaration import Pin
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Slot
+
+
+def follow_policy(this: RoleRound) -> None:
+    """Start an update to the newest or pinned version, or to a changed declaration of the current one."""
+    state, policy = this.state, this.role.version
+    pin = policy.pin if isinstance(policy, Pin) else None
+    if pin is not None and state.pin not in (None, pin):  # pinning a version anew asks for it, rolled back or not
+        state.failed.pop(pin, None)
+    state.pin = pin
+    goal = None if slots.is_manual(this) else pin or next(iter(this.versions.newest_first), None)
+    if goal is not None and goal in this.versions.usable and goal != state.version and goal not in state.failed:
+        _begin_when_idle(this, goal, "automatic", auto=True)
+    elif state.update is None:
+        _follow_declaration(this)
+
+
+def _follow_declaration(this: RoleRound) -> None:
+    state = this.state
+    slot, declared = state.slots[state.slot], this.new_slot(state.version)
+    if not differs(declared, slot):
+        state.rejected_setups = {}
+    elif declared.daemons != state.rejected_setups:
+        if not _is_migrating(this):
+            this.say(f"the declaration of {state.version} has changed")
+            slots.begin(this, state.version, auto=True)
+        return
+    daemons = {key: slot.daemons.get(key, setup) for key, setup in declared.daemons.items()}
+    state.slots = {state.slot: msgspec.structs.replace(declared, daemons=daemons, suffixes=slot.suffixes)}
+
+
+def differs(now: Slot, before: Slot) -> bool:
+    """Whether instances would be started with something else today. Daemons that are new or gone do not count."""
+    common = now.daemons.keys() & before.daemons.keys()
+    return any(now.daemons[name] != before.daemons[name] for name in common)
+
+
+def follow_partners(this: RoleRound) -> None:
+    """Join a partner's update if this role has a release of the same version."""
+    for partner in this.partners:
+        update, version = partner.state.update, partner.incoming_version
+        if update is not None and version is not None and will_join(this, partner):
+            _begin_when_idle(this, version, f"with {partner.name}", auto=update.auto)
+
+
+def will_join(this: RoleRound, partner: RoleRound) -> bool:
+    """Whether the role has yet to start the update that its partner is running."""
+    update, version = partner.state.update, partner.incoming_version
+    if update is None or version is None or update.rollback or isinstance(this.role.version, Pin):
+        return False
+    if version not in this.versions.usable or version == this.state.version or this.incoming_version is not None:
+        return False
+    failure = this.state.failed.get(version)
+    return update.switched_ts is None and (failure is None or failure.ts < update.started_ts)
+
+
+def _begin_when_idle(this: RoleRound, version: str, why: str, *, auto: bool) -> None:
+    state = this.state
+    if state.update is not None and state.update.backward and slots.is_lost(this):
+        slots.finish(this, state.update.source)  # the old version does not come up either
+    if state.update is None and not _is_migrating(this):
+        this.say(f"update {state.version} -> {version} ({why})")
+        state.failed.pop(version, None)
+        slots.begin(this, version, auto=auto)
+
+
+def _is_migrating(this: RoleRound) -> bool:
+    run = this.state.preparing_run
+    return run is not None and jobs.outcome(this, run) is None
+
+
+def link_partners(roles: Mapping[str, RoleRound]) -> None:
+    """Give each role all others that it is connected to by `with`, in either direction."""
+    groups = {name: {name} for name in roles}
+    for name, this in roles.items():
+        for other in roles.keys() & this.role.with_:
+            group = groups[name] | groups[other]
+            groups |= dict.fromkeys(group, group)
+    for name, this in roles.items():
+        this.partners = [roles[other] for other in sorted(groups[name] - {name})]

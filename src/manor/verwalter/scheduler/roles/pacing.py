@@ -1,0 +1,100 @@
+"""Update order and pace: how many old and new instances of a daemon may run at this moment of an update."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+
+from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
+
+
+class Order(Enum):
+    START_FIRST = "start a batch of new instances, then stop as many old ones"
+    STOP_FIRST = "stop a batch of old instances, then start as many new ones"
+    STOP_ALL_FIRST = "never run two versions at the same time"
+    SIDE_BY_SIDE = "blue-green: run both sets in full"
+
+
+def update_order(this: RoleRound, daemon: str) -> Order:
+    declared, strategy = this.role.daemons[daemon].update_order, this.role.update.strategy
+    has_volume = any(slot.daemons[daemon].volumes for slot in this.state.slots.values() if daemon in slot.daemons)
+    if declared == "start-first" or (declared is None and not has_volume and strategy != "restart"):
+        return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
+    shares_volume = has_volume and daemon not in this.hosts
+    return Order.STOP_ALL_FIRST if shares_volume or strategy == "restart" else Order.STOP_FIRST
+
+
+def stops_first(this: RoleRound, daemon: str) -> bool:
+    return update_order(this, daemon) in (Order.STOP_FIRST, Order.STOP_ALL_FIRST)
+
+
+def pace(
+    wanted: int, growing: int, shrinking: int, goal: int, ready: int, *, surge: int, unavailable: int
+) -> tuple[int, int]:
+    """The next counts of the growing and the shrinking side, never fewer than `wanted - unavailable` serving.
+
+    Wanted 10, goal 2, surge 1: 1 + 10, (one is ready) 2 + 9, (two are ready) 2 + 8.
+    """
+    unavailable = max(unavailable, 1 if surge == 0 else 0)  # otherwise nothing could ever move
+    shrinking = max(0, wanted - goal, min(shrinking, wanted - unavailable - ready))
+    # What grows never loses instances to arithmetic, as when an update is rolled back half-way.
+    return max(min(goal, wanted + surge - shrinking), min(growing, wanted), 0), shrinking
+
+
+def counts(this: RoleRound, daemon: str) -> dict[str, int]:
+    """Slot -> instances of a daemon with a cluster-wide count, the growing slot last."""
+    update, wanted = this.state.update, this.wanted[daemon]
+    goal = 0 if update is None else min(update.goals.get(daemon, 0), wanted)
+    return _split(this, daemon, wanted, goal, {slot: this.placed(daemon, slot) for slot in "ab"}, None)
+
+
+def counts_on_nodes(this: RoleRound, daemon: str) -> dict[str, dict[str, int]]:
+    """Slot -> host name -> instances of a `per-node` daemon. It is updated node by node, in the order of names."""
+    update, placed = this.state.update, {slot: this.placed(daemon, slot) for slot in "ab"}
+    nodes_begun = 0 if update is None else update.goals.get(daemon, 0)
+    old = other_slot(this.state.slot) if update is None else update.shrinking
+    blocked = (
+        update_order(this, daemon) is Order.STOP_ALL_FIRST
+        and not this.is_unchanged(daemon)
+        and bool(placed[old] or this.lingering(daemon, old))
+    )
+    result: dict[str, dict[str, int]] = {}
+    for number, (host, wanted) in enumerate(sorted(this.hosts[daemon].items())):
+        here = {slot: {host: placed[slot].get(host, 0)} for slot in placed}
+        for slot, count in _split(this, daemon, wanted, wanted if number < nodes_begun else 0, here, host).items():
+            result.setdefault(slot, {})[host] = min(count, here[slot][host]) if blocked and slot != old else count
+    return result
+
+
+def _split(
+    this: RoleRound, daemon: str, wanted: int, goal: int, placed: Mapping[str, Mapping[str, int]], host: str | None
+) -> dict[str, int]:
+    """Divide `wanted` instances between the slots, on one host or in the whole cluster."""
+    state, update, settings = this.state, this.state.update, this.role.update
+    if this.is_unchanged(daemon):
+        return {state.slot: wanted}
+    growing = state.slot if update is None else update.growing
+    shrinking = other_slot(growing)
+    grown, left = sum(placed[growing].values()), sum(placed[shrinking].values())
+    if update is None or update.switched_ts is not None:
+        goal = wanted
+    if stops_first(this, daemon):
+        if goal and update_order(this, daemon) is Order.STOP_ALL_FIRST:
+            goal = wanted
+        grows, shrinks = min(grown, wanted), wanted - goal
+        if grows < goal and left <= shrinks and this.lingering(daemon, shrinking, host) <= shrinks:
+            grows = goal
+    elif update is None:
+        grows, shrinks = wanted, 0
+    elif update_order(this, daemon) is Order.SIDE_BY_SIDE:
+        grows, shrinks = (wanted, 0) if update.backward else (goal, wanted)
+    elif any(daemon not in slot.daemons for slot in state.slots.values()):
+        grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
+    else:
+        ready = this.ready(daemon, growing, placed[growing], since=update.goal_ts)
+        surge, unavailable = (settings.max_surge or settings.batch).of(wanted), settings.max_unavailable.of(wanted)
+        grows, shrinks = pace(wanted, grown, left, goal, ready, surge=surge, unavailable=unavailable)
+    if update is not None and update.backward:  # a failed version never grows again, even if more are wanted now
+        shrinks = min(shrinks, left)
+    both = {shrinking: shrinks, growing: grows}
+    return {slot: n if daemon in state.slots[slot].daemons else 0 for slot, n in both.items() if slot in state.slots}

@@ -1,0 +1,70 @@
+"""Roles declared by their releases: the `role:` section of `runtime/ROLE/VERSION.yaml`.
+
+It has the schema of a role in `roles.yaml`. Anyone who may deploy can write it, so it may not reach beyond the role:
+no template (templates run commands as root), no other sandbox, no other role.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from manor.config.dialect import VERWALTER
+from manor.config.errors import ConfigError
+from manor.config.loader import load
+from manor.verwalter.scheduler.roles.declaration import Command, Daemon, Pin, Role
+from manor.verwalter.scheduler.versions import Version, Versions
+
+
+def declared_role(declaration: Any, daemons: Iterable[str], commands: Iterable[str]) -> Role:
+    """Parse a `role:` section. Daemons and commands that it does not mention get the defaults. Raises ConfigError."""
+    role = _parse(json.dumps(declaration, sort_keys=True, ensure_ascii=False))
+    return msgspec.structs.replace(
+        role,
+        daemons=dict.fromkeys(sorted(daemons), Daemon()) | role.daemons,
+        commands=dict.fromkeys(sorted(commands), Command()) | role.commands,
+    )
+
+
+@functools.lru_cache(maxsize=1024)  # most releases of a role declare the same
+def _parse(text: str) -> Role:
+    return load(text.encode(), "role", Role, VERWALTER).value
+
+
+def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[str, ...], str]]:
+    """What a release may not declare, and names that it does not contain, by option path."""
+    for field in ("template", "sandbox", "runtime", "vars", "with_"):
+        if getattr(role, field) != getattr(Role(), field):
+            option = field.rstrip("_")
+            yield (option,), f"a release may not set `{option}`; an administrator can declare the role in roles.yaml"
+    if isinstance(role.version, Pin):
+        yield ("version",), "a release may not pin a version; write `manual` or `latest`"
+    for kind in ("daemons", "commands"):
+        contained = getattr(release, kind)
+        for name in sorted(getattr(role, kind).keys() - contained.keys()):
+            yield (kind, name), f"the release has no `{name}`; its {kind} are: {', '.join(contained) or 'none'}"
+
+
+def declaring_versions(versions: Versions) -> Versions:
+    """The same versions, with those that lack a valid `role:` section marked as bad."""
+    found = Versions(bad=dict(versions.bad))
+    for name, release in versions.usable.items():
+        if problem := _problem(release):
+            found.bad[name] = problem
+        else:
+            found.usable[name] = release
+    return found
+
+
+def _problem(release: Version) -> str | None:
+    if not isinstance(release.role, dict):
+        return "it has no `role:` mapping, and roles.yaml does not declare the role"
+    try:
+        role = declared_role(release.role, (), ())
+    except ConfigError as error:
+        return f"role: {error.problems[0].text}"
+    return next((f"role: {text}" for _, text in declaration_problems(role, release)), None)

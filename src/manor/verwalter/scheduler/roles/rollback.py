@@ -1,0 +1,87 @@
+"""Rollback: undoing an update that is under way, and returning to the version that served before.
+
+A version that was rolled back is recorded in `failed`, so neither `version: latest` nor a pin starts it again. Roles
+linked by `with` roll back together. The history of versions is kept by `slots.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manor.verwalter.scheduler.roles import slots
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Failure
+
+
+def rollback_target(this: RoleRound) -> str | None:
+    """The version that a rollback would lead to now."""
+    state, update = this.state, this.state.update
+    if update is not None and not update.rollback:
+        return state.slots[update.source].version
+    if update is not None and update.switched_ts is None:
+        return state.slots[update.growing].version
+    broken = {version for version, failure in state.failed.items() if not failure.manual}
+    return next(
+        (one for one in reversed(slots.history(this)) if one in this.versions.usable and one not in broken), None
+    )
+
+
+def roll_back(this: RoleRound) -> None:
+    """An operator's rollback. Repeating it while it is under way changes nothing."""
+    update = this.state.update
+    if update is not None and not (update.rollback and update.switched_ts is not None):
+        if not update.backward and not update.rollback:
+            revert_update(this, None)
+        return
+    for role in [this, *(one for one in this.partners if one.state.version == this.state.version)]:
+        if role.state.update is not None and role.state.update.switched_ts is not None:
+            slots.finish(role, role.state.update.target)
+        if role.state.update is None and (version := rollback_target(role)) is not None:
+            _return_to(role, version)
+
+
+def _return_to(this: RoleRound, version: str) -> None:
+    slots.begin(this, version)
+    if (update := this.state.update) is not None:
+        # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
+        update.rollback, update.step = True, len(this.role.steps)
+
+
+def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
+    """Roll back or pause, as `on-failure` says. `entries`: whose logs explain it, if not the new instances'."""
+    update = this.state.update
+    assert update is not None
+    if this.role.update.on_failure == "pause":
+        update.paused_ts, update.reason = this.now, why
+        this.say(f"update paused: {why}")
+    else:
+        revert_update(this, why, entries or this.failing_entries(update.target))
+
+
+def revert_update(this: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
+    """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it."""
+    version = this.incoming_version
+    _revert(this, why, entries)
+    for partner in this.partners if version is not None else ():
+        theirs = partner.incoming_version
+        if theirs is not None and (theirs == version or theirs != partner.state.version):
+            _revert(partner, None if why is None else f"{this.name} failed: {why}", ())
+
+
+def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
+    state, update = this.state, this.state.update
+    assert update is not None
+    source, target = state.slots[update.source], state.slots[update.target]
+    if source.version == target.version:
+        state.rejected_setups = target.daemons
+    elif why is not None or not update.rollback:
+        reason = why or "rolled back by an operator"
+        slots.reject(this, target.version, Failure(ts=this.now, reason=reason, entries=list(entries), manual=not why))
+    if update.switched_ts is not None:  # blue-green: the old instances still run
+        slots.finish(this, update.source)
+        return
+    update.backward, update.paused_ts, update.reason = True, None, why
+    update.goals, update.goal_ts, update.run, update.hold_ts = {}, this.now, None, None
+    this.complete, this.waits_for = False, None
+    this.refresh_role()
+    this.say(f"rolling back to {source.version}{f': {why}' if why else ''}")

@@ -1,0 +1,161 @@
+"""A role's two slots, `a` and `b`: starting and finishing an update, and the history of versions that have served.
+
+An update fills the free slot with the new version and ends by dropping one of the two. lithos entries are named
+`DAEMON-a` or `DAEMON-b`. A daemon whose image and config did not change keeps its entry name in the new slot, so
+lithos sees no change and does not restart it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from manor.verwalter.scheduler.roles.declaration import Pin
+from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
+from manor.verwalter.scheduler.roles.state import Failure, Update
+from manor.verwalter.scheduler.versions import version_key
+
+HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
+
+
+def begin(this: RoleRound, version: str, *, auto: bool = False, restart: bool = False) -> None:
+    """Start an update to a version, possibly the current one. With `restart`, unchanged daemons are replaced too."""
+    state, target = this.state, other_slot(this.state.slot)
+    served = has_served(this, any_age=True)  # a script may deploy again within `min-age`
+    state.place = {
+        daemon: {state.slot: slots[state.slot]} for daemon, slots in state.place.items() if state.slot in slots
+    }
+    if not served:  # nothing to protect, and an entry that lithos refuses would block the new ones too
+        replace(this, target, version, auto=auto, restart=restart)
+        state.preparing_ts, state.preparing, state.preparing_run, state.preparing_tries = 0, 0, None, 0
+        return
+    _fill(this, target, version, restart=restart)
+    state.update = Update(
+        id=f"{this.now}-{version}",
+        source=state.slot,
+        target=target,
+        started_ts=this.now,
+        step_ts=this.now,
+        goal_ts=this.now,
+        auto=auto,
+    )
+    this.refresh_role()
+
+
+def replace(this: RoleRound, slot: str, version: str, *, auto: bool = False, restart: bool = False) -> None:
+    """Switch to a version at once, without an update."""
+    state = this.state
+    if slot not in state.slots or state.slots[slot].version != version:
+        _fill(this, slot, version, restart=restart)
+    unproven = state.unproven or version != state.version
+    activate(this, slot, auto=auto)
+    state.unproven, state.version_ts = unproven, this.now
+    _drop_other(this)
+
+
+def finish(this: RoleRound, slot: str) -> None:
+    """End the update on its target slot, or on its source after a rollback."""
+    state, update = this.state, this.state.update
+    assert update is not None
+    source, target = (state.slots[one].version for one in (update.source, update.target))
+    activate(this, slot, auto=update.auto)
+    if slot == update.target:
+        state.version_ts, state.rejected_setups = this.now, {}
+        this.say(f"updated {source} -> {target}" if source != target else f"all instances of {target} are new")
+    else:
+        this.say(f"back on {source}")
+    _drop_other(this)
+
+
+def activate(this: RoleRound, slot: str, *, auto: bool) -> None:
+    """Make a slot's version the current one. Instances of unchanged daemons move to it, in the books only."""
+    state = this.state
+    for daemon in filter(this.is_unchanged, state.slots[slot].daemons):
+        if state.slot in state.place.get(daemon, {}):
+            state.place[daemon] = {slot: state.place[daemon][state.slot]}
+        if state.slot in state.ports.get(daemon, {}):
+            state.ports[daemon] = {slot: state.ports[daemon][state.slot]}
+    state.slot = slot
+    if state.slots[slot].version != state.version:
+        _record(this, state.slots[slot].version, auto=auto)
+
+
+def _fill(this: RoleRound, slot: str, version: str, *, restart: bool) -> None:
+    state = this.state
+    old, new = state.slots[state.slot], this.new_slot(version)
+    # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
+    restart = restart or any(node.outdated for node in this.nodes.values())
+    before, after = this.role_of(old).daemons, this.role_of(new).daemons
+    suffixes = {}
+    for name in sorted(old.daemons.keys() & new.daemons.keys() & after.keys()):
+        same = old.daemons[name] == new.daemons[name] and before[name].placement == after[name].placement
+        suffix = this.suffix(name, state.slot)
+        suffixes[name] = suffix if same and not restart else other_slot(suffix)
+    suffixes = {name: suffix for name, suffix in suffixes.items() if suffix != slot}
+    state.slots = {state.slot: old, slot: msgspec.structs.replace(new, suffixes=suffixes)}
+
+
+def _drop_other(this: RoleRound) -> None:
+    state = this.state
+    state.update, state.slots, state.retired_ts = None, {state.slot: state.slots[state.slot]}, this.now
+    this.waits_for = None
+    this.refresh_role()
+
+
+# Which versions have served.
+
+
+def history(this: RoleRound) -> list[str]:
+    """The versions that served before the current one and were not rolled back, oldest first."""
+    return [*this.state.earlier, this.state.previous] if this.state.previous is not None else []
+
+
+def _record(this: RoleRound, version: str, *, auto: bool) -> None:
+    """The history is a stack: a new version pushes the current one, and a return to an older one pops down to it."""
+    state, stack = this.state, history(this)
+    is_downgrade = version in stack or (not is_manual(this) and version_key(version) < version_key(state.version))
+    if is_downgrade and not auto and state.version not in state.failed:  # or `latest` and `pin` would bring it back
+        reject(this, state.version, Failure(ts=this.now, reason="rolled back by an operator", manual=True))
+    if version in stack:
+        del stack[stack.index(version) :]
+    elif not state.unproven and state.version not in state.failed:
+        stack.append(state.version)
+    state.earlier, state.previous = stack[-HISTORY_MAX:-1], stack[-1] if stack else None
+    state.version, state.version_ts, state.unproven = version, this.now, False
+    state.failed.pop(version, None)
+
+
+def reject(this: RoleRound, version: str, failure: Failure) -> None:
+    """Keep automatic updates away from a version until an operator starts it again."""
+    known = {name: one for name, one in this.state.failed.items() if name in this.versions.usable}
+    this.state.failed = known | {version: failure}
+
+
+def is_manual(this: RoleRound) -> bool:
+    """Whether only operators change the role's version."""
+    policy, override = this.role.version, this.state.auto_update
+    return not isinstance(policy, Pin) and not (override[0] if override is not None else policy == "latest")
+
+
+def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
+    """Whether an instance of the role was ever ready, if it has any. Also records that in the state."""
+    state = this.state
+    if state.preparing_ts is not None:  # only what the first migrations need is running
+        return False
+    if state.unproven or not state.served:
+        placed = {daemon: this.placed(daemon, state.slot) for daemon in this.role.daemons}
+        ready = [this.ready(daemon, state.slot, hosts, any_age=any_age) for daemon, hosts in placed.items() if hosts]
+        state.served = state.served or not placed or any(ready)
+        if not placed or (ready and all(ready)):
+            state.unproven = False
+    return state.served
+
+
+def is_lost(this: RoleRound) -> bool:
+    """Whether no instance of some daemon serves, old or new: the version before may never have come up."""
+    for daemon in this.role.daemons:
+        placed = {slot: this.placed(daemon, slot) for slot in this.state.slots}
+        if any(placed.values()) and not any(this.ready(daemon, slot, hosts) for slot, hosts in placed.items()):
+            return True
+    return False

@@ -1,0 +1,71 @@
+"""The health check of an update: a PromQL query about the new instances, and its verdict.
+
+Entry names are reused by every second release, and metrics are labelled by entry. So range selectors on `$new` are
+shortened until they no longer reach back to the previous owner of the name: a release is judged by its own instances.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from manor.config.units import parse_duration
+from manor.verwalter.scheduler.roles.role import RoleRound
+
+FAILURES_MAX: Final = 3.0
+FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
+RETIRED_WITHIN_MS: Final = 3_000  # until the last failure of a dropped entry has been sampled
+WINDOW_MS_MIN: Final = 4_000  # two of cantal's samples
+_NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?:[0-9]+(?:ms|[smhdw]))+)")
+
+
+def health_query(this: RoleRound) -> dict[str, str]:
+    """The query to evaluate during an update, by its name; empty if there is none, or none yet."""
+    update, health = this.state.update, this.role.update.health
+    if update is None or this.sandbox is None:
+        return {}
+    text = _own_samples_only(this, health.metric if health is not None else FAILURES.format(sandbox=this.sandbox))
+    if text is None:
+        return {}
+    for word, slot in (("$new", update.target), ("$old", update.source)):
+        by_suffix: dict[str, list[str]] = {}
+        for daemon in this.changed_daemons(slot):
+            by_suffix.setdefault(this.suffix(daemon, slot), []).append(daemon)
+        patterns = (f"({'|'.join(names)})-{suffix}(-[0-9]+)?" for suffix, names in by_suffix.items())
+        text = text.replace(word, "|".join(patterns) or "-")
+    return {f"{this.name}.health": text}
+
+
+def _own_samples_only(this: RoleRound, query: str) -> str | None:
+    if this.state.retired_ts is None or _NEW_RANGE.search(query) is None:
+        return query
+    own_ms = this.now - this.state.retired_ts - RETIRED_WITHIN_MS
+    if own_ms < WINDOW_MS_MIN:
+        this.wake(this.now - own_ms + WINDOW_MS_MIN)
+        return None
+    window_s = 1 << (own_ms // 1000).bit_length() - 1  # in powers of two: each new query is a new schedule
+
+    def shorten(found: re.Match[str]) -> str:
+        return found[0] if parse_duration(found["window"]) * 1000 <= own_ms else f"{found['selector']}{window_s}s"
+
+    return _NEW_RANGE.sub(shorten, query)
+
+
+def why_unhealthy(this: RoleRound) -> str | None:
+    """Why the new instances fail the health check; None if they pass, or there is no result."""
+    health, value = this.role.update.health, this.load("health")
+    most = health.max if health is not None else FAILURES_MAX
+    if value is not None and value > most and health_query(this):
+        return f"{value:g} failures, at most {most:g} are allowed"
+    return None
+
+
+def awaits_health(this: RoleRound) -> bool:
+    """Whether the role's own health query cannot be evaluated now; the update then waits. Rollbacks never do."""
+    update = this.state.update
+    if this.role.update.health is None or this.sandbox is None or update is None or update.backward or update.rollback:
+        return False
+    error = this.troubles.get(f"{this.name}.health") if health_query(this) else "the previous update has just ended"
+    if error is not None:
+        this.waits_for = f"the health query: {error}"
+    return error is not None

@@ -1,0 +1,161 @@
+"""Named volumes: pin each to one node, and with it the daemons and commands that mount it.
+
+lithos creates a volume wherever it is told to run its user, so this module is what prevents a second, empty copy. A
+node that reports the volume has it. Otherwise a node is chosen, and nothing starts until a majority has stored that
+choice: any later leader of a majority then knows it. A pin moves only to a node that has the data. Volumes of
+`per-node` daemons exist on each node and are not pinned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from manor.verwalter.scheduler.roles.declaration import PerNode
+from manor.verwalter.scheduler.roles.nodes import Node, amounts
+from manor.verwalter.scheduler.roles.placement import Location, Room, tie_value
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Setup, VolumePin
+
+CONFIRM_EVERY_MS: Final = 500
+
+
+def locate(this: RoleRound, setup: Setup | None) -> Location | None:
+    """Where a daemon or command must run because of its volumes; None if it may run anywhere."""
+    names = sorted(set(setup.volumes) - _per_node_volumes(this)) if setup is not None and setup.volumes else []
+    if not names:
+        return None
+    hosts = {}
+    for name in names:
+        pin = this.pins.get(f"{this.sandbox}/{name}")
+        if pin is None or not pin.confirmed:
+            why = this.unpinned.get(name, "waiting for a majority of the nodes to store the choice")
+            return Location(None, f"volume `{name}` has no node yet: {why}")
+        node = this.nodes.get(pin.host)
+        if node is None or _is_lost(this, name, pin):
+            return Location(None, f"volume `{name}` was on {pin.host} and is gone; restore its directory on any node")
+        if node.state == "dead":
+            remedy = "wait for it, or forget the node and restore the volume's directory on another"
+            return Location(None, f"volume `{name}` is on {pin.host}, which is dead; {remedy}")
+        hosts[name] = pin.host
+    where = ", ".join(f"volume `{name}` is on {host}" for name, host in hosts.items())
+    if len(set(hosts.values())) > 1:
+        return Location(None, f"{where}; move them to one node")
+    return Location(hosts[names[0]], where)
+
+
+def pinned_hosts(this: RoleRound) -> dict[str, str]:
+    """Volume -> node, for the volumes that the role uses."""
+    pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in _groups(this) for name in group}
+    return {name: pin.host for name, pin in pins.items() if pin is not None and pin.confirmed}
+
+
+def confirm_pins(pins: dict[str, VolumePin], nodes: Mapping[str, Node], parent_hash: str | None, total: int) -> None:
+    """Count the nodes that have stored the parent schedule, and so its pins. `total`: members of the cluster."""
+    for key, pin in list(pins.items()):
+        if pin.confirmed:
+            continue
+        stored_by = {
+            *pin.stored_by,
+            *(host for host, node in nodes.items() if parent_hash and node.schedule == parent_hash),
+        }
+        confirmed = 2 * len(stored_by) > total
+        pins[key] = msgspec.structs.replace(pin, confirmed=confirmed, stored_by=[] if confirmed else sorted(stored_by))
+
+
+def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: Room, *, majority: bool) -> None:
+    """Record where the role's volumes are reported, and choose a node for new ones."""
+    for group in _groups(this):
+        keys = {name: f"{this.sandbox}/{name}" for name in group}
+        for name, key in keys.items():
+            _follow_reports(this, pins, name, key)
+        known = [pins[key] for key in keys.values() if key in pins]
+        new = [name for name in group if keys[name] not in pins]
+        if new and not this.unpinned.keys() & group:
+            host, why = _choose(this, group, known, room) if majority else (None, "this partition has no majority")
+            for name in new:
+                if host is None:
+                    this.unpinned[name] = why
+                else:
+                    pins[keys[name]] = VolumePin(host=host, ts=this.now)
+                    this.say(f"volume {name} will be on {host}")
+        if any(key in pins and not pins[key].confirmed for key in keys.values()):
+            this.wake(this.now + CONFIRM_EVERY_MS)
+
+
+def _follow_reports(this: RoleRound, pins: dict[str, VolumePin], name: str, key: str) -> None:
+    holders, pin = [host for host, node in this.nodes.items() if name in (_reported(this, node) or ())], pins.get(key)
+    if pin is not None and pin.host in holders:
+        pins[key] = VolumePin(host=pin.host, ts=pin.ts, confirmed=True, exists=True)
+    elif pin is None or not pin.confirmed or pin.host not in this.nodes or _is_lost(this, name, pin):
+        if len(holders) == 1:
+            pins[key] = VolumePin(host=holders[0], ts=this.now, confirmed=True, exists=True)
+            this.say(f"volume {name} is on {holders[0]}")
+        elif holders:
+            this.unpinned[name] = f"it exists on {' and '.join(holders)}; move the stale copies away"
+
+
+def _choose(this: RoleRound, group: Sequence[str], known: Sequence[VolumePin], room: Room) -> tuple[str | None, str]:
+    """The node for new volumes, or why there is none: with their siblings, else where the most disk is free."""
+    if silent := [
+        host for host, node in this.nodes.items() if node.state in ("alive", "suspect") and not node.reported
+    ]:
+        return None, f"{silent[0]} has not reported its volumes"
+    if known:
+        return known[0].host, ""
+    users = {name: setup for name, setup in _setups(this) if set(setup.volumes) & set(group)}
+    require = [
+        rule for name in users if name in this.role.daemons for rule in this.role.daemons[name].placement.require
+    ]
+    need = amounts(sum(one.cpu or 0 for one in users.values()), sum(one.memory or 0 for one in users.values()))
+    running = {host for name in users for counts in this.state.place.get(name, {}).values() for host in counts}
+    suitable = [
+        node
+        for node in this.nodes.values()
+        if (node.state, node.mode) == ("alive", "active")
+        and node.unmet(require) is None
+        and room.lacks(node.host, need) is None
+        and all(node.has_image(this.sandbox, setup.image) for setup in users.values())
+    ]
+    if not suitable:
+        return None, f"no active node has the image, labels and resources for {', '.join(users)}"
+
+    def rank(node: Node) -> tuple[bool, int, int]:
+        free_gib = node.sandboxes.get(this.sandbox or "", {}).get("free_gib", 0)
+        return node.host in running, free_gib, tie_value(this.name, group[0], node.host)
+
+    return max(suitable, key=rank).host, ""
+
+
+def _groups(this: RoleRound) -> list[list[str]]:
+    """The role's volumes, grouped by having to share a node."""
+    groups: list[set[str]] = []
+    per_node = _per_node_volumes(this)
+    for _, setup in _setups(this):
+        if names := set(setup.volumes) - per_node:
+            merged = names.union(*(group for group in groups if group & names))
+            groups = [*(group for group in groups if not group & names), merged]
+    return sorted(map(sorted, groups))
+
+
+def _setups(this: RoleRound) -> Iterator[tuple[str, Setup]]:
+    for _, slot in sorted(this.state.slots.items()):
+        yield from sorted(slot.commands.items())
+        yield from sorted(slot.daemons.items())
+
+
+def _per_node_volumes(this: RoleRound) -> set[str]:
+    per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
+    return {volume for name, setup in _setups(this) if name in per_node for volume in setup.volumes}
+
+
+def _reported(this: RoleRound, node: Node) -> Sequence[str] | None:
+    return node.sandboxes.get(this.sandbox or "", {}).get("volumes")
+
+
+def _is_lost(this: RoleRound, name: str, pin: VolumePin) -> bool:
+    """Whether the node no longer has a volume that it had, as after a reinstall."""
+    reported = _reported(this, this.nodes[pin.host])
+    return pin.exists and reported is not None and name not in reported

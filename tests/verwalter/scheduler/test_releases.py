@@ -1,0 +1,194 @@
+"""Roles declared by releases: partial restarts, migrations after their dependencies, and pinned volumes."""
+
+import pytest
+
+from manor.verwalter.scheduler.simulation import NewVersion
+from tests.verwalter.scheduler.simulated_cluster import (
+    after,
+    answer_to,
+    edit_input,
+    images,
+    made_up,
+    role,
+    running,
+    settle,
+    site,
+    total,
+)
+
+DECLARATION = {
+    "update": {"up-timeout": "20s"},
+    "daemons": {"web": {"instances": 3}, "db": {"volumes": ["data"], "listen": [5432]}},
+    "commands": {"migrate": {"before-deploy": True, "after": ["db"]}},
+}
+
+
+def deploy(play, version, declaration=DECLARATION, **daemons):
+    daemons = {"web": "web.1", "db": "db.1"} | daemons
+    play.runtime.setdefault("site", {})[version] = {
+        "daemons": {name: {"image": image} for name, image in daemons.items() if image},
+        "commands": {"migrate": {"image": daemons["web"]}},
+        "role": declaration,
+    }
+    if version != "v1":
+        return answer_to(play, role="site", action="start_update", version=version)
+    return None
+
+
+@pytest.fixture
+def disks():
+    """Host -> its named volumes."""
+    return {"n1": set(), "n2": set(), "n3": set()}
+
+
+@pytest.fixture
+def play(disks):
+    play = made_up("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
+    play._versions["broken"] = NewVersion(role="site", name="", like="", broken=True)
+
+    def report_volumes(document):
+        assert len(database(play)) <= 1, "two databases on one volume"
+        for host, _ in database(play):
+            disks[host].add("data")
+        for host, node in document["nodes"].items():
+            for sandbox in node["report"]["sandboxes"].values():
+                sandbox.update(volumes=sorted(disks[host]), free_gib=90 if host == "n2" else 10)
+
+    edit_input(play, report_volumes)
+    deploy(play, "v1")
+    return play
+
+
+def database(play):
+    return {key: one for key, one in running(play).items() if "/db-" in key[1]}
+
+
+def migrations(play):
+    return sorted(at for machine in play.machines.values() for at in machine.jobs.values())
+
+
+def test_a_first_deploy_starts_the_database_then_migrates_then_starts_the_rest(play):
+    last = settle(play)
+    (db,), (migrated,) = database(play).values(), migrations(play)
+    assert db.ready_at < migrated < min(one.since for one in running(play).values() if one is not db)
+    assert last.ready == {"site/db": 1, "site/web": 3}
+    assert role(last)["volumes"] == {"data": "n2"}
+    assert role(last)["services"] == {"db": {"listen": ["5432/tcp"], "aliases": []}}
+
+
+def test_a_dependency_that_a_release_adds_starts_before_its_migration(play):
+    deploy(play, "v1", {}, db=None)
+    settle(play)
+    deploy(play, "v2", web="web.2")
+    settle(play)
+    (db,), (migrated,) = database(play).values(), migrations(play)
+    assert db.ready_at < migrated < min(one.since for one in running(play).values() if one is not db)
+
+
+@pytest.mark.parametrize("strategy", ["rolling", "restart", "blue-green"])
+def test_only_changed_daemons_restart(play, strategy):
+    declaration = DECLARATION | {"update": {"strategy": strategy, "up-timeout": "20s", "keep-old": "5s"}}
+    settle(play)
+    before = database(play)
+    for version, web in (("v2", "web.2"), ("v3", "broken"), ("v4", "web.4"), ("v5", "web.5")):
+        deploy(play, version, declaration, web=web)
+        settle(play)
+        assert database(play) == before
+    webs = {key: one for key, one in running(play).items() if key not in before}
+    deploy(play, "v6", declaration, web="web.5", db="db.2")
+    settle(play)
+    assert images(play) == {"web.5", "db.2"} and all(running(play)[key] is one for key, one in webs.items())
+    began = play.now
+    play.act(role="site", action="restart")
+    settle(play)
+    assert all(one.since > began for one in running(play).values())
+
+
+def test_while_a_node_is_outdated_entries_are_named_after_their_slot(play):
+    edit_input(play, lambda document: document["nodes"]["n3"]["report"].update(state_format=1))
+    settle(play)
+    deploy(play, "v2", web="web.2")
+    assert total(settle(play), "-b") == 4
+
+
+def test_a_rollback_restores_daemons_and_counts(play):
+    settle(play)
+    deploy(play, "v2", {"daemons": {"web": {"instances": 1}}}, db=None, cache="cache.1")
+    assert settle(play).ready == {"site/cache": 1, "site/web": 1}
+    play.act(role="site", action="rollback")
+    assert settle(play).ready == {"site/db": 1, "site/web": 3}
+
+
+def test_a_release_that_cannot_be_placed_evicts_nothing(play):
+    settle(play)
+    before = running(play)
+    web = {"instances": 3, "placement": {"require": ["gpu"]}}
+    deploy(play, "v2", DECLARATION | {"daemons": DECLARATION["daemons"] | {"web": web}})
+    assert role(after(play, 0.2))["unplaced_reasons"] == {"web": "n1, n2, n3: require gpu"}
+    assert role(settle(play))["version"] == "v1" and running(play) == before
+
+
+@pytest.mark.parametrize(
+    ("declaration", "error"),
+    [
+        ({"template": "balancer/v1"}, "may not set `template`"),
+        ({"sandbox": None}, "may not set `sandbox`"),
+        ({"with": ["other"]}, "may not set `with`"),
+        ({"daemons": {"wbe": {}}}, "the release has no `wbe`"),
+        ({"daemon": {}}, "`daemons`"),
+        (None, "no `role:` mapping"),
+    ],
+)
+def test_a_bad_declaration_makes_only_its_version_unusable(play, declaration, error):
+    settle(play)
+    assert error in deploy(play, "v2", declaration)["error"]
+    assert role(settle(play))["version"] == "v1"
+
+
+def test_roles_yaml_wins_and_the_setting_is_respected(play):
+    assert play._run(play._input() | {"roles_from_releases": False}, False).schedule["roles"] == {}
+    play._run = made_up(site(5))._run
+    assert settle(play).ready == {"site/web": 5}
+
+
+def test_a_leader_without_the_release_files_keeps_the_role(play):
+    settle(play)
+    before = running(play)
+    edit_input(play, lambda document: document.update(runtime={}))
+    after(play, 1)
+    assert running(play) == before
+
+
+def test_nothing_starts_on_a_new_volume_before_a_majority_knows_its_node(play):
+    behind = {"n1", "n3"}
+    edit_input(play, lambda document: [document["nodes"][host]["report"].update(schedule="old") for host in behind])
+    after(play, 0.1)
+    assert not database(play)
+    behind.remove("n1")
+    after(play, 0.1)
+    assert database(play)
+
+
+def test_a_daemon_waits_for_the_dead_node_of_its_volume(play, disks):
+    settle(play)
+    play.machines["n2"].off_since = play.now
+    play.machines["n2"].instances.clear()
+    assert role(after(play, 2))["unplaced_reasons"]["db"].startswith("volume `data` is on n2, which is dead")
+    play.machines["n2"].off_since = None
+    settle(play)
+    play.act(role="_cluster", action="drain_node", node="n2")
+    play.round()
+    deploy(play, "v2", db="db.2")
+    assert role(settle(play))["version"] == "v2"
+    assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}
+
+
+def test_a_pin_follows_the_data_and_never_an_empty_disk(play, disks):
+    disks["n3"].add("data")
+    assert role(settle(play))["volumes"] == {"data": "n3"}
+    play.machines["n3"].instances.clear()
+    disks["n3"].clear()
+    assert "was on n3 and is gone" in role(after(play, 1))["unplaced_reasons"]["db"]
+    assert not any(disks.values())
+    disks["n1"].add("data")
+    assert role(settle(play))["volumes"] == {"data": "n1"}
