@@ -1,4 +1,4 @@
-"""The programs a benchmark starts, ours and the peers', and their end."""
+"""Start and stop the processes of a benchmark."""
 
 from __future__ import annotations
 

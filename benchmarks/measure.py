@@ -1,4 +1,4 @@
-"""How a benchmark measures, and how it says what it measured."""
+"""Timing, interleaved runs and result rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What all tests share."""
+"""Shared pytest configuration: mutual exclusion of tests, and their distribution over workers."""
 
 from __future__ import annotations
 

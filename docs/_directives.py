@@ -1,12 +1,12 @@
-"""What the reference takes from the code: `help` is what a command prints, `options` the fields and defaults of a file.
+"""Sphinx directives for the reference: `help` shows a command's help, `options` a config struct's fields.
 
     ```{options} manor.lithos.formats.master_config:MasterConfig
     sandboxes-dir, processes-dir: beside this file
     syslog-facility = off: none but `master.log`
     ```
 
-A row names options that belong together, and says what the declaration cannot: a meaning, or a word for no default. An
-option that no row names, or that does not exist, is an error, so the table has what the program reads.
+A row names related options and describes them; `= TEXT` replaces the default taken from the struct. A missing or
+unknown option is an error, so the table always matches the code.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Options(SphinxDirective):
     def run(self) -> list[nodes.Node]:
         module, _, name = self.arguments[0].partition(":")
         options = dict(declared(getattr(importlib.import_module(module), name)))
-        table, named = ["| option | default | |", "|---|---|---|"], set()
+        table, named = ["| Option | Default | Description |", "|---|---|---|"], set()
         for line in self.content:
             head, _, text = line.partition(": ")
             names, _, words = head.rstrip(":").partition(" = ")
@@ -69,7 +69,7 @@ class Options(SphinxDirective):
             table.append(f"| {', '.join(f'`{option}`' for option in names.split(', '))} | {shown} | {text} |")
         told = [option for option in options if any(f"{option}.".startswith(f"{one}.") for one in named)]
         if missing := [one for one in options if not any(f"{other}.".startswith(f"{one}.") for other in told)]:
-            raise self.error(f"{name}: no row tells about {', '.join(missing)}")
+            raise self.error(f"{name}: no row describes {', '.join(missing)}")
         place = nodes.container()
         self.state.nested_parse(StringList(table, self.arguments[0]), self.content_offset, place)
         return place.children
