@@ -11,7 +11,7 @@ demo: deb docs/_build/index.html setup
 	.venv/bin/manor demo $(ARGS)
 
 deb: web
-	@.venv/bin/python packaging/build_deb.py
+	@.venv/bin/manor package
 
 test:
 	@scripts/setup demo test
@@ -27,6 +27,7 @@ simulate: venv
 lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
+	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/container/init.c
 	.venv/bin/mypy
 	.venv/bin/lint-imports
 	@scripts/node npm run --silent check --prefix web

@@ -1,7 +1,4 @@
-"""The umbrella command `manor`: what concerns more than one tool. A subcommand is one file, imported when it is called.
-
-What belongs to one tool stays in that tool's commands.
-"""
+"""The `manor` command: tasks that involve more than one tool. Each subcommand is a module, imported on demand."""
 
 from __future__ import annotations
 
@@ -12,16 +9,17 @@ from typing import Final
 
 USAGE: Final = 2
 
-SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> function of argv, what it does
-    "setup": ("manor.cli.setup:main", "make machines into nodes of a cluster"),
+SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, summary
+    "setup": ("manor.cli.setup:main", "install, upgrade and configure the nodes of a cluster"),
     "deploy": ("manor.cli.deploy:main", "build, deliver and roll out what changed"),
-    "status": ("manor.cli.status:main", "the cluster on one screen"),
-    "logs": ("manor.cli.logs:logs", "what the processes of a role wrote, from all nodes"),
+    "status": ("manor.cli.status:main", "show problems, nodes and roles"),
+    "logs": ("manor.cli.logs:logs", "show a role's logs from all nodes"),
     "run": ("manor.cli.run:run", "run a command of a role's image"),
-    "pages": ("manor.cli.pages:pages", "a link to the cluster's pages that signs in"),
-    "push": ("manor.cli.push:main", "deliver an image by hand"),
-    "doctor": ("manor.cli.doctor:main", "what is missing or wrong, here or on other machines"),
-    "demo": ("manor.demo.main:main", "a whole cluster on this machine, to play with"),
+    "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),
+    "push": ("manor.cli.push:main", "upload an image to the nodes"),
+    "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
+    "demo": ("manor.demo.main:main", "run a demo cluster on this machine"),
+    "package": ("manor.cli.build_package:main", "build the Debian package for nodes"),
 }
 
 
@@ -45,7 +43,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def verwalter_ctl() -> int:
-    """`verwalter-ctl`, with the clusters that are kept here: a tool does not know of them."""
+    """Entry point of `verwalter-ctl`, which adds access to the clusters that `manor setup` has saved."""
     from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
     from manor.verwalter.ctl import main
@@ -55,11 +53,11 @@ def verwalter_ctl() -> int:
 
 def _help() -> str:
     lines = [f"  {name:<8} {what}" for name, (_module, what) in SUBCOMMANDS.items()]
-    return "\n".join(["usage: manor SUBCOMMAND [OPTIONS]", "", *lines, "", "`manor SUBCOMMAND --help` says more."])
+    return "\n".join(["usage: manor SUBCOMMAND [OPTIONS]", "", *lines, "", "Run `manor SUBCOMMAND --help` for details."])
 
 
 def cantal() -> int:
-    """`cantal`, with the clusters that are kept here: a tool does not know of them."""
+    """Entry point of `cantal`, which adds access to the clusters that `manor setup` has saved."""
     from manor.cantal.command import main
     from manor.cli.clusters import CANTAL_PORT
     from manor.cli.default_cluster import default_cluster

@@ -1,19 +1,26 @@
-"""Manual pages and completions, made from what each command says of itself by `--help`."""
+"""Generate man pages and shell completions from the `--help` of each command."""
 
 from __future__ import annotations
 
+import contextlib
+import gzip
+import io
+import json
 import os
 import re
 import subprocess
+import sys
+import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
-from pathlib import Path
+from pkgutil import resolve_name
 from typing import Final
+
+from manor.packaging import sources
+from manor.packaging.targets import BuildFailed
 
 OPTION: Final = re.compile(r"(?<![\w-])(--[a-z][a-z-]+)")
 SUBCOMMAND: Final = re.compile(r"(?m)^ {2,4}([a-z][a-z_-]+)(?:, [a-z]+)? {2,}\S")
-HELP_TIMEOUT_S: Final = 60
+WITH_SUBCOMMANDS: Final = ("manor", "verwalter-ctl", "cantal")
 SHELLS: Final = {
     "bash": "usr/share/bash-completion/completions/{name}",
     "zsh": "usr/share/zsh/vendor-completions/_{name}",
@@ -21,49 +28,55 @@ SHELLS: Final = {
 }
 
 
-def write(root: Path, commands: Path, names: Sequence[str]) -> None:
-    """Everything below `root`, for the programs in a directory."""
-    with ThreadPoolExecutor() as pool:
-        helps = dict(zip(names, pool.map(lambda name: help_of(commands / name), names), strict=True))
-        words = {name: SUBCOMMAND.findall(text) if name in ("manor", "verwalter-ctl", "cantal") else []
-                 for name, text in helps.items()}  # fmt: skip
-        pairs = [(name, word) for name, subcommands in words.items() for word in subcommands]
-        texts = dict(zip(pairs, pool.map(lambda pair: help_of(commands / pair[0], pair[1]), pairs), strict=True))
-    manuals = root / "usr/share/man/man1"
-    manuals.mkdir(parents=True)
-    for name, text in helps.items():
-        (manuals / f"{name}.1").write_text(manual(name, text))
-    for (name, word), text in texts.items():
-        (manuals / f"{name}-{word}.1").write_text(manual(f"{name}-{word}", text))
-    for shell, place in SHELLS.items():
-        for name, text in helps.items():
-            subcommands = {word: options_of(texts[name, word]) for word in words[name]}
-            file = root / place.format(name=name)
-            if not file.exists():  # some commands have a better one in `packaging/root`
-                file.parent.mkdir(parents=True, exist_ok=True)
-                file.write_text(WRITERS[shell](name, options_of(text), subcommands))
+def generate() -> dict[str, bytes]:
+    """Return the files by their path in the package. Raises BuildFailed."""
+    # One process for all commands: importing them is most of the work.
+    environment = os.environ | {"COLUMNS": "100", "TERM": "dumb", "NO_COLOR": "1"}
+    done = subprocess.run([sys.executable, "-m", __name__], capture_output=True, text=True, env=environment, cwd="/")
+    if done.returncode != 0:
+        raise BuildFailed(f"cannot generate the man pages:\n{done.stderr.strip()}")
+    day = time.strftime("%Y-%m-%d", time.gmtime(sources.commit_time()))
+    files = {}
+    for name, (text, subcommands) in json.loads(done.stdout).items():
+        pages = {name: text} | {f"{name}-{word}": page for word, page in subcommands.items()}
+        for title, page in pages.items():
+            files[f"usr/share/man/man1/{title}.1.gz"] = gzip.compress(manual(title, page, day).encode(), mtime=0)
+        options = {word: options_of(page) for word, page in subcommands.items()}
+        for shell, path in SHELLS.items():
+            files[path.format(name=name)] = WRITERS[shell](name, options_of(text), options).encode()
+    return files
 
 
-def help_of(program: Path, *words: str) -> str:
-    environment = {**os.environ, "COLUMNS": "100", "TERM": "dumb"}
-    done = subprocess.run(
-        [program, *words, "--help"], capture_output=True, text=True, env=environment, timeout=HELP_TIMEOUT_S
-    )
-    return (done.stdout or done.stderr).strip()
+def collect_help() -> dict[str, tuple[str, dict[str, str]]]:
+    """Map each command to its help and that of its subcommands."""
+    found = {}
+    for name, entry in sources.entry_points().items():
+        text = help_of(entry, name)
+        words = SUBCOMMAND.findall(text) if name in WITH_SUBCOMMANDS else []
+        found[name] = text, {word: help_of(entry, name, word) for word in words}
+    return found
+
+
+def help_of(entry: str, *words: str) -> str:
+    sys.argv = [*words, "--help"]
+    output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
+    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output), contextlib.suppress(SystemExit):
+        resolve_name(entry)()
+    output.seek(0)
+    return output.read().strip()
 
 
 def options_of(text: str) -> list[str]:
     return sorted(set(OPTION.findall(text)))
 
 
-def manual(name: str, text: str) -> str:
-    """The help text as it is, under the headings that man(7) wants."""
+def manual(name: str, text: str, day: str) -> str:
+    """Put a help text under the standard headings of man(7)."""
     usage, _, rest = text.partition("\n\n")
     described = rest.strip().splitlines()
     what = described[0].strip().rstrip(".") if described else name
     escaped = "\n".join("\\&" + line.replace("\\", "\\e").replace("-", "\\-") for line in rest.splitlines())
     synopsis = "\n".join("\\&" + line.replace("\\", "\\e").replace("-", "\\-") for line in usage.splitlines())
-    day = datetime.now(UTC).strftime("%Y-%m-%d")
     return (
         f'.TH "{name.upper()}" 1 "{day}" "manor"\n.SH NAME\n{name} \\- {what}\n'
         f".SH SYNOPSIS\n.nf\n{synopsis}\n.fi\n.SH DESCRIPTION\n.nf\n{escaped}\n.fi\n"
@@ -111,3 +124,6 @@ def fish(name: str, options: Sequence[str], subcommands: Mapping[str, Sequence[s
 
 
 WRITERS: Final = {"bash": bash, "zsh": zsh, "fish": fish}
+
+if __name__ == "__main__":
+    print(json.dumps(collect_help()))
