@@ -192,4 +192,4 @@ def test_a_cluster_is_reached_by_its_name(agents: list[Agent], tmp_path: Path, m
     assert {line.split()[0] for line in asked("shop").stdout.splitlines()} == {"NAME", "node-2", "node-3"}
     unknown = asked("shpo")
     assert unknown.returncode == 2
-    assert "no cluster `shpo` is kept here" in unknown.stderr
+    assert "unknown cluster `shpo`" in unknown.stderr

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import pwd
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -17,9 +15,8 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.cli import clusters, deploy, logs, on_node, project, setup, status, tunnel
+from manor.cli import clusters, deploy, logs, project, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
-from manor.cli.packages import Package
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import read_release
@@ -50,210 +47,14 @@ def test_a_subcommand_is_imported_only_when_it_is_called() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-# --- setup ------------------------------------------------------------------------------------------------------------
-
-GOOD = {
-    "system": "debian 12", "systemd": "yes", "architecture": "amd64", "python": "3.11.2-1+b1", "free_mib": "9000",
-    "time": "1000.5", "name": "web1", "machine_id": "a" * 32, "package": "", "half_installed": "0",
-    "address": "10.0.0.1",
-}  # fmt: skip
-
-
-PACKAGES = [Package(Path("manor_1.0_amd64.deb"), "1.0", "amd64", "3.11")]
-
-
-def facts(login: str, *, listening: str = "", **changes: str) -> setup.Facts:
-    lines = [f"{name}={value}" for name, value in {**GOOD, "name": login, "machine_id": login * 8, **changes}.items()]
-    return setup.parse_facts(login, "\n".join([*lines, *(f"listening={port}" for port in listening.split())]), 1000.0)
-
-
-def test_good_machines_have_no_problems() -> None:
-    all_ = [facts("web1"), facts("web2", listening="0016 1F90")]
-    assert [list(setup.problems_of(one, all_, PACKAGES)) for one in all_] == [[], []]
-
-
-@pytest.mark.case("manor-02")
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({"machine_id": "web1" * 8}, "has the machine id of web1, as copies have; `rm /etc/machine-id"),
-        ({"name": "web1"}, "is called web1, as web1 is; `hostnamectl hostname NAME`"),
-        ({"time": "1300.0"}, "its clock is +300 s off; let `systemd-timesyncd`"),
-        ({"listening": "589A"}, "port 22682 is taken, which cantal needs"),
-        ({"listening": "20BB"}, "port 8379 is taken, which verwalter needs"),
-        ({"system": "ubuntu 24.04"}, "runs ubuntu 24.04; Debian 12 or newer is needed"),
-        ({"system": "debian 11"}, "runs debian 11"),
-        ({"python": "3.13.5-1"}, "has Python 3.13 on amd64, the package is for Python 3.11 on amd64; `make deb`"),
-        ({"architecture": "arm64"}, "has Python 3.11 on arm64, the package is for Python 3.11 on amd64; `make deb`"),
-        ({"system": "alpine 3.19", "time": "1000.%N"}, "runs alpine 3.19"),
-        ({"systemd": "no"}, "systemd does not run there"),
-        ({"free_mib": "100"}, "100 MiB are free; at least 500 are needed"),
-        ({"address": ""}, "no IPv4 address to listen at; name its interface by --listen"),
-    ],
-)
-def test_a_machine_that_will_not_do_is_told_with_the_remedy(changes: Mapping[str, str], expected: str) -> None:
-    all_ = [facts("web1"), facts("web2", **changes)]
-    problems = [problem for one in all_ for problem in setup.problems_of(one, all_, PACKAGES)]
-    assert len(problems) == 1 and problems[0].startswith("web2: ") and expected in problems[0]
-
-
-def test_one_machine_that_will_not_do_keeps_all_as_they_are(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(setup, "find_packages", lambda _: PACKAGES)
-    found = {"web1": facts("web1"), "web2": facts("web2", system="debian 11")}
-    monkeypatch.setattr(setup, "look", lambda remote, *_: found[remote.login])
-    monkeypatch.setattr(setup, "install", lambda *_: pytest.fail("installed"))
-    monkeypatch.setattr(Cluster, "save", lambda _: pytest.fail("saved"))
-    options = setup._parser().parse_args(["web1", "web2"])
-    with pytest.raises(ManorError, match=r"web2: runs debian 11; .*\nnothing was changed"):
-        setup.setup(Cluster("c", tmp_path, ClusterFile()), options, LinesDisplay())
-
-
-def test_a_mistake_in_the_files_is_found_before_anything_is_installed(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """`--dry-run` was content, and the machines were installed first."""
-    monkeypatch.setattr(setup, "find_packages", lambda _: PACKAGES)
-    monkeypatch.setattr(setup, "look", lambda remote, *_: facts(remote.login))
-    monkeypatch.setattr(setup, "install", lambda *_: pytest.fail("installed"))
-    (tmp_path / "verwalter/scheduler/v1").mkdir(parents=True)
-    (tmp_path / "verwalter/scheduler/v1/roles.yaml").write_text("schema: 1\nroles: {site: {daemon: {}}}\n")
-    for words in (["web1"], ["web1", "--dry-run"]):
-        options = setup._parser().parse_args([*words, "--etc", str(tmp_path)])
-        with pytest.raises(ManorError, match=r"roles\.yaml:2:\d+: .*\n(.*\n)*nothing was changed"):
-            setup.setup(Cluster("c", tmp_path, ClusterFile()), options, LinesDisplay())
-
-
-def test_debian_before_its_release_has_no_number_and_is_new_enough() -> None:
-    """`testing` and `unstable`: there `$VERSION_ID` is not set."""
-    assert "${VERSION_ID:-}" in setup.LOOK
-    one = facts("web1", system="debian ")
-    assert list(setup.problems_of(one, [one], PACKAGES)) == []
-
-
-def test_a_host_stays_in_the_list_until_its_cluster_has_forgotten_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Else nobody could say it again, and the dead one counted in every majority."""
-    hosts = tuple(Host(login=name, name=name, address="") for name in ("web1", "web2"))
-    cluster = Cluster("c", tmp_path, ClusterFile(hosts=hosts))
-    remote = SimpleNamespace(run=lambda *_, **__: (_ for _ in ()).throw(clusters.RemoteFailed("web2: no answer")))
-    monkeypatch.setattr(Cluster, "remote", lambda *_: remote)
-    monkeypatch.setattr(Cluster, "any_agent", lambda *_: (_ for _ in ()).throw(NoConnection("web1 is busy")))
-    with pytest.raises(NoConnection):
-        setup.remove(cluster, "web2", LinesDisplay())
-    assert cluster.file.hosts == hosts
-    monkeypatch.setattr(Cluster, "any_agent", lambda *_: SimpleNamespace(get=lambda _: {"web1": {}}))
-    setup.remove(cluster, "web2", LinesDisplay())
-    assert cluster.file.hosts == hosts[:1]
-
-
-def test_a_node_that_has_the_package_may_listen_at_its_ports() -> None:
-    one = facts("web1", listening="589A 20BB", package="1.0")
-    assert list(setup.problems_of(one, [one], PACKAGES)) == []
-
-
-@pytest.fixture
-def etc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(on_node, "ETC", tmp_path)
-    (tmp_path / "default").mkdir()
-    for name in ("cantal", "verwalter"):
-        (tmp_path / "default" / name).write_text('# its options\nOPTIONS=""\n')
-    return tmp_path
-
-
-def wanted(**changes: Any) -> on_node.Wanted:
-    fields: dict[str, Any] = {
-        "cluster_key": "k\n", "tokens": "[]\n", "options": {"cantal": "--host 1", "verwalter": "--host 1"}, "etc": None,
-        "keys": {}, "delete": False, "check_only": False,
-    }  # fmt: skip
-    return on_node.Wanted(**{**fields, **changes})
-
-
-def test_options_are_written_once_and_what_a_person_changed_is_left_alone(etc: Path) -> None:
-    told = on_node.Told()
-    on_node.configure(wanted(), told)
-    assert sorted(told.changed) == ["default/cantal", "default/verwalter", "manor/cluster.key", "manor/tokens.yaml"]
-    assert (etc / "default/cantal").read_text() == '# its options\nOPTIONS="--host 1"\n'
-    again = on_node.Told()
-    on_node.configure(wanted(), again)
-    assert (again.changed, again.left_alone) == ([], [])
-    (etc / "default/cantal").write_text('OPTIONS="--host 9"\n')
-    other = on_node.Told()
-    on_node.configure(wanted(options={"cantal": "--host 2", "verwalter": "--host 2"}), other)
-    assert other.changed == ["default/verwalter"]
-    assert "default/cantal was changed by hand and is left alone" in other.left_alone[0]
-
-
-def test_files_below_etc_are_compared_and_deleted_only_if_asked(etc: Path) -> None:
-    (etc / "lithos/sandboxes").mkdir(parents=True)
-    (etc / "lithos/keys").mkdir()
-    for name in ("lithos/sandboxes/old.yaml", "lithos/keys/site.key"):
-        (etc / name).write_text("x")
-    files = {"lithos/sandboxes/site.yaml": (b"new", False), "verwalter/run.sh": (b"#!", True)}
-    told = on_node.Told()
-    on_node.replace_etc(wanted(etc=files), told)
-    assert told.changed == list(files)
-    assert (etc / "verwalter/run.sh").stat().st_mode & 0o777 == 0o755
-    told = on_node.Told()
-    on_node.replace_etc(wanted(etc=files, delete=True), told)
-    assert told.changed == ["lithos/sandboxes/old.yaml"]
-    assert (etc / "lithos/keys/site.key").exists()
-
-
-def test_owner_and_mode_are_set_right_also_where_the_content_is(etc: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a daemon that may not read its key stays down, and `manor setup` has nothing to change."""
-    monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_uid=os.geteuid(), pw_gid=os.getegid()))
-    on_node.configure(wanted(), on_node.Told())
-    key = etc / "manor/cluster.key"
-    key.chmod(0o644)
-    if os.geteuid() == 0:
-        os.chown(key, 12_345, 12_345)
-    told = on_node.Told()
-    on_node.configure(wanted(), told)
-    assert told.changed == ["manor/cluster.key"]
-    assert (key.stat().st_uid, key.stat().st_mode & 0o777) == (os.geteuid(), 0o600)
-    for executable in (False, True):
-        on_node.replace_etc(wanted(etc={"verwalter/run.sh": (b"#!", executable)}), told)
-    assert os.access(etc / "verwalter/run.sh", os.X_OK)
-
-
-@pytest.mark.parametrize(
-    ("changed", "expected"),
-    [
-        ([], []),
-        (["manor/cluster.key"], [["restart", "cantal", "verwalter"]]),
-        (["default/cantal", "lithos/sandboxes/a.yaml"], [["restart", "cantal"], ["reload-or-restart", "lithos"]]),
-        (["verwalter/verwalter.yaml"], [["restart", "verwalter"]]),
-        (["verwalter/scheduler/roles.yaml"], []),
-    ],
-)
-def test_only_daemons_whose_files_have_changed_are_told(
-    monkeypatch: pytest.MonkeyPatch, changed: list[str], expected: list[list[str]]
-) -> None:
-    told: list[list[str]] = []
-    monkeypatch.setattr(subprocess, "run", lambda words, **_: told.append(words[1:]))
-    monkeypatch.setattr(on_node, "having", lambda *_: set())
-    on_node.reload_daemons(changed)
-    assert told == expected
-
-
-def test_checking_new_files_changes_none(etc: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not even those that a link leads to."""
-    monkeypatch.setattr(subprocess, "run", lambda *_, **__: SimpleNamespace(returncode=0))
-    (etc / "lithos").mkdir()
-    (tmp_path / "real.yaml").write_text("old")
-    (etc / "lithos/master.yaml").symlink_to(tmp_path / "real.yaml")
-    (etc / "lithos/dangling.yaml").symlink_to("nowhere")
-    assert on_node.check(wanted(etc={"lithos/master.yaml": (b"new", False)})) == []
-    assert (tmp_path / "real.yaml").read_text() == "old"
-
-
 # --- clusters and projects --------------------------------------------------------------------------------------------
 
 
 def test_a_cluster_is_kept_for_its_owner_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    with pytest.raises(ManorError, match=r"no cluster `shop` is kept here; `manor setup HOST... --cluster shop`"):
+    with pytest.raises(
+        ManorError, match=r"unknown cluster `shop`; create it with `manor setup HOST... --cluster shop`"
+    ):
         Cluster.open("shop")
     made = Cluster.open("shop", create=True)
     made.file.hosts = (Host(login="root@a", name="a", address="10.0.0.1"),)
@@ -268,7 +69,7 @@ def test_a_cluster_is_kept_for_its_owner_only(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.parametrize("name", ["my shop", "..", "a/b", "", "é"])
 def test_a_cluster_has_a_name_that_its_daemons_take(name: str) -> None:
     """Else every machine would get the package first, and daemons that do not start."""
-    with pytest.raises(ManorError, match="is no name of a cluster"):
+    with pytest.raises(ManorError, match="invalid cluster name"):
         Cluster.open(name, create=True)
 
 

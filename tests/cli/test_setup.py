@@ -1,10 +1,10 @@
-"""`manor setup` on bare machines: refused with a remedy, the package upgraded, and taken away. The rest is typed by
-`test_tutorial.py`."""
+"""`manor setup` on fresh machines, through an awkward SSH account: refusal, installation, push, upgrade and purge."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,6 +15,7 @@ import pytest
 from manor.demo.cluster import Cluster, CommandFailed
 from manor.demo.example_site import build_package
 from manor.demo.wait import wait_until
+from manor.http.ssh import session_command
 from tests.demo.machines import machines
 
 pytestmark = [pytest.mark.system, pytest.mark.alone("cluster")]
@@ -32,24 +33,74 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+ACCOUNT = """
+useradd --create-home --password '*' --shell /usr/bin/tcsh admin
+cp -r /root/.ssh /home/admin/
+printf 'umask 077\necho -n "Welcome, name=admin"\n' > /home/admin/.cshrc
+chown -R admin: /home/admin
+chmod 700 /home/admin
+printf 'Port 22\nPort 2222\n' > /etc/ssh/sshd_config.d/ports.conf
+systemctl restart ssh
+"""
+SSH_CONFIG = """
+Host node1 jump
+    HostName {node1}
+    User root
+Host node2
+    HostName {node2}
+    User admin
+    Port 2222
+    ProxyJump jump
+Host node?
+    RequestTTY force
+    RemoteCommand tmux attach
+    PermitLocalCommand yes
+    LocalCommand echo connected
+Host *
+    IdentityFile {key}
+    UserKnownHostsFile {directory}/known_hosts
+"""
+# Accepts a host key, slowly enough for simultaneous prompts to overlap in its log.
+ASKPASS = '#!/bin/sh\necho open >> "$0.log"; sleep 0.5; echo closed >> "$0.log"; echo yes\n'
+
+
 @pytest.fixture
-def manor(cluster: Cluster, tmp_path: Path) -> Manor:
-    """The command with a configuration of its own."""
-    environment = os.environ | {"XDG_CONFIG_HOME": str(tmp_path), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
+def manor(cluster: Cluster, tmp_path: Path) -> Iterator[Manor]:
+    """Runs `manor` with unknown host keys. node2 is behind a jump host, and has a tcsh user who prints a greeting."""
+    shutil.copy("/usr/bin/tcsh", cluster.file("node2", "/usr/bin/tcsh"))
+    cluster.run("node2", "sh", "-ec", ACCOUNT)
+    addresses = {name: cluster.address(name) for name in cluster.names}
+    (tmp_path / "config").write_text(SSH_CONFIG.format(**addresses, key=cluster.directory / "key", directory=tmp_path))
+    (tmp_path / "askpass").write_text(ASKPASS)
+    (tmp_path / "askpass").chmod(0o755)
+    ssh = ["ssh", "-F", str(tmp_path / "config")]
+    environment = os.environ | {
+        "XDG_CONFIG_HOME": str(tmp_path),
+        "MANOR_SSH_COMMAND": " ".join(ssh),
+        "SSH_ASKPASS": str(tmp_path / "askpass"),
+        "SSH_ASKPASS_REQUIRE": "force",
+    }
 
     def run(*words: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run([COMMANDS / "manor", *words], env=environment, capture_output=True, text=True)
 
-    return run
+    yield run
+    for name in cluster.names:
+        subprocess.run([*session_command(ssh, name), "-O", "exit", name], capture_output=True)
 
 
 @pytest.mark.longest
 @pytest.mark.timeout(900)
 @pytest.mark.case("manor-02", "manor-09")
-def test_a_bare_machine_gets_the_package_and_gives_it_back(cluster: Cluster, manor: Manor) -> None:
+def test_install_push_upgrade_and_purge(cluster: Cluster, manor: Manor, tmp_path: Path) -> None:
     etc = ("--etc", str(ROOT / "examples/django/nodes"))
 
-    # Two machines copied with their id: refused, and neither was touched.
+    refused = manor("setup", "node1", "node2")
+    assert re.search(r"node2: sudo: .*passwordless sudo", refused.stderr), refused.stderr
+    assert (tmp_path / "askpass.log").read_text().split() == ["open", "closed"] * 2
+    cluster.run("node2", "sh", "-c", "echo 'admin ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/admin")
+
+    # Cloned machines are refused, and neither is changed.
     own_id = cluster.run("node2", "cat", "/etc/machine-id")
     cluster.run(
         "node2", "sh", "-c", "echo $0 > /etc/machine-id", cluster.run("node1", "cat", "/etc/machine-id").strip()
@@ -61,24 +112,40 @@ def test_a_bare_machine_gets_the_package_and_gives_it_back(cluster: Cluster, man
     assert not any(cluster.file(name, "/usr/lib/manor").exists() for name in cluster.names)
     cluster.run("node2", "sh", "-c", "echo $0 > /etc/machine-id", own_id.strip())
 
-    done = manor("setup", "node2", *etc)
+    done = manor("setup", "node2", *etc, "--delete")
     assert done.returncode == 0, done.stderr
     assert cluster.run("node2", "systemctl", "is-active", *UNITS).split() == ["active"] * 3
     assert cluster.run("node2", "systemctl", "is-enabled", *UNITS).split() == ["enabled"] * 3
 
-    # Who can read the cluster's key needs no token on a node, and everybody else does.
+    assert f"--host {cluster.address('node2')} " in cluster.file("node2", "/etc/default/cantal").read_text()
+    logins = cluster.run("node2", "journalctl", "-u", "ssh").count("Accepted publickey for admin")
+    sessions = cluster.run("node2", "journalctl", "-t", "sudo").count("PWD=/home/admin")
+    assert 0 < logins < sessions, "commands share a connection"
+
+    (tmp_path / "image").mkdir()
+    (tmp_path / "image/file").write_text("content")
+    wait_until(
+        "its report", lambda: '"sandboxes"' in cluster.run("node2", "verwalter-ctl", "--json", "nodes"), within_s=120
+    )
+    done = manor("push", str(tmp_path / "image"), "--sandbox", "site", "--name", "app.1")
+    assert done.returncode == 0, done.stderr
+    assert cluster.file("node2", "/var/lib/lithos/containers/site/app.1/file").read_text() == "content"
+    done = manor("logs", "site")  # through a forwarded port
+    assert done.returncode == 0, done.stderr
+
+    # On a node, only users who can read the cluster key need no token.
     assert "node2" in cluster.run("node2", "verwalter-ctl", "nodes")
     assert re.search(r"(?m)^node2 +alive", cluster.run("node2", "sh", "-c", "cd / && manor status || true"))
     with pytest.raises(CommandFailed, match="exit status 5"):
         cluster.run("node2", "setpriv", "--reuid=nobody", "--clear-groups", "env", "HOME=/", "verwalter-ctl", "nodes")
 
-    # What renders as root reads files of root's choice only: `--check DIR` would show those that DIR links to or names.
+    # sudo must not allow `--check DIR`, which would reveal any file that DIR links to.
     daemon = ("setpriv", "--reuid=verwalter", "--regid=verwalter", "--init-groups", "sudo", "-n")
     assert "verwalter-render --resident" in cluster.run("node2", *daemon, "-l")
     with pytest.raises(CommandFailed, match="password is required"):
         cluster.run("node2", *daemon, "/usr/lib/manor/bin/verwalter-render", "--check", "/tmp", "{}")
 
-    # An upgrade touches no container of lithos, and what is purged leaves nothing of the package.
+    # An upgrade keeps lithos' process, and a purge leaves nothing of the package.
     package = next((ROOT / "dist").glob("manor_*.deb"))
     inside = cluster.file("node2", "/var/tmp/manor.deb")
     inside.write_bytes(package.read_bytes())

@@ -53,7 +53,9 @@ def verwalter_ctl() -> int:
 
 def _help() -> str:
     lines = [f"  {name:<8} {what}" for name, (_module, what) in SUBCOMMANDS.items()]
-    return "\n".join(["usage: manor SUBCOMMAND [OPTIONS]", "", *lines, "", "Run `manor SUBCOMMAND --help` for details."])
+    return "\n".join(
+        ["usage: manor SUBCOMMAND [OPTIONS]", "", *lines, "", "Run `manor SUBCOMMAND --help` for details."]
+    )
 
 
 def cantal() -> int:

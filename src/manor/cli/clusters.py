@@ -1,9 +1,9 @@
-"""The clusters that this computer looks after: what `manor setup` keeps of each, and the ways to their nodes.
+"""The clusters that `manor setup` has saved on this machine, and connections to their nodes.
 
-~/.config/manor/clusters/NAME/      for its owner only
-    cluster.yaml                    hosts, and how `ssh` reaches them
-    cluster.key  tokens.yaml  token the cluster's key and tokens, and the token of this computer
-    keys/SANDBOX.key                what decrypts the secrets of a sandbox
+~/.config/manor/clusters/NAME/      readable by its owner only
+    cluster.yaml                    the hosts and the ssh command
+    cluster.key  tokens.yaml  token the cluster key, the token file of the nodes, and this machine's token
+    keys/SANDBOX.key                the age key that decrypts a sandbox's secrets
 """
 
 from __future__ import annotations
@@ -11,15 +11,17 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from manor.cli.remote import THIS_MACHINE as THIS_MACHINE
+from manor.cli.remote import Remote as Remote
+from manor.cli.remote import RemoteFailed as RemoteFailed
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.files import write_whole
@@ -30,28 +32,21 @@ from manor.verwalter.ctl.session import read_token
 
 DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
-COMMAND_TIMEOUT_S: Final = 600.0
 LED_AGAIN_WITHIN_S: Final = 60.0
 ASK_AGAIN_S: Final = 0.5
-QUICK_S: Final = 5.0  # a node that is off must not delay what the others can answer
+QUICK_S: Final = 5.0  # timeout of the first attempt, so that a dead node causes little delay
 BACK_WITHIN_S: Final = 60.0
-LAST_WORDS_MAX: Final = 300
-NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")  # as both daemons take it, and no way out of a directory
-THIS_MACHINE: Final = "this machine"  # in place of a login: no `ssh` is needed
+NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")  # valid for both daemons, and safe as a directory name
 
 
 class NoCluster(ManorError):
-    """no cluster `shop` is kept here; `manor setup HOST... --cluster shop` makes one"""
+    """No cluster of this name is saved."""
 
     exit_status = 2
 
 
-class RemoteFailed(ManorError):
-    """root@10.0.0.1: apt-get install: exit status 100: E: ..."""
-
-
 class Host(msgspec.Struct, frozen=True, kw_only=True):
-    """One machine. `login` is what `ssh` is told: an alias, HOST or USER@HOST."""
+    """One node. `login` is the ssh destination: an alias, HOST or USER@HOST."""
 
     login: str
     name: str  # its host name, which is its key in schedules
@@ -60,7 +55,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterFile(msgspec.Struct, kw_only=True):
-    """cluster.yaml"""
+    """The content of cluster.yaml."""
 
     hosts: tuple[Host, ...] = ()
     ssh: str = "ssh"
@@ -69,7 +64,7 @@ class ClusterFile(msgspec.Struct, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """One cluster as this computer knows it."""
+    """A saved cluster."""
 
     name: str
     directory: Path
@@ -77,36 +72,36 @@ class Cluster:
 
     @classmethod
     def of_host(cls, login: str) -> Cluster:
-        """Not kept here: one host of it is known, by what `ssh` calls it, or as THIS_MACHINE."""
+        """Return an unsaved cluster with one known node: an ssh destination, or THIS_MACHINE."""
         host = Host(login=login, name=login.partition("@")[2] or login, address="")
         return cls(login, Path("/nonexistent"), ClusterFile(hosts=(host,), ssh=os.environ.get(SSH_VARIABLE, "ssh")))
 
     @classmethod
     def open(cls, name: str, *, create: bool = False) -> Cluster:
         if create and not NAME.fullmatch(name):
-            raise ManorError(
-                f"`{name}` is no name of a cluster; letters, digits, `_`, `.`, `-`, at most 64, would be right"
-            )
+            raise ManorError(f"invalid cluster name `{name}`; use at most 64 letters, digits, `_`, `.` and `-`")
         directory = home() / "clusters" / name
         try:
             text = (directory / "cluster.yaml").read_bytes()
         except FileNotFoundError:
             if not create:
                 raise NoCluster(
-                    f"no cluster `{name}` is kept here; `manor setup HOST... --cluster {name}` makes one"
+                    f"unknown cluster `{name}`; create it with `manor setup HOST... --cluster {name}`"
                 ) from None
             return cls(name, directory, ClusterFile(ssh=os.environ.get(SSH_VARIABLE, "ssh")))
         try:
             return cls(name, directory, msgspec.yaml.decode(text, type=ClusterFile))
         except msgspec.MsgspecError as error:
-            raise ManorError(f"{directory / 'cluster.yaml'}:1:1: {error}; `manor setup` writes it anew") from error
+            raise ManorError(
+                f"{directory / 'cluster.yaml'}:1:1: {error}; fix it, or delete it and run `manor setup HOST...`"
+            ) from error
 
     def save(self) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_whole(self.directory / "cluster.yaml", msgspec.yaml.encode(self.file), mode=0o600, durable=True)
 
     def secret(self, name: str, make: Any) -> str:
-        """A private text of this cluster, made when it is first wanted."""
+        """Return a secret file's text, creating it with `make()` on first use."""
         path = self.directory / name
         if not path.exists():
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -115,7 +110,7 @@ class Cluster:
 
     @property
     def token(self) -> str | None:
-        """Of a cluster that is not kept here: the user's own."""
+        """The saved API token, or else the user's default one."""
         path = self.directory / "token"
         return path.read_text().strip() if path.exists() else read_token(None)
 
@@ -123,7 +118,7 @@ class Cluster:
         return Remote(host if isinstance(host, str) else host.login, shlex.split(self.file.ssh))
 
     def agent(self, host: Host, port: int = VERWALTER_PORT, *, answer_within_s: float = 30.0) -> Client:
-        """verwalter or cantal of one node, through `ssh`."""
+        """Return an HTTP client for verwalter or cantal on one node, tunnelled through ssh."""
         if host.login == THIS_MACHINE:
             signer = None if self.token else sign_as_this_machine()
             return Client(f"127.0.0.1:{port}", self.token, signer, port, answer_within_s)
@@ -137,7 +132,7 @@ class Cluster:
         )
 
     def any_agent(self, port: int = VERWALTER_PORT) -> Client:
-        """The first node that answers: any of them answers for all. Only if none is quick they are waited for."""
+        """Return a client for the first node that responds, trying all with a short timeout first."""
         failures: list[str] = []
         for is_quick in (True, False) if len(self.file.hosts) > 1 else (False,):
             failures.clear()
@@ -149,12 +144,12 @@ class Cluster:
                     failures.append(f"{host.login}: {error}")
                     continue
                 except ClientError:
-                    pass  # it answers, whatever it says
+                    pass  # any response means that the node is up
                 return client
         raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
 
     def another_agent(self) -> Client:
-        """When the one that was asked is gone. All may be restarting: they have a minute."""
+        """Fail over after losing a node. Waits up to a minute, because all may be restarting."""
         deadline = time.monotonic() + BACK_WITHIN_S
         while True:
             try:
@@ -170,13 +165,13 @@ def home() -> Path:
 
 
 def kept() -> Iterator[str]:
-    """The names of the clusters that are kept here."""
+    """List the names of the saved clusters."""
     for path in sorted((home() / "clusters").glob("*/cluster.yaml")):
         yield path.parent.name
 
 
 def act(agent: Client, **action: Any) -> dict[str, Any]:
-    """What the scheduler answers to an action. It is sent again while nobody leads, and when a leader has lost it."""
+    """Send an action to the scheduler and return its response, retrying during a leader election."""
     deadline = time.monotonic() + LED_AGAIN_WITHIN_S
     while True:
         try:
@@ -185,34 +180,3 @@ def act(agent: Client, **action: Any) -> dict[str, Any]:
             if error.status != 503 or time.monotonic() > deadline:
                 raise
         time.sleep(ASK_AGAIN_S)
-
-
-def as_root(words: str) -> str:
-    """A command line for a remote shell, whoever logs in there."""
-    return f'if [ "$(id -u)" = 0 ]; then exec {words}; else exec sudo -n {words}; fi'
-
-
-@dataclass(frozen=True, slots=True)
-class Remote:
-    """A machine that `ssh` reaches. Everything runs as root there, by `sudo -n` if the login is another."""
-
-    login: str
-    ssh: Sequence[str] = ("ssh",)
-
-    def command(self, words: str, *options: str) -> list[str]:
-        """What runs a command line as root there. options: of `ssh`."""
-        if self.login == THIS_MACHINE:
-            return ["sh", "-c", as_root(words)]
-        return [*self.ssh, *(options or ("-T",)), "--", self.login, as_root(words)]
-
-    def run(self, script: str, *arguments: str, data: bytes = b"", timeout_s: float = COMMAND_TIMEOUT_S) -> str:
-        """Run a shell script with arguments; its standard output. Raises RemoteFailed with its last words."""
-        words = shlex.join(["sh", "-euc", script, "sh", *arguments])
-        try:
-            done = subprocess.run(self.command(words), input=data, capture_output=True, timeout=timeout_s)
-        except subprocess.TimeoutExpired as error:
-            raise RemoteFailed(f"{self.login}: no end within {timeout_s:.0f} s") from error
-        if done.returncode != 0:
-            said = (done.stderr or done.stdout).decode(errors="replace").strip().splitlines() or ["no message"]
-            raise RemoteFailed(f"{self.login}: {said[-1][:LAST_WORDS_MAX]} (exit status {done.returncode})")
-        return done.stdout.decode(errors="replace")

@@ -1,6 +1,6 @@
-"""What `manor setup` does on a machine once the package is there: `python -m manor.cli.on_node`, JSON in and out.
+"""The part of `manor setup` that runs on a node: `python -m manor.cli.on_node` reads a Request and prints a Result.
 
-Files are compared first; only what differs is replaced, one by one, and only daemons whose files have changed are told.
+Only files that differ are replaced, each atomically, and only the daemons that use them are reloaded.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pwd
+import re
 import shutil
 import stat
 import subprocess
@@ -18,17 +19,19 @@ from typing import Final
 
 import msgspec
 
+from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
+from manor.packaging.sources import SHARE, walk
 
 ETC: Final = Path("/etc")
 NEVER_DELETED: Final = ("lithos/processes", "lithos/keys", "verwalter/runtime", "verwalter/machine", "default")
 KEY_MODE: Final = 0o600
-CHECK_TIMEOUT_S: Final = 60.0
+CHECK_TIMEOUT_S: Final = 600.0
 DAEMONS: Final = ("cantal", "lithos", "verwalter")
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """What the machine is told."""
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """The desired configuration. Fields added later need defaults: the sender may be another version."""
 
     cluster_key: str
     tokens: str
@@ -36,11 +39,11 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     etc: dict[str, tuple[bytes, bool]] | None
     keys: dict[str, str]
     delete: bool
-    check_only: bool  # one machine reads the new files before any is replaced anywhere
+    check_only: bool  # validate the files and change nothing
 
 
-class Told(msgspec.Struct, kw_only=True):
-    """What came of it."""
+class Result(msgspec.Struct, kw_only=True):
+    """Errors, warnings, and the changed paths relative to /etc."""
 
     problems: list[str] = []
     left_alone: list[str] = []
@@ -48,43 +51,63 @@ class Told(msgspec.Struct, kw_only=True):
 
 
 def main() -> int:
-    wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Wanted)
-    told = Told(problems=check(wanted) if wanted.check_only else [])
-    if not wanted.check_only:
-        configure(wanted, told)
-        if wanted.etc is not None:
-            replace_etc(wanted, told)
-        reload_daemons(told.changed)
+    wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
+    told = Result()
+    try:
+        if wanted.check_only:
+            told.problems = check(wanted)
+        else:
+            apply(wanted, told)
+    except ManorError as error:
+        told.problems.append(str(error))
+    except OSError as error:
+        told.problems.append(f"{error.filename or ETC}: {error.strerror}")
     sys.stdout.buffer.write(msgspec.json.encode(told))
     return 0
 
 
-def check(wanted: Wanted) -> list[str]:
-    """Let lithos and verwalter read the new files in a directory of their own."""
+def apply(wanted: Request, told: Result) -> None:
+    if not (ETC / "manor/cluster.key").exists():  # `manor setup --remove` disables the units
+        subprocess.run(["systemctl", "enable", "--quiet", *DAEMONS], stdout=subprocess.DEVNULL)
+    configure(wanted, told)
+    if wanted.etc is not None:
+        replace_etc(wanted, told)
+    try:
+        reload_daemons(told.changed)
+    except subprocess.CalledProcessError as error:
+        failed = (
+            sorted(units_in_state("is-enabled", "enabled") - units_in_state("is-active", "active")) or error.cmd[2:]
+        )
+        raise ManorError(f"{', '.join(failed)} failed to start; see `journalctl -u {' -u '.join(failed)}`") from error
+
+
+def check(wanted: Request) -> list[str]:
+    """Make the changes in a copy of /etc, and return the problems that lithos and verwalter find there."""
     if wanted.etc is None:
         return []
     problems: list[str] = []
     with tempfile.TemporaryDirectory(prefix="manor-etc-") as name:
-        place = Path(name)
-        for room in ("lithos", "verwalter"):
-            if (ETC / room).is_dir():
-                shutil.copytree(ETC / room, place / room, ignore_dangling_symlinks=True)  # no link leads out of it
-        for path, (content, _) in wanted.etc.items():
-            (place / path).parent.mkdir(parents=True, exist_ok=True)
-            (place / path).write_bytes(content)
+        copy = Path(name)
+        for tool in ("lithos", "verwalter"):
+            if (ETC / tool).is_dir():
+                shutil.copytree(ETC / tool, copy / tool, ignore_dangling_symlinks=True)  # copies what links point to
+        replace_etc(wanted, Result(), copy)
         for command in (
-            ["/usr/bin/lithos_check", "-C", str(place / "lithos/master.yaml")],
-            ["/usr/bin/verwalter", "--check", "--config-dir", str(place / "verwalter")],
+            ["/usr/bin/lithos_check", "-C", str(copy / "lithos/master.yaml")],
+            ["/usr/bin/verwalter", "--check", "--config-dir", str(copy / "verwalter")],
         ):
-            done = subprocess.run(command, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S)
+            try:
+                done = subprocess.run(command, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                return [f"{command[0]} timed out after {CHECK_TIMEOUT_S:.0f} s; check the machine's load and try again"]
             if done.returncode != 0:
-                said = (done.stderr + done.stdout).replace(f"{place}/", "/etc/").splitlines()
-                problems += [line for line in said if line.strip()]
+                lines = (done.stderr + done.stdout).replace(f"{copy}/", "/etc/").splitlines()
+                problems += [line for line in lines if line.strip()] or [f"{command[0]}: exit status {done.returncode}"]
     return problems
 
 
-def configure(wanted: Wanted, told: Told) -> None:
-    """Key, tokens, and the options of both agents, which an administrator may have changed."""
+def configure(wanted: Request, told: Result) -> None:
+    """Write keys, tokens and the agents' options. Options that were edited by hand are preserved."""
     (ETC / "manor").mkdir(mode=0o755, exist_ok=True)
     for name, text in (("cluster.key", wanted.cluster_key), ("tokens.yaml", wanted.tokens)):
         replace(ETC / "manor" / name, text.encode(), told, mode=KEY_MODE, owner="verwalter")
@@ -92,7 +115,7 @@ def configure(wanted: Wanted, told: Told) -> None:
         if not os.path.lexists(path):
             Path(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             replace(Path(path), text.encode(), told, mode=KEY_MODE)
-    marker = ETC / "manor/setup.json"  # what we wrote the last time: anything else is an administrator's
+    marker = ETC / "manor/setup.json"  # the options that setup wrote last; others were edited by hand
     ours = msgspec.json.decode(marker.read_bytes(), type=dict[str, str]) if marker.exists() else {}
     for name, options in wanted.options.items():
         file = ETC / "default" / name
@@ -104,27 +127,42 @@ def configure(wanted: Wanted, told: Told) -> None:
         kept = [line for line in lines if not line.startswith("OPTIONS=")]
         replace(file, "\n".join([*kept, f'OPTIONS="{options}"', ""]).encode(), told)
         ours[name] = options
-    replace(marker, msgspec.json.encode(ours), Told())
+    replace(marker, msgspec.json.encode(ours), Result())
 
 
-def replace_etc(wanted: Wanted, told: Told) -> None:
+def replace_etc(wanted: Request, told: Result, root: Path | None = None) -> None:
+    """Write the user's files below `root` (default: /etc) and, with `delete`, remove others of the same tools."""
     assert wanted.etc is not None
+    root = root or ETC
     for path, (content, executable) in wanted.etc.items():
-        (ETC / path).parent.mkdir(parents=True, exist_ok=True)
-        replace(ETC / path, content, told, mode=0o755 if executable else 0o644)
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        replace(root / path, content, told, mode=0o755 if executable else 0o644)
     if not wanted.delete:
         return
-    for room in {path.partition("/")[0] for path in wanted.etc}:
-        for file in sorted((ETC / room).rglob("*"), reverse=True):
-            path = file.relative_to(ETC).as_posix()
-            if path in wanted.etc or path.startswith(NEVER_DELETED):
+    keep = {*wanted.etc, *packaged_paths(), *(os.path.relpath(key, ETC) for key in wanted.keys)}
+    keep |= {str(parent) for path in keep for parent in Path(path).parents}  # they may be symbolic links
+    for tool in {path.partition("/")[0] for path in wanted.etc}:
+        for file in sorted((root / tool).rglob("*"), reverse=True):
+            relative = file.relative_to(root)
+            if str(relative) in keep or any(map(relative.is_relative_to, NEVER_DELETED)):
                 continue
-            with contextlib.suppress(OSError):  # a directory that is not empty
-                file.rmdir() if file.is_dir() and not file.is_symlink() else file.unlink()
-                told.changed.append(path)
+            if file.is_symlink() or not file.is_dir():
+                file.unlink()
+            elif any(file.iterdir()):
+                continue
+            else:
+                file.rmdir()
+            told.changed.append(str(relative))
 
 
-def replace(file: Path, content: bytes, told: Told, *, mode: int = 0o644, owner: str | None = None) -> None:
+def packaged_paths() -> set[str]:
+    """Return the files and directories below /etc that the package creates. The daemons need them to start."""
+    root = SHARE / "packaging/root"
+    directories = re.findall(r"(?m)^d +/etc/(\S+)", (root / "usr/lib/tmpfiles.d/manor.conf").read_text())
+    return {*directories, *(str(path.relative_to(root / "etc")) for path in walk(root / "etc"))}
+
+
+def replace(file: Path, content: bytes, told: Result, *, mode: int = 0o644, owner: str | None = None) -> None:
     user = None
     if owner is not None:
         with contextlib.suppress(KeyError):
@@ -140,24 +178,25 @@ def replace(file: Path, content: bytes, told: Told, *, mode: int = 0o644, owner:
 
 
 def reload_daemons(changed: list[str]) -> None:
-    """verwalter watches its files, but for its own settings; keys and options need new processes. A new package has not
-    started any yet."""
+    """Start stopped daemons, and restart or reload those whose files changed. verwalter watches most of its own."""
     restart = {name for name in ("cantal", "verwalter") if f"default/{name}" in changed}
     if any(path.startswith("manor/") for path in changed):
         restart |= {"cantal", "verwalter"}
     if "verwalter/verwalter.yaml" in changed:
         restart.add("verwalter")
-    restart |= having("is-enabled", "enabled") - having("is-active", "active")  # all at once: each waits for its start
-    reload = {room for room in ("lithos", "cantal") if any(path.startswith(f"{room}/") for path in changed)} - restart
+    restart |= units_in_state("is-enabled", "enabled") - units_in_state(
+        "is-active", "active"
+    )  # in one call, so they start in parallel
+    reload = {tool for tool in ("lithos", "cantal") if any(path.startswith(f"{tool}/") for path in changed)} - restart
     for action, names in (("restart", restart), ("reload-or-restart", reload)):
         if names:
             subprocess.run(["systemctl", action, *sorted(names)], check=True, stdout=subprocess.DEVNULL)
 
 
-def having(question: str, state: str) -> set[str]:
-    """The daemons of which systemd says so."""
-    said = subprocess.run(["systemctl", question, *DAEMONS], capture_output=True, text=True).stdout.split()
-    return {name for name, one in zip(DAEMONS, said, strict=False) if one == state}
+def units_in_state(question: str, state: str) -> set[str]:
+    """Return the daemons for which `systemctl QUESTION` prints `state`."""
+    states = subprocess.run(["systemctl", question, *DAEMONS], capture_output=True, text=True).stdout.split()
+    return {name for name, one in zip(DAEMONS, states, strict=False) if one == state}
 
 
 if __name__ == "__main__":

@@ -1,49 +1,56 @@
-"""The Debian package on its way to a machine, with what it depends on where the machine reaches no package source."""
+"""Install the Debian package on a node, uploading its dependencies too if the node has no package mirror."""
 
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import subprocess
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.cli.clusters import Remote, RemoteFailed
+from manor.cli.remote import Remote, RemoteFailed
 from manor.config.errors import ManorError
+from manor.config.programs import require_programs
 from manor.delivery.progress import Display
+from manor.packaging.deb import build_package, package_path
+from manor.packaging.sources import cache_directory, package_version
+from manor.packaging.targets import Target, local_target
 
-BUILT: Final = Path(__file__).resolve().parents[3] / "dist"
-CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "manor/packages"
+CACHE: Final = cache_directory() / "packages"
 FETCH_TIMEOUT_S: Final = 600.0
+INSTALL_TIMEOUT_S: Final = 1800.0
 
-# $1: the package's size in bytes. A copy that is there already is not sent again.
-RECEIVE: Final = "mkdir -p /var/tmp/manor-setup && cat > /var/tmp/manor-setup/$1"
+# $1: the file name. Only root can write there, because every package in the directory is installed.
+RECEIVE: Final = 'mkdir -p /var/cache/manor-setup && cat > "/var/cache/manor-setup/$1"'
+CLEAR: Final = "rm -rf /var/cache/manor-setup\n"
+# Downgrades are checked beforehand. On a new machine, unattended-upgrades often holds dpkg's lock.
 INSTALL: Final = """
-export DEBIAN_FRONTEND=noninteractive MANOR_CONFIGURED_LATER=1
-cd /var/tmp/manor-setup
-apt-get install -y -q --no-install-recommends -o Dpkg::Options::=--force-confold ./*.deb >install.log 2>&1 || {
-    tail -n 3 install.log >&2
+export DEBIAN_FRONTEND=noninteractive MANOR_CONFIGURED_LATER=1 NEEDRESTART_SUSPEND=1 LC_ALL=C
+cd /var/cache/manor-setup
+apt-get install -y -q --no-install-recommends --allow-downgrades -o DPkg::Lock::Timeout=600 \
+    -o Dpkg::Options::=--force-confold -o Dpkg::Options::=--force-confmiss ./*.deb >install.log 2>&1 || {
+    echo "$(tail -n 1 install.log); see $PWD/install.log" >&2
     exit 1
 }
-cd / && rm -rf /var/tmp/manor-setup
+cd / && rm -rf /var/cache/manor-setup
 """
-# Can apt find all that the package depends on? Asked without waiting long for a network that is not there.
+# Prints dpkg's status file if apt cannot find the dependencies. Short timeouts: the node may be offline.
 REACHES: Final = """
-cd /var/tmp/manor-setup
-apt-get install -s -q --no-install-recommends ./manor.deb >/dev/null 2>&1 && exit 0
+cd /var/cache/manor-setup
+simulate() { apt-get install -s -q --no-install-recommends ./manor.deb >plan 2>&1; }
+simulate && ! grep -v '^Inst manor ' plan | grep -q ^Inst && exit 0
 apt-get update -q -o Acquire::Retries=0 -o Acquire::http::Timeout=5 -o Acquire::https::Timeout=5 >/dev/null 2>&1 || true
-apt-get install -s -q --no-install-recommends ./manor.deb >/dev/null 2>&1 || { cat /var/lib/dpkg/status; exit 0; }
+simulate || cat /var/lib/dpkg/status
 """
 
 _one_fetch_at_a_time = threading.Lock()
 
 
 class NoPackage(ManorError):
-    """no package is built; `make deb` builds one, --package names another"""
+    """A file given with --package is not a package of manor."""
 
     exit_status = 2
 
@@ -53,53 +60,73 @@ class Package:
     path: Path
     version: str
     architecture: str
-    python: str  # such as 3.11, which one release of Debian has
+    python: str  # such as 3.11
 
     def fits(self, architecture: str, python: str) -> bool:
-        """python: of the machine; empty where it has none yet, and apt finds out."""
+        """Check against a machine's architecture and Python version (empty if unknown)."""
         return self.architecture == architecture and python in ("", self.python)
 
 
 def find_packages(paths: Sequence[Path] = ()) -> list[Package]:
-    """The given ones, or the newest that was built. Machines of several kinds need several."""
-    if not paths:
-        built = sorted(BUILT.glob("manor_*.deb"), key=lambda found: found.stat().st_mtime)
-        if not built:
-            raise NoPackage("no package is built; `make deb` builds one, --package names another")
-        paths = built[-1:]
-    return [_read_package(path) for path in paths]
+    """Read the given package files; without any, build the package for machines like this one."""
+    return [_read_package(path) for path in paths or [build_package()]]
+
+
+def plan_packages(targets: Iterable[Target]) -> list[Package]:
+    """Describe the packages that `ensure_built` would build."""
+    version = package_version()
+    return [Package(package_path(target, version), version, *target) for target in sorted(set(targets))]
+
+
+def ensure_built(package: Package, display: Display) -> None:
+    if not package.path.exists():
+        display.say(f"building the package for Python {package.python} on {package.architecture}")
+        build_package(Target(package.architecture, package.python), package.version)
+
+
+def is_downgrade(installed: str, version: str) -> bool:
+    """Compare Debian versions without their content digest: builds of one commit have no order."""
+    old, new = (re.sub(r"(\+git\d+)\.[0-9a-f]{8}$", r"\1", text) for text in (installed, version))
+    require_programs("dpkg")
+    return subprocess.run(["dpkg", "--compare-versions", new, "lt", old]).returncode == 0
 
 
 def _read_package(path: Path) -> Package:
     found = re.fullmatch(r"manor_(.+)_([a-z0-9]+)\.deb", path.name)
     if found is None or not path.is_file():
-        raise NoPackage(f"{path}: is no package of manor; `make deb` builds one")
-    needs = re.search(r"python3 \(>= ([0-9.]+)\)", _needs_of(path))
+        raise NoPackage(f"{path}: not a file named manor_VERSION_ARCHITECTURE.deb; `manor package` builds one")
+    needs = re.search(r"python3 \(>= ([0-9.]+)\)", _depends(path))
     if needs is None:
-        raise NoPackage(f"{path}: is broken; `make deb` builds another one")
+        raise NoPackage(f"{path}: damaged package; `manor package` builds a new one")
     return Package(path, found[1], found[2], needs[1])
 
 
-def _needs_of(path: Path) -> str:
+def _depends(path: Path) -> str:
+    require_programs("dpkg-deb")
     return subprocess.run(["dpkg-deb", "-f", str(path), "Depends"], capture_output=True, text=True).stdout
 
 
 def install(remote: Remote, name: str, package: Package, display: Display) -> None:
     """Install or upgrade. Raises RemoteFailed."""
     display.node(name, "copying the package")
-    remote.run(RECEIVE, "manor.deb", data=package.path.read_bytes())
+    remote.run(CLEAR + RECEIVE, "manor.deb", data=package.path.read_bytes())
     display.node(name, "installing")
     status = remote.run(REACHES)
     if status.strip():
-        display.node(name, "reaches no packages; fetching them here")
+        if not package.fits(*local_target()):
+            raise RemoteFailed(
+                f"{name}: apt cannot find manor's dependencies, and this machine's packages are for another system; "
+                f"give the node a package mirror, or install {_depends(package.path).strip()}"
+            )
+        display.node(name, "has no package mirror; downloading dependencies here")
         for dependency in fetch_dependencies(package.path, status):
             remote.run(RECEIVE, dependency.name, data=dependency.read_bytes())
-    remote.run(INSTALL)
+    remote.run(INSTALL, timeout_s=INSTALL_TIMEOUT_S)
 
 
 def fetch_dependencies(package: Path, status: str) -> list[Path]:
-    """Let our own apt find and fetch what a machine with this list of packages lacks."""
-    kind = hashlib.blake2b((status + _needs_of(package)).encode(), digest_size=8).hexdigest()
+    """Download, with the local apt, the dependencies that a machine with this dpkg status file lacks."""
+    kind = hashlib.blake2b((status + _depends(package)).encode(), digest_size=8).hexdigest()
     place = CACHE / kind
     with _one_fetch_at_a_time:
         if not (place / "complete").exists():
@@ -122,7 +149,13 @@ def fetch_dependencies(package: Path, status: str) -> list[Path]:
 
 
 def _run(command: list[str]) -> None:
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S)
+    failed = "cannot download dependencies for a node without a package mirror"
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=FETCH_TIMEOUT_S
+        )
+    except subprocess.TimeoutExpired as error:
+        raise RemoteFailed(f"{failed}: apt-get timed out after {FETCH_TIMEOUT_S:.0f} s") from error
     if done.returncode != 0:
-        said = [line for line in (done.stderr + done.stdout).splitlines() if line.startswith("E:")] or ["no message"]
-        raise RemoteFailed(f"cannot fetch packages for a machine that reaches none: {said[-1]}")
+        errors = [line for line in (done.stderr + done.stdout).splitlines() if line.startswith("E:")] or ["no message"]
+        raise RemoteFailed(f"{failed}: {errors[-1]}")

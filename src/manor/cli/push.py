@@ -1,4 +1,4 @@
-"""`manor push`: the command line of a delivery. What happens then is `manor.delivery.push`."""
+"""`manor push`: the command line for image uploads, which `manor.delivery.push` performs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.clusters import Cluster, NoCluster
-from manor.cli.project import choose_cluster
+from manor.cli.project import add_cluster_option, choose_cluster
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration, parse_size
 from manor.delivery.progress import open_display
@@ -20,8 +20,8 @@ from manor.http.client import Client
 from manor.verwalter.ctl.session import URL, read_token
 
 INTERRUPTED: Final = 130
-COMMIT_WITHIN_S: Final = 900.0  # a node reads a whole image again
-EPILOG: Final = """exit status: 0 all wanted nodes have it; 1 some have not; 2 usage; 3 no connection; 5 not authorised;
+COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
+EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""
 
 
@@ -36,7 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"manor push: {error}", file=sys.stderr)
         return error.exit_status
     except KeyboardInterrupt:
-        print("manor push: interrupted; the same command goes on where this one stopped", file=sys.stderr)
+        print("manor push: interrupted; run the same command to resume", file=sys.stderr)
         return INTERRUPTED
     finally:
         if display is not None:
@@ -44,35 +44,36 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="manor push", description="Deliver an image to nodes.", epilog=EPILOG)
+    parser = argparse.ArgumentParser(prog="manor push", description="Upload an image to the nodes.", epilog=EPILOG)
     add = parser.add_argument
     add("image", metavar="IMAGE", type=Path, help="a directory, or `.vagga/NAME`")
-    add("--sandbox", required=True, metavar="S", help="lithos sandbox whose image directory gets it")
-    add("--name", metavar="N", help="name on the nodes (default: of a vagga image its NAME.ID)")
-    add("--nodes", metavar="HOST,...", type=_words, default=(), help="who must have it (default: all with the sandbox)")
-    add("--role", metavar="R", help="whose release it is")
-    add("--version", metavar="V", help="the version that the metadata describes")
-    add("--metadata", metavar="FILE", type=Path, help="delivered last; needs --role and --version")
-    add("--cluster", metavar="NAME", help="(default: that of manor.yaml, else `default`, else this machine)")
-    add("--url", metavar="URL", help="any node, instead of a cluster that is kept here")
-    add("--token-file", metavar="F", type=Path, help="a token with the role deployer (default: ~/.config/manor/token)")
-    add("--wait", choices=("all", "majority", "none"), default="all", help="when to return (default: %(default)s)")
-    add("--timeout", metavar="D", type=_checked(parse_duration), default=1800.0, help="for everything (default: 30m)")
-    add("--ssh", metavar="HOST", help="what ssh calls the node that is asked (default: its address)")
-    add("--ssh-user", metavar="USER", help="(default: ssh's own)")
-    add("--ssh-option", metavar="OPTION", action="append", default=[], help="as ssh's -o; may be repeated")
-    add("--rsh", metavar="COMMAND", default="ssh", help="as rsync's -e (default: %(default)s)")
-    add("--direct", action="store_true", help="send to every node from here")
-    add("--limit", metavar="RATE", type=_checked(parse_size), help="bytes per second, such as 10Mi")
-    add("--dry-run", action="store_true", help="only say what would be delivered where")
-    add("--json", action="store_true", help="machine-readable progress, one object a line")
+    add("--sandbox", required=True, metavar="S", help="lithos sandbox that receives the image")
+    add("--name", metavar="N", help="image name on the nodes (default for a vagga image: NAME.ID)")
+    add("--nodes", metavar="HOST,...", type=_words, default=(), help="target nodes (default: all with the sandbox)")
+    add("--role", metavar="R", help="role to publish the release for")
+    add("--version", metavar="V", help="version of the release")
+    add("--metadata", metavar="FILE", type=Path, help="release file to publish; needs --role and --version")
+    add_cluster_option(parser)
+    add("--url", metavar="URL", help="API address of any node, instead of a saved cluster")
+    add("--token-file", metavar="F", type=Path, help="file with a deployer token (default: ~/.config/manor/token)")
+    add("--wait", choices=("all", "majority", "none"), default="all", help="nodes to wait for (default: %(default)s)")
+    add("--timeout", metavar="D", type=_checked(parse_duration), default=1800.0, help="overall timeout (default: 30m)")
+    add("--ssh", metavar="HOST", help="with --url: ssh destination of that node (default: its address)")
+    add("--ssh-user", metavar="USER", help="with --url: user to log in as (default: from the ssh config)")
+    add("--ssh-option", metavar="OPTION", action="append", default=[], help="with --url: an ssh -o option; repeatable")
+    add("--rsh", metavar="COMMAND", default="ssh", help="with --url: rsync's remote shell (default: %(default)s)")
+    add("--direct", action="store_true", help="upload to every node, instead of letting nodes copy from each other")
+    add("--limit", metavar="RATE", type=_checked(parse_size), help="bandwidth limit in bytes per second, such as 10Mi")
+    add("--dry-run", action="store_true", help="only show what would be delivered where")
+    add("--json", action="store_true", help="print progress as one JSON object per line")
     return parser
 
 
 def way_into(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, Way]:
-    """The first node that answers, and how ssh reaches it."""
+    """Return an API client and the rsync settings for the first node that responds."""
     agent = replace(cluster.any_agent(), answer_within_s=COMMIT_WITHIN_S)
-    return agent, Way(host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second)
+    logins = tuple((host.name, host.login) for host in cluster.file.hosts)
+    return agent, Way(host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins)
 
 
 def _way(arguments: argparse.Namespace) -> tuple[Client, Way]:
@@ -100,7 +101,7 @@ def _options(arguments: argparse.Namespace, way: Way) -> Options:
 def _words(text: str) -> tuple[str, ...]:
     words = tuple(word.strip() for word in text.split(","))
     if not all(words):
-        raise argparse.ArgumentTypeError(f"`{text}` names no nodes; `HOST,HOST` would be right")
+        raise argparse.ArgumentTypeError(f"invalid node list `{text}`; expected `HOST,HOST`")
     return words
 
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from manor.cli.clusters import VERWALTER_PORT, Cluster
 from manor.http.client import Client, NoConnection
+from manor.http.ssh import tunnel_command
 
 TUNNEL_WITHIN_S: Final = 15.0
 TRY_EVERY_S: Final = 0.05
@@ -20,7 +21,7 @@ PAGES_PORT: Final = 8380
 
 @contextlib.contextmanager
 def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
-    """One connection to a node that answers, for many questions. port: on this computer; 0: a free one."""
+    """Forward a local port (0: any free one) to a live node, and yield a client for it."""
     agent = cluster.any_agent()
     login = agent.through
     if login is None:
@@ -28,14 +29,23 @@ def tunnel(cluster: Cluster, port: int = 0) -> Iterator[Client]:
         return
     port = port or _free_port()
     target = f"127.0.0.1:{port}:127.0.0.1:{VERWALTER_PORT}"
-    words = [*shlex.split(cluster.file.ssh), "-N", "-o", "ExitOnForwardFailure=yes", "-L", target, "--", str(login)]
+    words = [
+        *tunnel_command(shlex.split(cluster.file.ssh)),
+        "-N",
+        "-o",
+        "ExitOnForwardFailure=yes",
+        "-L",
+        target,
+        "--",
+        str(login),
+    ]
     with subprocess.Popen(words, stdin=subprocess.DEVNULL) as ssh:
         try:
             agent = Client(f"http://127.0.0.1:{port}", token=cluster.token)
             deadline = time.monotonic() + TUNNEL_WITHIN_S
             while not _answers(agent):
                 if ssh.poll() is not None or time.monotonic() > deadline:
-                    raise NoConnection(f"{login}: ssh forwards no port")
+                    raise NoConnection(f"{login}: cannot forward port {port}; is it in use?")
                 time.sleep(TRY_EVERY_S)
             yield agent
         finally:

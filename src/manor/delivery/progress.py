@@ -1,4 +1,4 @@
-"""What a push shows: a table that changes on a terminal, one line per change in a pipe, JSON on demand."""
+"""Progress output of setup, push and deploy: a live table on a terminal, lines in a pipe, or JSON."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
-PERCENT_STEP: Final = 25  # in a pipe a change of less is none
+PERCENT_STEP: Final = 25  # smaller changes are not printed to a pipe
 
 
 class Display(Protocol):
     def say(self, text: str) -> None:
-        """A line about the whole push."""
+        """Show a general message."""
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
-        """A node is in another state, or further."""
+        """Show a node's state or progress."""
 
     def done(self, summary: Mapping[str, Any]) -> None:
-        """How it ended."""
+        """Show the final result."""
 
     def close(self) -> None:
-        """Leave the terminal as it was."""
+        """Restore the terminal."""
 
 
 def open_display(*, as_json: bool) -> Display:
@@ -44,7 +44,7 @@ class LinesDisplay:
         self._shown: dict[str, str] = {}
 
     def say(self, text: str) -> None:
-        print(f"{text}\n", end="", flush=True)  # in one write: hosts are worked on side by side
+        print(f"{text}\n", end="", flush=True)  # in one write: several threads print
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         if percent is not None:
@@ -55,14 +55,14 @@ class LinesDisplay:
             self.say(f"{name}: {text}")
 
     def done(self, summary: Mapping[str, Any]) -> None:
-        pass  # every line was said
+        pass  # already printed
 
     def close(self) -> None:
         pass
 
 
 class JsonDisplay:
-    """One object a line, for scripts."""
+    """One JSON object per line, for scripts."""
 
     def say(self, text: str) -> None:
         self._print({"event": "message", "text": text})
@@ -86,10 +86,10 @@ class JsonDisplay:
 
 
 class TerminalDisplay:
-    """One line a node, drawn anew at each change."""
+    """One line per node, redrawn on each change."""
 
     def __init__(self) -> None:
-        from rich.live import Live  # 50 ms that only a person at a terminal pays
+        from rich.live import Live  # imported late: it takes 50 ms
 
         self._rows: dict[str, str] = {}
         self._live = Live(auto_refresh=False)
@@ -108,7 +108,7 @@ class TerminalDisplay:
         self._live.update(table, refresh=True)
 
     def done(self, summary: Mapping[str, Any]) -> None:
-        pass  # the table says it
+        pass  # the table shows it
 
     def close(self) -> None:
         self._live.stop()

@@ -190,6 +190,7 @@ class _Push:
 
     def _deliver(self, host: str, through: str | None, address: str | None, agent: Client | None = None) -> None:
         """Upload the image to one node. Raises DeliveryError, ClientError."""
+        way = self.options.way if through is None and agent is None else self.options.way.to_node(host)
         agent, query = agent or self.agent, "" if through is None else f"?node={quote(through)}"
         what = {"sandbox": self.options.sandbox, "name": self.name}
         for attempt in range(1, TRIES + 1):
@@ -200,7 +201,7 @@ class _Push:
                 break
             try:
                 send(
-                    self.source, self.manifest, begun, address or host, self.options.way, self.inside,
+                    self.source, self.manifest, begun, address or host, way, self.inside,
                     lambda percent: self.display.node(host, "sending", percent),
                 )  # fmt: skip
                 self.display.node(host, "verifying")

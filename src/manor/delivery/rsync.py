@@ -1,4 +1,4 @@
-"""The way of the bytes to the first node: rsync's command line, its progress, its failures."""
+"""Upload image objects to a node with rsync: the command line, progress and errors."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ import re
 import shlex
 import subprocess
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
+
+from manor.config.programs import require_programs
+from manor.http.ssh import PRINT_MARKER, SKIP_GREETING, for_any_shell, is_openssh, session_command
 
 SILENCE_S: Final = 60  # no byte for this long: the connection is dead
 ERROR_CHARACTERS_MAX: Final = 500
@@ -20,25 +23,31 @@ _PERCENT: Final = re.compile(rb"\b(\d{1,3})%")
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """How to reach the first node."""
+    """How rsync connects to a node."""
 
-    host: str | None = None  # what ssh calls it; else its address
+    host: str | None = None  # ssh destination (default: the node's address)
     user: str | None = None
     rsh: str = "ssh"  # a command as rsync's `-e` takes it
     options: tuple[str, ...] = ()  # of ssh
     bytes_per_second: int | None = None
+    logins: tuple[tuple[str, str], ...] = ()  # (node name, ssh destination)
 
     @property
     def by_ssh(self) -> bool:
-        """With whatever options."""
-        return Path(shlex.split(self.rsh)[0]).name == "ssh"
+        """Whether the remote shell is OpenSSH."""
+        return is_openssh(shlex.split(self.rsh))
 
     @property
     def remote_shell(self) -> str:
-        return " ".join([self.rsh, *(f"-o {shlex.quote(option)}" for option in self.options)])
+        given = " ".join([self.rsh, *(f"-o {shlex.quote(option)}" for option in self.options)])
+        return shlex.join([*SKIP_GREETING, *session_command(shlex.split(given), self.host)]) if self.by_ssh else given
+
+    def to_node(self, name: str) -> Way:
+        """Return the settings for another node than the one whose API is used."""
+        return replace(self, host=dict(self.logins).get(name))
 
     def command(self, directory: Path, address: str, staging: str, owner: str) -> list[str]:
-        """Send all files of a directory. There rsync runs as `owner`, whoever logs in; to this machine nobody does."""
+        """Return the command that uploads a directory. The remote rsync runs as `owner`; loopback needs no login."""
         words = ["rsync", "--recursive", "--copy-links", "--partial", "--info=progress2"]
         words += ["--no-inc-recursive", f"--timeout={SILENCE_S}"]
         if self.bytes_per_second is not None:
@@ -46,16 +55,16 @@ class Way:
         host = self.host or address
         if self.host is None and self.by_ssh and _is_here(address):
             return [*words, "--", f"{directory}/", f"{staging}/"]
-        become = f'u={shlex.quote(owner)}; [ "$(id -un)" = "$u" ] || s="sudo -n -u $u"; exec $s rsync "$@"'
+        become = f'cd /; s=; u={shlex.quote(owner)}; [ "$(id -un)" = "$u" ] || s="sudo -n -u $u"; exec $s rsync "$@"'
         words += ["-e", self.remote_shell]
-        if self.by_ssh:  # any other command knows itself who it becomes there
-            words.append(f"--rsync-path=sh -c {shlex.quote(become)} rsync")
+        if self.by_ssh:  # a custom remote shell chooses the user itself
+            words.append(f"--rsync-path={for_any_shell(PRINT_MARKER + become)}")
         words.append("--")
         at = f"[{host}]" if ":" in host else host
         return [*words, f"{directory}/", f"{self.user + '@' if self.user else ''}{at}:{staging}/"]
 
     def by_shell(self, words: Sequence[str], remote_shell: str) -> list[str]:
-        """The same with another remote shell."""
+        """Replace the remote shell in an rsync command."""
         return [remote_shell if before == "-e" else word for before, word in zip(("", *words), words, strict=False)]
 
 
@@ -67,11 +76,12 @@ def _is_here(address: str) -> bool:
 
 
 class RsyncFailed(Exception):
-    """What rsync said last."""
+    """rsync failed; the message is the end of its error output."""
 
 
 def run(words: Sequence[str], *, on_percent: Callable[[int], None], pass_fds: Sequence[int] = ()) -> None:
-    """Run it to its end; raises RsyncFailed."""
+    """Run rsync and report its progress. Raises RsyncFailed."""
+    require_programs("rsync")
     pipe = subprocess.PIPE
     with subprocess.Popen(
         words, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env={**os.environ, "LC_ALL": "C"}, pass_fds=pass_fds
@@ -86,7 +96,7 @@ def run(words: Sequence[str], *, on_percent: Callable[[int], None], pass_fds: Se
                     on_percent(percent)
             said = process.stderr.read(1024 * 1024).decode(errors="replace").strip()
             status = process.wait()
-        except BaseException:  # interrupted: the next push goes on where this one stopped
+        except BaseException:  # interrupted: the next push resumes
             process.terminate()
             raise
     if status != 0:

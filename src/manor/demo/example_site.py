@@ -25,9 +25,10 @@ from manor.demo import load_generator
 from manor.demo.cluster import Cluster
 from manor.http.client import Client
 from manor.kernel.files import remove_tree
+from manor.packaging import deb
+from manor.packaging.sources import SHARE
 
-CHECKOUT: Final = Path(__file__).resolve().parents[3]
-EXAMPLE: Final = CHECKOUT / "examples/django"
+EXAMPLE: Final = SHARE / "examples/django"
 COMMANDS: Final = Path(sys.executable).parent
 NAME: Final = "demo"  # what `manor --cluster` calls it
 DATABASE_NODE: Final = "node1"
@@ -255,10 +256,8 @@ class GuestBook:
 
 
 def build_package() -> None:
-    """What `manor setup` installs; nothing is done if it is as new as the source."""
-    done = subprocess.run([sys.executable, CHECKOUT / "packaging/build_deb.py"], capture_output=True, text=True)
-    if done.returncode != 0:
-        raise StepFailed(f"cannot build the package: {(done.stderr.splitlines() or ['no message'])[-1]}")
+    """Build the package that `manor setup` installs, unless it is up to date."""
+    deb.build_package()
 
 
 def forget() -> None:

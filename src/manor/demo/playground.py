@@ -11,18 +11,18 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from manor.config.errors import ManorError
 from manor.demo.example_site import DATABASE_NODE, GuestBook
 from manor.demo.load_generator import SteadyLoad
 from manor.demo.wait import wait_until
+from manor.packaging.sources import SHARE
 
 EVENTS_MAX: Final = 2_000
 EVENTS_AT_ONCE: Final = 200
 WITHIN_S: Final = 240.0
-BOOK: Final = Path(__file__).resolve().parents[3] / "docs/_build"  # `make demo` has made it
+BOOK: Final = SHARE / "docs/_build"  # optional: `make demo` builds it
 LOAD_START: Final = 20.0  # requests a second
 LOAD_MAX: Final = 320.0
 LOAD_HOURS: Final = 24 * 3600.0

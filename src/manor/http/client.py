@@ -1,11 +1,10 @@
-"""The client of commands: one question to an agent, one answer, what can go wrong as types. It blocks.
+"""A blocking HTTP client for the cantal and verwalter APIs, with typed errors.
 
     agent = Client("http://127.0.0.1:8379", token=token)
-    nodes = agent.get("/v1/nodes")                                   # plain data; raises ClientError and its kinds
-    answer = agent.ask("POST", "/v1/actions", {"do": "scale"})       # whatever its status
+    nodes = agent.get("/v1/nodes")                    # decoded JSON; raises ClientError
+    response = agent.ask("GET", "/v1/health")         # the raw response, whatever its status
 
-With `through`, the question goes to a machine that `ssh` reaches, and there to a port of its own loopback: so no token
-crosses a network in the clear, and nobody needs certificates.
+With `through`, requests are tunnelled over ssh to a machine's loopback interface, which protects tokens without TLS.
 """
 
 from __future__ import annotations
@@ -24,6 +23,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.programs import require_programs
+from manor.http.ssh import session_command
 from manor.ports import VERWALTER_PORT
 
 if TYPE_CHECKING:
@@ -36,11 +37,11 @@ SSH_ENDS_WITHIN_S: Final = 2.0
 
 
 class ClientError(ManorError):
-    """http://10.0.0.1:8379/v1/nodes: ...: what the agent said, or why there is no answer"""
+    """A request failed."""
 
 
 class BadAddress(ClientError):
-    """`web1:x` is no address of an agent; `http://HOST:8379` would be right"""
+    """The URL or CA file is invalid."""
 
     exit_status = 2
 
@@ -50,7 +51,7 @@ class NoConnection(ClientError):
 
 
 class NoAnswer(NoConnection):
-    """There is a connection, but no answer in time."""
+    """The connection was made, but the response timed out."""
 
 
 class NotAuthorised(ClientError):
@@ -58,7 +59,7 @@ class NotAuthorised(ClientError):
 
 
 class Refused(ClientError):
-    """Any other status than success; `document` is what came with it."""
+    """The agent returned an error status; `document` is the decoded body."""
 
     def __init__(self, text: str, status: int, document: Mapping[str, Any]) -> None:
         super().__init__(text)
@@ -69,12 +70,12 @@ class Refused(ClientError):
 @dataclass(frozen=True, slots=True)
 class Answer:
     status: int
-    headers: Mapping[str, str]  # names in small letters
+    headers: Mapping[str, str]  # names in lower case
     body: bytes
 
     @property
     def problem(self) -> dict[str, Any]:
-        """The document of an error; empty if there is none."""
+        """The JSON body of an error response, or an empty dict."""
         with contextlib.suppress(msgspec.DecodeError):
             document = msgspec.json.decode(self.body)
             if isinstance(document, dict):
@@ -84,26 +85,26 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Client:
-    """One agent. `url` is `http://HOST[:PORT]`, `https://…` or `HOST:PORT`.
+    """A client for one agent. `url` is `http://HOST[:PORT]`, `https://…` or `HOST:PORT`.
 
     Attributes:
-        through: what `ssh` calls the machine; HOST and PORT are then as that machine sees them.
-        ssh: the program, with options.
-        ca: certificates to trust for https, beside the system's.
+        through: an ssh destination to tunnel through; HOST and PORT are resolved there.
+        ssh: the ssh command, with options.
+        ca: CA certificates to trust for https.
     """
 
     url: str
     token: str | None = None
-    signer: Signer | None = None  # asked where there is no token
+    signer: Signer | None = None  # signs requests if there is no token
     default_port: int = VERWALTER_PORT
     answer_within_s: float = ANSWER_WITHIN_S
     through: str | None = None
     ssh: tuple[str, ...] = ("ssh",)
     ca: Path | None = None
-    dial: Callable[[str, int], socket.socket] | None = None  # another way to a connection
+    dial: Callable[[str, int], socket.socket] | None = None  # opens connections instead of the default
 
     def at(self, address: str) -> Client:
-        """Another agent, by `HOST:PORT`."""
+        """Return a client with the same settings for another `HOST:PORT`."""
         return replace(self, url=f"{self._parts[0]}://{address}")
 
     def get(self, path: str, into: Any = Any) -> Any:
@@ -113,24 +114,24 @@ class Client:
         return self.decoded(method, path, self.ask(method, path, body), into)
 
     def decoded(self, method: str, path: str, answer: Answer, into: Any = Any) -> Any:
-        """The answer's document, None if it has none. Raises ClientError for every status but success."""
+        """Decode a response's JSON body (None if empty). Raises ClientError for an error status."""
         self.check(method, path, answer)
         try:
             return msgspec.json.decode(answer.body, type=into) if answer.body else None
         except msgspec.MsgspecError as error:
-            raise ClientError(f"{self.url}{path}: not the answer of an agent of manor: {error}") from error
+            raise ClientError(f"{self.url}{path}: not a response from a manor agent: {error}") from error
 
     def check(self, method: str, path: str, answer: Answer) -> None:
         if 200 <= answer.status < 300:
             return
         problem = answer.problem
-        text = f"{self.url}{path}: {problem.get('error') or f'{method} was answered with HTTP status {answer.status}'}"
+        text = f"{self.url}{path}: {problem.get('error') or f'{method} returned HTTP status {answer.status}'}"
         if answer.status in (401, 403):
             raise NotAuthorised(text)
         raise Refused(text, answer.status, problem)
 
     def ask(self, method: str, path: str, body: Any = None, *, headers: Mapping[str, str] | None = None) -> Answer:
-        """Any answer, whatever its status. A body is bytes, or a document. Raises NoConnection."""
+        """Send a request with bytes or a JSON body, and return the response of any status. Raises NoConnection."""
         sent = {"Accept": "application/json"}
         if body is not None:
             sent["Content-Type"] = "application/octet-stream" if isinstance(body, bytes) else "application/json"
@@ -149,7 +150,7 @@ class Client:
             except (OSError, http.client.HTTPException) as error:
                 raise NoConnection(f"{self.url}{path}: {reason(error)}") from error
         if len(received) > ANSWER_BYTES_MAX:
-            raise ClientError(f"{self.url}{path}: the answer has more than {ANSWER_BYTES_MAX >> 20} MiB")
+            raise ClientError(f"{self.url}{path}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
         return Answer(response.status, {name.lower(): value for name, value in response.getheaders()}, received)
 
     @property
@@ -161,9 +162,7 @@ class Client:
         except ValueError:
             parts, host, port = urlsplit(""), None, 0
         if parts.scheme not in ("http", "https") or not host or parts.path not in ("", "/") or parts.query:
-            raise BadAddress(
-                f"`{self.url}` is no address of an agent; `http://HOST:{self.default_port}` would be right"
-            )
+            raise BadAddress(f"invalid agent address `{self.url}`; expected `http://HOST:{self.default_port}`")
         return parts.scheme, host, port
 
     @contextlib.contextmanager
@@ -183,7 +182,9 @@ class Client:
         with contextlib.closing(connection), contextlib.ExitStack() as opened:
             if self.through is not None:
                 connection.sock = opened.enter_context(
-                    _forwarded((*self.ssh, "-T", "-W", f"{host}:{port}", "--", self.through))
+                    _forwarded(
+                        (*session_command(self.ssh, self.through), "-T", "-W", f"{host}:{port}", "--", self.through)
+                    )
                 )
             else:
                 try:
@@ -199,7 +200,8 @@ class Client:
 
 @contextlib.contextmanager
 def _forwarded(words: Sequence[str]) -> Any:
-    """A socket whose other end is what `ssh -W` names; it says itself what goes wrong."""
+    """Yield a socket connected to `ssh -W`. ssh prints its own errors."""
+    require_programs(words[0])
     ours, theirs = socket.socketpair()
     with theirs:
         process = subprocess.Popen(words, stdin=theirs.fileno(), stdout=theirs.fileno())
@@ -215,9 +217,9 @@ def _forwarded(words: Sequence[str]) -> Any:
 
 
 def reason(error: Exception) -> str:
-    """The kernel's word for it."""
+    """Describe a socket error without its number."""
     if isinstance(error, socket.gaierror):
         return str(error.args[1])
     if isinstance(error, TimeoutError):
-        return "no connection in time"
+        return "connection timed out"
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -154,7 +154,9 @@ def _documentation(version: str) -> dict[str, File]:
     changes = f"manor ({version}) unstable; urgency=medium\n\n  * See CHANGELOG.md in the source.\n\n"
     bundled = f"\nThe licences of bundled libraries are in their *.dist-info directories in /{HOME}.\n"
     return {
-        "usr/share/doc/manor/changelog.gz": File(gzip.compress(f"{changes} -- {MAINTAINER}  {date}\n".encode(), mtime=0)),
+        "usr/share/doc/manor/changelog.gz": File(
+            gzip.compress(f"{changes} -- {MAINTAINER}  {date}\n".encode(), mtime=0)
+        ),
         "usr/share/doc/manor/copyright": File((SHARE / "LICENSE").read_bytes() + bundled.encode()),
     }
 

@@ -172,7 +172,7 @@ def test_a_cluster_is_reached_by_its_name(
     assert "Bearer ci.secret" in asked("--cluster", "deploy@10.0.0.1", "nodes")[1], "of a cluster that is not kept"
     monkeypatch.setattr(sys, "argv", ["verwalter-ctl", "--cluster", "shpo", "nodes"])
     assert verwalter_ctl() == 2
-    assert "no cluster `shpo` is kept here" in capsys.readouterr().err
+    assert "unknown cluster `shpo`" in capsys.readouterr().err
 
 
 def test_rerender_reaches_all_nodes_that_have_the_role(capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,7 +10,8 @@ from typing import Final
 
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
-from manor.cli.setup import CLOCK_WARNING_S, LOOK, PORTS, Facts, parse_facts
+from manor.cli.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
+from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
 
 
@@ -21,6 +22,7 @@ def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
 
 def check_hosts(_cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
     """Check all hosts in parallel, then compare them."""
+    connect_all(remotes)  # prompts one at a time; errors are reported below
     with ThreadPoolExecutor(max(1, len(remotes))) as pool:
         for found in pool.map(lambda remote: list(_remote_findings(remote)), remotes):
             yield from found
@@ -48,7 +50,7 @@ def _remote_findings(remote: Remote) -> Iterator[Finding]:
 def _gather_facts(remote: Remote) -> Facts | None:
     try:
         began = time.time()
-        return parse_facts(remote.login, remote.run(LOOK, ""), (began + time.time()) / 2)
+        return parse_facts(remote.login, remote.run(FACTS_SCRIPT, ""), (began + time.time()) / 2)
     except ManorError:
         return None  # _remote_findings has reported it
 

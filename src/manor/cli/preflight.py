@@ -1,0 +1,133 @@
+"""Preflight checks of `manor setup`: gather facts about each machine and find what prevents installation."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from manor.cli.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
+from manor.cli.packages import Package
+from manor.config.errors import ManorError
+from manor.delivery.progress import Display
+from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
+
+CLOCK_WARNING_S: Final = 2.0
+CLOCK_REFUSED_S: Final = 60.0
+DISK_MIB_MIN: Final = 500
+PORTS: Final = {CANTAL_PORT: "cantal", VERWALTER_PORT: "verwalter"}
+
+# Prints NAME=VALUE lines. A shell script, because Python may not be installed yet.
+FACTS_SCRIPT: Final = r"""
+. /etc/os-release
+echo "system=$ID ${VERSION_ID:-}"
+echo "systemd=$([ -d /run/systemd/system ] && echo yes || echo no)"
+echo "architecture=$(dpkg --print-architecture 2>/dev/null || uname -m)"
+echo "python=$(dpkg-query -W -f '${Version}' python3 2>/dev/null)"
+echo "free_mib=$(df -Pm /var /usr | awk 'NR > 1 && (!least || $4 < least) { least = $4 } END { print least }')"
+echo "time=$(date +%s.%N)"
+echo "name=$(hostname)"
+[ -s /etc/machine-id ] || systemd-machine-id-setup >/dev/null 2>&1 || true
+echo "machine_id=$(cat /etc/machine-id)"
+echo "package=$(dpkg-query -W -f '${db:Status-Status} ${Version}' manor 2>/dev/null | sed -n 's/^installed //p')"
+echo "half_installed=$(dpkg-query -W -f '${db:Status-Status}' manor 2>/dev/null | grep -c ^half || true)"
+echo "key=$(sha256sum /etc/manor/cluster.key 2>/dev/null | cut -c1-8)"
+if [ -n "$1" ]; then
+    address="$(ip -o -4 address show dev "$1" | awk '{ sub("/.*", "", $4); print $4; exit }')"
+else
+    address="$(echo "${SSH_CONNECTION:-}" | cut -d' ' -f3)"
+fi
+echo "address=$address"
+for file in /proc/net/tcp /proc/net/tcp6; do
+    awk 'NR > 1 && $4 == "0A" { n = split($2, part, ":"); print "listening=" part[n] }' $file 2>/dev/null || true
+done
+"""
+
+
+class SetupFailed(ManorError):
+    """`manor setup` cannot continue; the message names the host, the cause and the remedy."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """The state of a machine before anything is changed."""
+
+    login: str
+    system: str
+    systemd: bool
+    architecture: str
+    python: str  # such as 3.11: installed, or else the release's; empty if unknown
+    free_mib: int
+    clock_off_s: float
+    name: str
+    machine_id: str
+    package: str  # installed version of manor, or empty
+    half_installed: bool  # an earlier try was interrupted
+    key: str  # digest of the cluster key file, or empty
+    address: str
+    listening: frozenset[int]
+
+
+def gather_facts(remote: Remote, interface: str | None, display: Display) -> Facts:
+    display.node(remote.login, "looking")
+    began = time.time()
+    return parse_facts(remote.login, remote.run(FACTS_SCRIPT, interface or ""), (began + time.time()) / 2)
+
+
+def parse_facts(login: str, text: str, now: float) -> Facts:
+    lines = [line.partition("=") for line in text.splitlines() if "=" in line]
+    found = {name: value for name, _, value in lines}
+    return Facts(
+        login=login,
+        system=found["system"],
+        systemd=found["systemd"] == "yes",
+        architecture=found["architecture"],
+        python=".".join(found["python"].split(".")[:2]) or SYSTEMS.get(found["system"], ""),
+        free_mib=int(found["free_mib"] or 0),
+        clock_off_s=float(found["time"].removesuffix("%N")) - now,  # not every `date` prints nanoseconds
+        name=found["name"],
+        machine_id=found["machine_id"],
+        package=found["package"],
+        half_installed=found["half_installed"] == "1",
+        key=found.get("key", ""),
+        address=found["address"],
+        listening=frozenset(int(value, 16) for name, _, value in lines if name == "listening"),
+    )
+
+
+def problems_of(one: Facts, all_: Sequence[Facts], packages: Sequence[Package]) -> Iterable[str]:
+    """Yield each problem of one machine, with its remedy."""
+    if not is_supported(one.system):
+        yield f"{one.login}: runs {one.system}; use Debian 12, Ubuntu 24.04 or a later release"
+    elif one.architecture not in MACHINES and all(package.architecture != one.architecture for package in packages):
+        yield f"{one.login}: its architecture is {one.architecture}; use {' or '.join(MACHINES)}"
+    elif not one.python and not any(package.fits(one.architecture, "") for package in packages):
+        yield f"{one.login}: cannot tell which Python {one.system.strip()} has; run `apt install python3` there"
+    elif not any(package.fits(one.architecture, one.python) for package in packages):
+        kinds = " and ".join(sorted({f"Python {package.python} on {package.architecture}" for package in packages}))
+        yield (
+            f"{one.login}: has Python {one.python} on {one.architecture}, the package is for {kinds}; "
+            "omit --package to build a matching one"
+        )
+    if not one.systemd:
+        yield f"{one.login}: systemd is not running; boot it with systemd"
+    if one.free_mib < DISK_MIB_MIN and not one.package:
+        yield f"{one.login}: {one.free_mib} MiB are free; at least {DISK_MIB_MIN} are needed"
+    if abs(one.clock_off_s) > CLOCK_REFUSED_S:
+        yield f"{one.login}: its clock is {one.clock_off_s:+.0f} s off; let `systemd-timesyncd` or chrony set it"
+    if not one.address:
+        yield f"{one.login}: no IPv4 address to listen on; choose an interface with --listen"
+    if len(all_) > 1 and one.address in ("127.0.0.1", "::1"):
+        yield f"{one.login}: ssh arrives on loopback, which other nodes cannot reach; choose an interface with --listen"
+    for other in all_:
+        if other.login < one.login and other.machine_id == one.machine_id:
+            yield (
+                f"{one.login}: has the machine id of {other.login} (cloned?); run "
+                "`rm /etc/machine-id && systemd-machine-id-setup`, then reboot it"
+            )
+        if other.login < one.login and other.name == one.name:
+            yield f"{one.login}: is called {one.name}, as {other.login} is; `hostnamectl hostname NAME` renames it"
+    if not one.package and not one.half_installed:
+        for port in sorted(PORTS.keys() & one.listening):
+            yield f"{one.login}: port {port} is in use, which {PORTS[port]} needs; stop what listens there"
