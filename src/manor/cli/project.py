@@ -1,8 +1,9 @@
-"""manor.yaml: which roles a project brings to which cluster. It lies beside vagga.yaml."""
+"""manor.yaml, stored next to vagga.yaml: which roles a project deploys, and to which cluster."""
 
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -15,43 +16,43 @@ from manor.config.errors import ManorError
 from manor.config.loader import load
 
 FILE: Final = "manor.yaml"
-OF_A_NODE: Final = Path("/run/verwalter")  # made at boot where the package is installed
+OF_A_NODE: Final = Path("/run/verwalter")  # exists on machines that have the package
 
 
 class NoProject(ManorError):
-    """no manor.yaml is here or above; copy the one of an example"""
+    """No manor.yaml was found."""
 
     exit_status = 2
 
 
 class ProjectRole(msgspec.Struct, frozen=True, kw_only=True):
-    """What a release of a role is made of."""
+    """The image and release file of one role."""
 
     image: str  # a container of vagga.yaml, or the directory of an image
-    release: str | None = None  # a file: daemons and commands, each with its `config`; else all that /config has
+    release: str | None = None  # a file: daemons and commands, each with its `config`; default: every file in /config
     sandbox: str | None = None
 
 
 class Project(msgspec.Struct, frozen=True, kw_only=True):
-    """The whole file."""
+    """The content of manor.yaml."""
 
     cluster: str = DEFAULT
     roles: dict[str, ProjectRole]
 
 
 def find_project(start: Path) -> tuple[Path, Project] | None:
-    """The directory with manor.yaml, from here up, and what it says. Raises ConfigError."""
+    """Search `start` and its parents for manor.yaml; return its directory and content. Raises ConfigError."""
     for directory in (start, *start.parents):
         file = directory / FILE
-        if file.exists():
+        if os.path.exists(file):  # unlike Path.exists, false in an unreadable directory
             return directory, load(file.read_bytes(), str(file), Project, VERWALTER).value
     return None
 
 
 def choose_cluster(name: str | None) -> Cluster:
-    """`--cluster`, else what manor.yaml says, else `default`; a name that is kept here, or [USER@]HOST of any node.
+    """Open the cluster named by `--cluster`, else by manor.yaml, else `default`.
 
-    On a node without one it is the node's own cluster, as whoever logs in there expects.
+    The name is that of a saved cluster, or [USER@]HOST of any node. On a node, the default is its own cluster.
     """
     if name is None:
         found = find_project(Path.cwd())
@@ -76,7 +77,7 @@ def _default_if_named(name: str) -> Cluster | None:
 
 
 def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole]:
-    """Those named, or all. Raises ManorError for an unknown one."""
+    """Select the named roles, or all. Raises ManorError for an unknown name."""
     if unknown := [name for name in names if name not in project.roles]:
         raise ManorError(f"{FILE} has no role `{unknown[0]}`; it has {', '.join(project.roles)}")
     return {name: role for name, role in project.roles.items() if not names or name in names}

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-MTIME: Final = 1_767_225_600  # 2026-01-01, for every file
+MTIME: Final = 1_767_225_600  # 2026-01-01
 END_OF_TAR: Final = gzip.compress(bytes(2 * tarfile.BLOCKSIZE), mtime=0)
 
 
@@ -34,13 +34,13 @@ class Layer(msgspec.Struct, frozen=True):
     size_bytes: int
 
 
-def pack_layer(files: Mapping[str, File], existing: Collection[str] = ()) -> Layer:
+def pack_layer(files: Mapping[str, File], existing: Collection[str] = (), mtime: int = MTIME) -> Layer:
     """Pack files by relative path, after those of their parent directories that are not in `existing`."""
     directories = {str(parent) for name in files for parent in PurePosixPath(name).parents}.difference(existing)
-    parts = [_header(name, tarfile.DIRTYPE, File(mode=0o755)) for name in sorted(directories)]
+    parts = [_header(name, tarfile.DIRTYPE, File(mode=0o755), mtime) for name in sorted(directories)]
     sums = []
     for name, file in sorted(files.items()):
-        parts.append(_header(name, tarfile.SYMTYPE if file.link else tarfile.REGTYPE, file))
+        parts.append(_header(name, tarfile.SYMTYPE if file.link else tarfile.REGTYPE, file, mtime))
         if not file.link:
             parts += [file.content, bytes(-len(file.content) % tarfile.BLOCKSIZE)]
             sums.append(f"{md5(file.content, usedforsecurity=False).hexdigest()}  {name}\n")
@@ -48,10 +48,10 @@ def pack_layer(files: Mapping[str, File], existing: Collection[str] = ()) -> Lay
     return Layer(gzip.compress(tar, 4, mtime=0), frozenset(directories), "".join(sums), len(tar))
 
 
-def _header(name: str, kind: bytes, file: File) -> bytes:
+def _header(name: str, kind: bytes, file: File, mtime: int) -> bytes:
     entry = tarfile.TarInfo("." if name == "." else f"./{name}")
     entry.type, entry.size, entry.mode, entry.linkname = kind, len(file.content), file.mode, file.link
-    entry.mtime, entry.uname, entry.gname = MTIME, "root", "root"
+    entry.mtime, entry.uname, entry.gname = mtime, "root", "root"
     return entry.tobuf(tarfile.GNU_FORMAT)
 
 

@@ -12,6 +12,7 @@ import struct
 import tempfile
 import time
 import warnings
+import zlib
 from collections.abc import Iterator, Mapping
 from email.utils import formatdate
 from hashlib import blake2b
@@ -84,7 +85,9 @@ def _assemble(target: Target, version: str) -> bytes:
         raise BuildFailed(f"the web UI is not built; run `make web` in {SHARE}")
     files = _manor_files(target) | _commands(target) | _system_files() | _documentation(version)
     dependencies = _dependency_layer(target)
-    own = pack_layer(files, dependencies.directories)
+    # Reproducible, but different for each version: browsers revalidate the web UI by modification time and size.
+    mtime = max(sources.commit_time(), MTIME) - zlib.crc32(version.encode()) % 86_400
+    own = pack_layer(_with_bytecode(files, target, mtime), dependencies.directories, mtime)
     fields = {
         "VERSION": version,
         "ARCHITECTURE": target.architecture,
@@ -122,7 +125,7 @@ def _manor_files(target: Target) -> dict[str, File]:
             init = Path(directory) / init.name
             compile_init(target.architecture, init)
         files[sources.INIT] = _read(init)
-    return _with_bytecode({f"{_site_packages(target)}/manor/{name}": file for name, file in files.items()}, target)
+    return {f"{_site_packages(target)}/manor/{name}": file for name, file in files.items()}
 
 
 def _commands(target: Target) -> dict[str, File]:
@@ -181,12 +184,12 @@ def _dependency_layer(target: Target) -> Layer:
                 for file in filter(Path.is_file, [path, *path.rglob("*")]):
                     if not EXCLUDED.search(relative := str(file.relative_to(directory))):
                         files[f"{_site_packages(target)}/{relative}"] = File(file.read_bytes())
-        layer = pack_layer(_with_bytecode(files, target))
+        layer = pack_layer(_with_bytecode(files, target, MTIME))
         write_whole(cached, msgspec.msgpack.encode(layer), durable=True)
         return layer
 
 
-def _with_bytecode(files: dict[str, File], target: Target) -> dict[str, File]:
+def _with_bytecode(files: dict[str, File], target: Target, mtime: int) -> dict[str, File]:
     """Add .pyc files (PEP 552) if this interpreter can write the target's; otherwise postinst compiles on the node."""
     if target.python != THIS_PYTHON:
         return files
@@ -196,6 +199,6 @@ def _with_bytecode(files: dict[str, File], target: Target) -> dict[str, File]:
             with warnings.catch_warnings(action="ignore"):
                 code = compile(file.content, f"/{name}", "exec", dont_inherit=True, optimize=0)
             directory, _, module = name.removesuffix(".py").rpartition("/")
-            content = MAGIC_NUMBER + struct.pack("<III", 0, MTIME, len(file.content)) + marshal.dumps(code)
+            content = MAGIC_NUMBER + struct.pack("<III", 0, mtime, len(file.content)) + marshal.dumps(code)
             compiled[f"{directory}/__pycache__/{module}.cpython-{target.python.replace('.', '')}.pyc"] = File(content)
     return files | compiled
