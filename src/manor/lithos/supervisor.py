@@ -14,7 +14,7 @@ the next one has another id, and need not wait.
 from __future__ import annotations
 
 import signal
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -52,6 +52,7 @@ class Supervisor:
         cgroup: str = "",
         earlier: Mapping[str, InstanceStatus] | None = None,
         to_epoch_s: float = 0.0,
+        drain_delay: Callable[[Record], float] = lambda _: 0.0,
     ) -> None:
         """Args:
         output, cgroup: where logs lie, and the control groups of instances.
@@ -60,6 +61,7 @@ class Supervisor:
         """
         self._wanted = wanted
         self._boot_id = boot_id
+        self._drain_delay = drain_delay
         self._starts_at_once = starts_at_once
         self._output, self._cgroup = output, cgroup
         self._to_epoch_s = to_epoch_s
@@ -441,8 +443,9 @@ class Supervisor:
         assert slot.record is not None
         slot.step(Step.DRAIN, now)
         slot.stop_asked_at = None
-        slot.record = _changed(slot.record, state="stopping", term_at=now + slot.record.pre_stop_delay)
-        if slot.record.pre_stop_delay <= 0:
+        delay_s = max(slot.record.pre_stop_delay, self._drain_delay(slot.record))
+        slot.record = _changed(slot.record, state="stopping", term_at=now + delay_s)
+        if delay_s <= 0:
             return self._send_stop_signal(slot, now)
         return [e.WriteRecord(slot.record)]
 

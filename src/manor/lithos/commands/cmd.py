@@ -74,7 +74,7 @@ def run(options: argparse.Namespace) -> int:
         log.warning('"%s": `tcp-ports` of commands are ignored', instance.name)
         instance = dataclasses.replace(instance, ports=())
     if instance.limits.network == "bridged":
-        from manor.lithos.instance.network import make_bridge
+        from manor.lithos.network.bridge import make_bridge
 
         make_bridge(config)
     process.set_child_subreaper()

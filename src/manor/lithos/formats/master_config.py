@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from manor.config.units import AbsolutePath, Check, Pattern
-from manor.lithos.formats.field_types import ID_MAX, OptionPath, Span, span_up_to
+from manor.lithos.formats.field_types import ID_MAX, OptionPath, PortRanges, Span, Timeout, span_up_to
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 
 DEFAULT_MASTER_CONFIG: Final = Path("/etc/lithos/master.yaml")
@@ -37,6 +37,10 @@ def _network_problem(text: str) -> str | None:
     return None
 
 
+def _service_range_problem(text: str) -> str | None:
+    return _network_problem(text) if text.endswith("/16") else "write a /16 network such as 10.213.0.0/16"
+
+
 LinkName = Annotated[
     str, Pattern(r"[A-Za-z][A-Za-z0-9_.-]{0,14}", "write a letter and up to 14 of letters, digits, `_.-`")
 ]
@@ -56,6 +60,11 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
     id_pool: Annotated[Span, span_up_to(ID_MAX)] = DEFAULT_ID_POOL
     bridge: LinkName = "lithos0"
     bridge_addresses: Annotated[str, Check(_network_problem)] = "10.214.0.0/16"
+    routed_addresses: Annotated[str, Check(_network_problem)] = "10.215.0.0/16"
+    service_addresses: Annotated[str, Check(_service_range_problem)] = "10.213.0.0/16"
+    services_file: AbsolutePath = "/var/lib/verwalter/services.json"
+    open_host_ports: PortRanges = (Span(53, 53), Span(80, 80), Span(443, 443))
+    drain_delay: Timeout = 5.0
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
         if self.id_pool.low < OWN_IDS_COUNT or self.id_pool.high - self.id_pool.low + 1 < OWN_IDS_COUNT:
@@ -63,6 +72,8 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
                 ("id_pool",),
                 f"the pool needs at least {OWN_IDS_COUNT} ids, from {OWN_IDS_COUNT} up; widen or move it",
             )
+        if ipaddress.IPv4Network(self.routed_addresses).overlaps(ipaddress.IPv4Network(self.service_addresses)):
+            yield ("routed_addresses",), "`routed-addresses` overlaps `service-addresses`; choose separate ranges"
         parts = self.cgroup_name.split("/")
         if "" in parts or ".." in parts or "." in parts:
             yield ("cgroup_name",), f"`{self.cgroup_name}` is no group below the root; write names joined by `/`"

@@ -35,7 +35,7 @@ image-dir: /var/lib/lithos/containers/{ROLE_PLACEHOLDER}
 used-images-list: /var/lib/verwalter/used-images/{ROLE_PLACEHOLDER}.txt
 volumes-dir: /var/lib/manor/volumes/{ROLE_PLACEHOLDER}
 own-ids: true
-network: bridged
+network: routed
 secrets-private-key: {DEFAULT_SANDBOX_KEY}
 role-bound-secrets: true
 # Limits of each instance
@@ -64,7 +64,8 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     uid_map: tuple[IdMapEntry, ...] = ()
     gid_map: tuple[IdMapEntry, ...] = ()
     allow_tcp_ports: PortRanges = ()
-    network: Literal["host", "bridged"] = "host"
+    network: Literal["host", "bridged", "routed"] = "host"
+    allow_networks: tuple[str, ...] = ()
     resolv_conf: AbsolutePath = "/etc/resolv.conf"
     hosts_file: AbsolutePath = "/etc/hosts"
     additional_hosts: dict[Annotated[str, Pattern(r"\S+", "write a host name without blanks")], IpAddress] = {}

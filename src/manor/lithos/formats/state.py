@@ -69,6 +69,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     stop_reason: str | None = None
     ports: dict[str, int] = {}
     address: str | None = None
+    link_group: int | None = None  # with `network: routed`: identifies its sandbox to nftables
     cgroup: str = ""
     output: str | None = None
     oom_count: int | None = None

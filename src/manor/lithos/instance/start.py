@@ -34,6 +34,8 @@ from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF, Prepared, container_plan
 from manor.lithos.log import log
+from manor.lithos.network.bridge import make_network
+from manor.lithos.network.router import Router
 from manor.lithos.validation.image import image_findings, is_regular_in_image
 from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
 from manor.lithos.validation.resolve import has_secrets
@@ -97,12 +99,9 @@ def start(request: Request, host: Host) -> Started:
                 info=_own_file(places.files_of(record.id) / "pid", opened),
                 control=_control(places.files_of(record.id), opened),
             )
-            if instance.limits.network == "bridged":
-                from manor.lithos.instance.network import make_network
-
-                around.network, address = make_network(host.config)
+            around.network, record = _join_network(instance, record, host)
+            if around.network is not None:
                 opened.callback(os.close, around.network)
-                record = msgspec.structs.replace(record, address=address)
             stdio = (0, 1, 2) if output is None else _piped_stdio(request, output, around, opened)
             _write_start_line(request, output)
             launching = True
@@ -121,6 +120,18 @@ def kill_leftovers(record: Record, host: Host) -> None:
     """Kill what a start that failed has left; mostly there is nothing."""
     with contextlib.suppress(OSError):
         cgroups.kill_all(record.cgroup or host.cgroup_path(InstanceName.parse(record.name).cgroup), at=host.layout)
+
+
+def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int | None, Record]:
+    """Return the container's network namespace (None for the host's) and its record with the address."""
+    if instance.limits.network == "bridged":
+        namespace, address = make_network(host.config)
+        return namespace, msgspec.structs.replace(record, address=address)
+    router = Router(host.config, host.places)
+    if instance.limits.network == "routed":
+        return router.connect(record)
+    router.add_names(record)
+    return None, record
 
 
 def remove(record: Record, host: Host, *, retired: bool) -> None:
@@ -337,7 +348,7 @@ def _write_network_files(instance: Instance, files: Path) -> tuple[str, ...]:
         covered.append(HOSTS)
     if is_regular_in_image(instance.image, RESOLV_CONF):
         source = limits.resolv_conf
-        if limits.network == "bridged" and only_loopback(source) and RESOLVED_CONF.exists():
+        if limits.network != "host" and only_loopback(source) and RESOLVED_CONF.exists():
             source = str(RESOLVED_CONF)
         _write(files / "resolv.conf", _read(source, "resolv-conf"))
         covered.append(RESOLV_CONF)

@@ -28,6 +28,8 @@ from manor.lithos.master.bootstrap import PROCESS_NAME, read_master_config
 from manor.lithos.master.lock import MasterLock
 from manor.lithos.master.loop import Master, Outcome
 from manor.lithos.master.publish import Metrics, append_config
+from manor.lithos.network.bridge import make_bridge, remove_bridge
+from manor.lithos.network.router import Router
 from manor.lithos.validation.machine_config import Configured, read_configured, wanted
 from manor.lithos.validation.report import find_programs
 from manor.lithos.validation.resolve import has_secrets
@@ -89,9 +91,9 @@ class MasterProcess:
         log.warning("Stopped")
         metrics.remove()
         nobody_left = take_down(host)
+        if nobody_left:
+            Router(host.config, host.places).remove()
         if nobody_left and _has_bridge(configured):
-            from manor.lithos.instance.network import remove_bridge
-
             remove_bridge(host.config)
         leave_group(host, and_remove=nobody_left)
         self._lock.release()
@@ -124,8 +126,6 @@ class MasterProcess:
 
             assert pyrage
         if _has_bridge(configured):
-            from manor.lithos.instance.network import make_bridge
-
             try:
                 make_bridge(self._host.config)
             except Fatal as error:

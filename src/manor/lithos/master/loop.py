@@ -49,6 +49,8 @@ from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_s
 from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.master.publish import Metrics, StatusPublisher
 from manor.lithos.master.threads import in_thread
+from manor.lithos.network.bridge import keep_rules
+from manor.lithos.network.watcher import NetworkWatcher
 from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import DesiredState, Instance
 
@@ -96,6 +98,7 @@ class Master:
         self._check_restart = check_restart
         self._records = RecordStore(host.places.records)
         boot_id = process.boot_id()
+        self._network = NetworkWatcher(host.config, host.places)
         self._supervisor = Supervisor(
             wanted,
             now=process.boottime(),
@@ -104,6 +107,7 @@ class Master:
             output=host.places.output,
             cgroup=f"/{host.config.cgroup_name}",
             earlier=earlier,
+            drain_delay=self._network.drain_delay,
             to_epoch_s=time.time() - process.boottime(),
         )
         self._wanted = wanted
@@ -142,9 +146,8 @@ class Master:
         self._metrics.count_start()
         self._advance()
         self._spawn("", self._clear(leftovers))
+        self._spawn("", self._network.run(self._with_child, self._status.touch))
         if self._bridged:
-            from manor.lithos.instance.network import keep_rules
-
             self._spawn("", keep_rules(self._host.config, self._with_child))
         if (interval_s := watchdog_interval_s()) is not None:
             self._spawn("", self._repeat(interval_s, "WATCHDOG=1"))
@@ -236,7 +239,7 @@ class Master:
         """For status.json; the levels among the metrics follow it, and are not written at each event either."""
         core = self._supervisor
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
-        return core.statuses()
+        return tuple(map(self._network.hold_back, core.statuses()))
 
     def _perform(self, actions: Iterable[e.Action]) -> None:
         for action in actions:
@@ -252,6 +255,7 @@ class Master:
                 self._spawn(record.id, self._launch(instance, record))
             case e.WriteRecord(record):
                 self._records.write(record)
+                self._network.record_changed(record)
             case e.SendSignal(container_id, number):
                 with contextlib.suppress(ProcessLookupError):  # it ended by itself meanwhile
                     send_signal(self._pidfds[container_id], number)
@@ -259,6 +263,7 @@ class Master:
                 self._spawn(record.id, self._remove(record, retired=retired))  # first, whatever fails below
                 with contextlib.suppress(OSError):
                     self._records.write(record)  # at once: the next master must not tell and count this end again
+                self._network.record_changed(record)
                 self._files.end(record.id)
                 if (descriptor := self._notices.descriptor(record.id)) is not None:
                     asyncio.get_running_loop().remove_reader(descriptor)

@@ -107,11 +107,11 @@ def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
             yield sandbox(("seccomp_profile",), str(error), warning=isinstance(error.__cause__, PermissionError))
     if not Path(limits.image_dir).is_dir():
         yield sandbox(("image_dir",), f"`image-dir` {limits.image_dir} is no directory", warning=True)
-    if limits.network == "bridged":
+    if limits.network != "host":
         if shutil.which("nft") is None:
-            yield sandbox(("network",), "`bridged` needs the program nft; install the package `nftables`")
+            yield sandbox(("network",), f"`{limits.network}` needs the program nft; install the package `nftables`")
         if only_loopback(limits.resolv_conf) and not RESOLVED_CONF.exists():
-            text = f"{limits.resolv_conf} names only servers on loopback, out of reach from a bridge; name another file"
+            text = f"{limits.resolv_conf} names only servers on loopback, out of reach of containers; name another file"
             yield sandbox(("resolv_conf",), text, warning=True)
 
 

@@ -96,7 +96,7 @@ def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor
         query = msgspec.structs.replace(query, since=max(query.since, int(match[1])), last=None)
         warnings.append("the read position expired; resuming by time, so some lines may repeat")
     with contextlib.suppress(lithos.ConfigError):  # old logs stay readable without their sandbox
-        config = lithos.read_sandbox(places.sandbox_file(sandbox)).value
+        config = lithos.sandbox_of(places, sandbox).value
         rotations_kept = config.output_count
         if config.output_to == "journal":
             warnings.append(f"sandbox `{sandbox}` has `output-to: journal`; use journalctl on the node")

@@ -1,4 +1,4 @@
-"""Bridged containers: a network of their own. The master runs in one made for the test, and so does the outside."""
+"""`network: bridged`, with lithos and a neighbouring host each in a network namespace of the test."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from manor.kernel import namespaces, netlink
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.instance.network import make_bridge
+from manor.lithos.network.bridge import make_bridge
 from tests.lithos.machine import PATIENCE_S, Machine, shell, wait_until
 
 OUTSIDE, HOST = "192.0.2.2", "192.0.2.1"

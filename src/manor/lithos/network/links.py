@@ -1,0 +1,76 @@
+"""Routed links: each container has its own network namespace, joined to the host by a veth pair and a /32 route.
+
+A link is named after its container's address, so creating it reserves the address. The kernel removes the link with
+the namespace, and there is no allocation table to maintain.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import ipaddress
+import os
+import random
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from manor.kernel import namespaces, netlink
+from manor.lithos.errors import StartRefused
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.network.routing import gateway_address
+from manor.lithos.network.ruleset import LINK_PREFIX
+
+INNER_LINK: Final = "eth0"
+FORWARDING: Final = Path("/proc/sys/net/ipv4/ip_forward")
+
+
+def enable_forwarding() -> None:
+    if FORWARDING.read_text().strip() != "1":
+        FORWARDING.write_text("1")
+
+
+def check_ranges(config: MasterConfig, members: Iterable[str]) -> None:
+    """Raise OSError if claiming the address ranges would cut this machine off from a network or a node."""
+    routes = [route for route, link in netlink.route_links() if link != "lo" and not link.startswith(LINK_PREFIX)]
+    in_use = [*routes, *map(ipaddress.IPv4Network, members)]
+    for option, text in (
+        ("routed-addresses", config.routed_addresses),
+        ("service-addresses", config.service_addresses),
+    ):
+        claimed = ipaddress.IPv4Network(text)
+        if (used := next((one for one in in_use if one.subnet_of(claimed)), None)) is not None:
+            raise OSError(errno.EADDRINUSE, f"`{option}` {text} contains {used}; choose another range in master.yaml")
+
+
+def claim_ranges(config: MasterConfig) -> None:
+    """Route both ranges to this host: packets must reach nftables without a default route, and never leave."""
+    netlink.route_to_loopback((config.routed_addresses, config.service_addresses), source=gateway_address(config))
+    enable_forwarding()
+
+
+def create_namespace(config: MasterConfig, group: int) -> tuple[int, str]:
+    """Return the descriptor and the address of a new routed network namespace. Raises StartRefused, OSError."""
+    addresses = ipaddress.IPv4Network(config.routed_addresses)
+    usable = range(2, addresses.num_addresses - 1)
+    first = random.randrange(len(usable))  # a new container should not receive the tracked flows of an old one
+    namespace = namespaces.new_network_namespace()
+    try:
+        namespaces.in_network_namespace(namespace, allow_unprivileged_sockets)
+        for step in range(len(usable)):
+            address = addresses[usable[(first + step) % len(usable)]]
+            name = f"{LINK_PREFIX}{int(address):08x}"
+            with contextlib.suppress(FileExistsError):  # the address is taken
+                netlink.create_routed_veth(name, INNER_LINK, namespace, str(address), gateway_address(config), group)
+                return namespace, str(address)
+        raise StartRefused(f"`routed-addresses` {addresses}: all are in use; make the range larger")
+    except BaseException:
+        os.close(namespace)
+        raise
+
+
+def allow_unprivileged_sockets() -> None:
+    """Let any user of this thread's network namespace bind ports below 1024 and ping, as Docker does."""
+    Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
+    with contextlib.suppress(OSError):  # in a user namespace, not all of these groups exist
+        Path("/proc/sys/net/ipv4/ping_group_range").write_text("0 2147483647")

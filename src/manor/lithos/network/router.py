@@ -1,0 +1,234 @@
+"""Reconcile this node's nftables table, /etc/hosts files and conntrack entries with the service map. Blocking.
+
+The desired state follows from files alone: the service map, the container records and the sandboxes. What was last
+applied is stored in RUNTIME_DIR/network/, under a lock. So lithos_tree and lithos_cmd can both reconcile, and a
+restarted supervisor changes only what differs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import itertools
+import os
+import shutil
+import socket
+from collections.abc import Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel import conntrack, netlink
+from manor.kernel.files import write_whole
+from manor.lithos import process_config
+from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.formats.services import ServiceMap, read_service_map
+from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.log import log
+from manor.lithos.network import links, nftables
+from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
+from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
+from manor.lithos.network.ruleset import TABLE, Ruleset, build_ruleset, update_commands
+
+FIRST_LINK_GROUP: Final = 0x4C00_0000  # far from the small numbers that administrators use
+
+
+class _Applied(msgspec.Struct, frozen=True, kw_only=True):
+    """applied.json. It is only a cache: without it, everything is applied again."""
+
+    map_stamp: str = ""
+    ruleset: Ruleset = Ruleset()
+    groups: dict[str, int] = {}  # by sandbox
+    names: dict[str, dict[str, str]] = {}  # by sandbox
+    dead: list[str] = []
+    udp: set[str] = set()  # every UDP frontend with each of its endpoints
+
+
+class Router:
+    """The service network of one machine. Its methods raise OSError."""
+
+    def __init__(self, config: MasterConfig, places: Places) -> None:
+        self._config, self._places = config, places
+        self._directory = places.runtime / "network"
+        self._applied_file = self._directory / "applied.json"
+        self._records = RecordStore(places.records)
+
+    @property
+    def in_use(self) -> bool:
+        """Until there is a service map or a routed container, the host's network is left untouched."""
+        return self._directory.exists() or self.map_stamp() != ""
+
+    def map_stamp(self) -> str:
+        """A text that changes whenever the service map does; empty if there is no map."""
+        try:
+            found = os.stat(self._config.services_file)
+        except OSError:
+            return ""
+        return f"{found.st_ino}:{found.st_mtime_ns}:{found.st_size}"
+
+    def connect(self, record: Record) -> tuple[int, Record]:
+        """Create the network namespace of a routed container, with its firewall rules and names already in place.
+
+        Returns the namespace's descriptor and the updated record. Also raises StartRefused.
+        """
+        sandbox = _sandbox_of(record)
+        with self._locked():
+            applied = self._read_applied()
+            group = applied.groups.get(sandbox) or self._choose_group(sandbox)
+            record = msgspec.structs.replace(record, link_group=group)
+            self._records.write(record)
+            unsupervised = record.owner == "cmd"  # there may be no supervisor to restore deleted rules
+            if unsupervised or sandbox not in applied.groups or applied.map_stamp != self.map_stamp():
+                applied = self._reconcile(applied, verify=unsupervised)[0]
+            with contextlib.ExitStack() as on_error:
+                namespace, address = links.create_namespace(self._config, group)
+                on_error.callback(os.close, namespace)
+                record = msgspec.structs.replace(record, address=address)
+                self._records.write(record)
+                own = {name: address for name in [socket.gethostname()] if name != "localhost"}
+                prepare_hosts(self._hosts_of(record), own, applied.names[sandbox])
+                on_error.pop_all()
+        return namespace, record
+
+    def add_names(self, record: Record) -> None:
+        """Give a container on the host's network its service names, before it starts."""
+        if self.map_stamp():
+            with self._locked():
+                services = self._service_map(self.map_stamp())
+                names = visible_names(self._config, services, _sandbox_of(record), self._joined_networks(services))
+                prepare_hosts(self._hosts_of(record), {}, names)
+
+    def reconcile(self, *, verify: bool = False) -> Routes:
+        """Apply what has changed. With `verify`, first check that the table is still in the kernel."""
+        with self._locked():
+            return self._reconcile(self._read_applied(), verify=verify)[1]
+
+    def remove(self) -> None:
+        """Undo everything, once no container is left."""
+        if self._directory.exists():
+            with contextlib.suppress(OSError):  # the ruleset was flushed
+                nftables.run(f"delete table {TABLE}")
+            with contextlib.suppress(OSError):  # it was never added
+                netlink.delete_loopback_address(gateway_address(self._config))
+            shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _reconcile(self, old: _Applied, *, verify: bool) -> tuple[_Applied, Routes]:
+        stamp = self.map_stamp()
+        services = self._service_map(stamp)
+        records = [record for record in self._records.read_all()[0] if record.state != "ended"]
+        routes, networks = plan_routes(self._config, services, records), self._joined_networks(services)
+        groups = {_sandbox_of(record): record.link_group for record in records if record.link_group is not None}
+        names = {one: visible_names(self._config, services, one, networks) for one in set(map(_sandbox_of, records))}
+        allowed = {group: names[sandbox].values() for sandbox, group in groups.items()}
+        new = _Applied(
+            map_stamp=stamp,
+            ruleset=build_ruleset(self._config, routes, allowed, old.ruleset),
+            groups=groups,
+            names=names,
+            dead=routes.dead,
+            udp={f"{key} {one}" for key, listed in routes.frontends.items() if key.protocol == "udp" for one in listed},
+        )
+        if verify and old.ruleset.rules and not _table_is_intact():
+            log.warning("The nftables table `%s` was deleted or flushed; restoring it", TABLE)
+            old = _Applied()
+        if new == old:
+            return new, routes
+        self._applied_file.unlink(missing_ok=True)  # after a failure from here on, the kernel's state is unknown
+        self._load(old.ruleset, new.ruleset, routes)
+        changed = {sandbox for sandbox in names if names[sandbox] != old.names.get(sandbox)}
+        for record in records:
+            is_bridged = record.address is not None and record.link_group is None
+            if _sandbox_of(record) in changed and not is_bridged:
+                update_hosts(self._hosts_of(record), names[_sandbox_of(record)])
+        if not old.ruleset.rules or old.udp - new.udp or set(new.dead) - set(old.dead):
+            try:
+                log.info("Deleted %d stale conntrack entries", conntrack.delete_flows(routes.is_stale))
+            except OSError as error:
+                log.error("cannot delete stale conntrack entries: %s", error)
+        write_whole(self._applied_file, msgspec.json.encode(new))
+        return new, routes
+
+    def _load(self, old: Ruleset, new: Ruleset, routes: Routes) -> None:
+        if old.rules == new.rules:
+            try:
+                if commands := update_commands(old, new):
+                    nftables.run(commands)
+                return
+            except OSError as error:
+                log.warning("cannot update the nftables table `%s`, replacing it: %s", TABLE, error.strerror)
+        links.check_ranges(self._config, routes.members)
+        nftables.run(update_commands(Ruleset(), new))
+        links.claim_ranges(self._config)
+
+    def _choose_group(self, sandbox: str) -> int:
+        taken = {_sandbox_of(one): one.link_group for one in self._records.read_all()[0] if one.link_group}
+        return taken.get(sandbox) or next(one for one in itertools.count(FIRST_LINK_GROUP) if one not in taken.values())
+
+    def _joined_networks(self, services: ServiceMap) -> dict[str, set[str]]:
+        """The networks that each sandbox asks for and is allowed to join."""
+        joined = {}
+        for sandbox, wanted in services.networks.items():
+            try:
+                allowed = process_config.sandbox_of(self._places, sandbox).value.allow_networks
+            except process_config.ConfigError:
+                allowed = ()
+            joined[sandbox] = set(wanted).intersection(allowed)
+            for network in sorted(set(wanted) - joined[sandbox]):
+                _warn_not_allowed(sandbox, network)
+        return joined
+
+    def _service_map(self, stamp: str) -> ServiceMap:
+        return _read_last_good(Path(self._config.services_file), self._directory / "services.json", stamp)
+
+    def _read_applied(self) -> _Applied:
+        try:
+            return msgspec.json.decode(self._applied_file.read_bytes(), type=_Applied)
+        except (FileNotFoundError, msgspec.MsgspecError):
+            return _Applied()
+
+    def _hosts_of(self, record: Record) -> Path:
+        return self._places.files_of(record.id) / "hosts"
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            yield
+        finally:
+            fcntl.flock(fd, fcntl.LOCK_UN)  # a child forked by another thread may share the descriptor
+            os.close(fd)
+
+
+def _sandbox_of(record: Record) -> str:
+    return InstanceName.parse(record.name).sandbox
+
+
+def _table_is_intact() -> bool:
+    try:
+        return "drop" in nftables.run(f"list chain {TABLE} filter_forward")
+    except OSError:
+        return False
+
+
+@lru_cache(maxsize=1)
+def _read_last_good(path: Path, copy: Path, _stamp: str) -> ServiceMap:
+    """Read the map, once per stamp. An invalid one is logged and the last valid one stays in force."""
+    try:
+        services = read_service_map(path)
+    except (OSError, ValueError) as error:
+        log.error("%s; keeping the previous service map", error)
+        return read_service_map(copy)
+    write_whole(copy, msgspec.json.encode(services))
+    return services
+
+
+@lru_cache(maxsize=1024)  # once, not at every update
+def _warn_not_allowed(sandbox: str, network: str) -> None:
+    log.warning(
+        "sandbox `%s` may not join the network `%s`; add it to the sandbox's `allow-networks`", sandbox, network
+    )

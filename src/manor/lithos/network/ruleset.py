@@ -1,0 +1,173 @@
+"""The nftables table `ip manor`, and the commands that turn one version of it into the next. No I/O.
+
+A new connection takes two hash lookups, however many services exist: `frontends` jumps to the chain for its number of
+endpoints, which picks one of `endpoints` at random. Updates change only set elements, because replacing a table under
+load can refuse connections.
+
+Isolation is enforced on the client's node. The links of one sandbox share a link group, and `allowed` lists the virtual
+IPs that each group may use. Containers cannot bypass that, since they cannot connect to node ports themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.network.routing import Routes, gateway_address
+
+TABLE: Final = "ip manor"
+LINK_PREFIX: Final = "lr-"
+BALANCERS_PER_BLOCK: Final = 32  # adding a chain replaces the table, so they are added in blocks
+
+_RULES: Final = """\
+table {table} {{
+    set members {{ type ipv4_addr; }}
+    set node_ports {{ type inet_proto . inet_service; }}
+    set allowed {{ type devgroup . ipv4_addr; }}
+    set hairpin {{ type ipv4_addr . ipv4_addr; }}
+    set served {{ type ipv4_addr . inet_proto . inet_service; }}
+    map frontends {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
+    map endpoints {{ typeof {frontend} . numgen random mod 2 : ip daddr . th dport; }}
+{balancers}
+    chain refuse {{
+        ct state invalid drop
+        meta l4proto tcp reject with tcp reset
+        reject
+    }}
+    chain untranslated {{
+        # The packet crossed an update of the maps. Its retransmission will be translated.
+        {frontend} @served drop
+        goto refuse
+    }}
+    chain check_source {{
+        type filter hook prerouting priority raw
+        iifname {links} fib saddr . iif oif missing drop
+    }}
+    chain nat_prerouting {{
+        type nat hook prerouting priority -105
+        iifname {links} iifgroup . ip daddr @allowed {frontend} vmap @frontends
+        ip saddr @members ip daddr {node} fib saddr . iif oif exists {frontend} vmap @frontends
+    }}
+    chain nat_output {{
+        type nat hook output priority -105
+        {frontend} vmap @frontends
+    }}
+    chain nat_postrouting {{
+        type nat hook postrouting priority 95
+        ip saddr . ip daddr @hairpin snat to {gateway}
+        ct original ip daddr {services} ip daddr @members snat to {node} fully-random
+        ip saddr {containers} ip daddr != {containers} masquerade
+    }}
+    chain filter_forward {{
+        type filter hook forward priority -5
+        iifname {links} tcp flags syn tcp option maxseg size set rt mtu
+        oifname {links} tcp flags syn tcp option maxseg size set rt mtu
+        ip daddr {containers} oifname != {links} ct status dnat goto refuse
+        ct state established,related accept
+        ct status dnat accept
+        iifname {links} goto from_container
+        oifname {links} drop
+        ip daddr {{ {services}, {containers} }} drop
+        ip daddr @members meta l4proto . th dport @node_ports goto refuse
+    }}
+    chain from_container {{
+        ct state invalid drop
+        iifgroup . ip daddr @allowed goto untranslated
+        oifname {links} goto refuse
+        ip daddr {{ {services}, {containers} }} goto refuse
+        ip daddr @members goto to_host
+    }}
+    chain to_host {{
+        meta l4proto . th dport @node_ports goto refuse
+        meta l4proto icmp accept
+{open_ports}
+        goto refuse
+    }}
+    chain filter_input {{
+        type filter hook input priority -5
+        ct state established,related accept
+        ct status dnat accept
+        iifname {links} goto to_host
+        ip saddr @members ip daddr {node} meta l4proto . th dport @node_ports goto untranslated
+    }}
+    chain filter_output {{
+        type filter hook output priority -5
+        ip daddr {services} goto untranslated
+    }}
+}}
+"""
+_FRONTEND: Final = "ip daddr . meta l4proto . th dport"
+
+
+class Ruleset(msgspec.Struct, frozen=True):
+    """The content of the table.
+
+    Attributes:
+        balancers: the numbers of endpoints that have a chain.
+        elements: set or map -> key -> value, which is empty for a set.
+    """
+
+    rules: str = ""
+    balancers: list[int] = []
+    elements: dict[str, dict[str, str]] = {}
+
+
+def build_ruleset(
+    config: MasterConfig, routes: Routes, allowed: Mapping[int, Iterable[str]], previous: Ruleset
+) -> Ruleset:
+    """`allowed`: link group -> virtual IPs. Previous chains are kept, so that the rules rarely change."""
+    served = {"{} . {} . {}".format(*key): endpoints for key, endpoints in routes.frontends.items() if endpoints}
+    node_ports = (key for key in routes.frontends if key.address == routes.node_address)
+    local = {address for endpoints in served.values() for address, _ in endpoints}.difference(routes.members)
+    elements = {
+        "members": dict.fromkeys(routes.members, ""),
+        "node_ports": {f"{key.protocol} . {key.port}": "" for key in node_ports},
+        "allowed": {f"{group} . {address}": "" for group, addresses in allowed.items() for address in addresses},
+        "hairpin": {f"{address} . {address}": "" for address in local},
+        "served": dict.fromkeys(served, ""),
+        "frontends": {key: f"goto balance_{len(endpoints)}" for key, endpoints in served.items()},
+        "endpoints": {
+            f"{key} . {index}": f"{address} . {port}"
+            for key, endpoints in served.items()
+            for index, (address, port) in enumerate(endpoints)
+        },
+    }
+    blocks = {0, *((len(endpoints) - 1) // BALANCERS_PER_BLOCK for endpoints in served.values())}
+    needed = (block * BALANCERS_PER_BLOCK + count + 1 for block in blocks for count in range(BALANCERS_PER_BLOCK))
+    balancers = sorted({*previous.balancers, *needed})
+    return Ruleset(_rules(config, routes.node_address, balancers), balancers, elements)
+
+
+def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[int]) -> str:
+    gateway = gateway_address(config)
+    return _RULES.format(
+        table=TABLE,
+        frontend=_FRONTEND,
+        links=f'"{LINK_PREFIX}*"',
+        node=node_address or gateway,
+        gateway=gateway,
+        services=config.service_addresses,
+        containers=config.routed_addresses,
+        open_ports="\n".join(f"meta l4proto {{ tcp, udp }} th dport {span} accept" for span in config.open_host_ports),
+        balancers="\n".join(
+            f"chain balance_{count} {{ dnat ip to {_FRONTEND} . numgen random mod {count} map @endpoints; }}"
+            for count in balancers
+        ),
+    )
+
+
+def update_commands(old: Ruleset, new: Ruleset) -> str:
+    """The nft transaction that turns `old` into `new`; empty if they are equal."""
+    commands = []
+    if old.rules != new.rules:
+        commands, old = [f"add table {TABLE}", f"delete table {TABLE}", new.rules], Ruleset()
+    for name, wanted in new.elements.items():
+        present = old.elements.get(name, {})
+        if removed := [key for key, _ in present.items() - wanted.items()]:
+            commands.append(f"delete element {TABLE} {name} {{ {', '.join(removed)} }}")
+        if added := [f"{key} : {value}" if value else key for key, value in wanted.items() - present.items()]:
+            commands.append(f"add element {TABLE} {name} {{ {', '.join(added)} }}")
+    return "".join(f"{command}\n" for command in commands)

@@ -1,0 +1,138 @@
+"""The supervisor's side of service discovery: reconcile when a container, the service map or the ruleset changes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel import inotify
+from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.formats.state import InstanceStatus, Record
+from manor.lithos.log import log
+from manor.lithos.network import nftables
+from manor.lithos.network.router import Router
+
+POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
+BATCH_S: Final = 0.02  # between two updates
+_WRITTEN_OR_REMOVED: Final = 0x8 | 0x40 | 0x80 | 0x200  # sys/inotify.h: CLOSE_WRITE, MOVED_FROM, MOVED_TO, DELETE
+
+
+class NetworkWatcher:
+    """Keeps the routes current, and orders them against the life cycle of instances.
+
+    An instance is reported as ready only after its route exists, and is stopped only after other nodes had time to
+    stop using it.
+    """
+
+    def __init__(self, config: MasterConfig, places: Places) -> None:
+        self._config, self._router = config, Router(config, places)
+        self._wake = asyncio.Event()
+        self._backends: set[str] = set()
+        self._unrouted: dict[str, Record] = {}  # by name: ready, but not yet in the table
+        self._stamp = ""
+        self._verify = False
+        self._error: str | None = None
+        if self._router.in_use:
+            self._reconcile(verify=False)  # `drain_delay` is needed before the supervisor's first decision
+
+    def record_changed(self, record: Record) -> None:
+        """Call after writing a container's record."""
+        if self._router.in_use:
+            if record.state == "running" and record.ready_at is not None:
+                self._unrouted[record.name] = record
+            self._wake.set()
+
+    def drain_delay(self, record: Record) -> float:
+        """How long a container keeps serving before it gets its stop signal."""
+        return self._config.drain_delay if record.name in self._backends and record.stop_reason is None else 0.0
+
+    def hold_back(self, status: InstanceStatus) -> InstanceStatus:
+        """Report a ready instance as starting until it is reachable."""
+        record = self._unrouted.get(status.name)
+        if record is None or status.state != "ready" or (self._error and record.link_group is None):
+            return status
+        return msgspec.structs.replace(status, state="starting", error=self._error or status.error)
+
+    async def run(self, in_thread: Callable[[Callable[[], None]], Awaitable[None]], done: Callable[[], None]) -> None:
+        """Run until cancelled, calling `done` after each update."""
+        with contextlib.ExitStack() as resources:
+            is_watched = self._watch_map(resources)
+            while not self._router.in_use:
+                await self._wait(poll=not is_watched and Path(self._config.services_file).parent.is_dir())
+            self._watch_ruleset(resources)
+            while True:
+                batch, verify, self._verify = dict(self._unrouted), self._verify, False
+                update = asyncio.ensure_future(in_thread(partial(self._reconcile, verify=verify)))
+                try:
+                    await asyncio.shield(update)
+                finally:
+                    await update  # a supervisor that re-executes itself must not leave an update half done
+                if self._error is None:
+                    self._unrouted = {name: one for name, one in self._unrouted.items() if batch.get(name) is not one}
+                done()
+                await asyncio.sleep(BATCH_S)
+                await self._wait(poll=not is_watched or self._error is not None)
+
+    async def _wait(self, *, poll: bool) -> None:
+        while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_INTERVAL_S if poll else None):
+                    await self._wake.wait()
+            if self._error is not None:
+                break
+        self._wake.clear()
+
+    def _reconcile(self, *, verify: bool) -> None:
+        self._stamp = self._router.map_stamp()
+        try:
+            self._backends = self._router.reconcile(verify=verify or self._error is not None).instances
+            self._error = None
+        except Exception as error:  # supervision must go on, and this is retried
+            text = f"cannot set up the service network: {getattr(error, 'strerror', None) or error}"
+            if text != self._error:
+                log.error("%s", text, exc_info=not isinstance(error, OSError))
+            self._error = text
+
+    def _watch_map(self, resources: contextlib.ExitStack) -> bool:
+        """Return False if the directory is missing or inotify is exhausted."""
+
+        def changed() -> None:
+            watches.read()
+            if self._router.map_stamp() != self._stamp:
+                self._wake.set()
+
+        directory = Path(self._config.services_file).parent
+        if not directory.is_dir():
+            return False
+        try:
+            watches = resources.enter_context(contextlib.closing(inotify.Watches()))
+            watches.add(directory, _WRITTEN_OR_REMOVED)
+        except OSError:
+            return False
+        _add_reader(watches.fd, changed, resources)
+        return True
+
+    def _watch_ruleset(self, resources: contextlib.ExitStack) -> None:
+        """Reloading a firewall often deletes all tables."""
+
+        def changed() -> None:
+            if nftables.saw_deletion(events):
+                self._verify = True
+                self._wake.set()
+
+        self._verify = True
+        with contextlib.suppress(OSError):  # a kernel without netfilter, which reconciling reports
+            events = resources.enter_context(nftables.subscribe())
+            _add_reader(events.fileno(), changed, resources)
+
+
+def _add_reader(fd: int, callback: Callable[[], None], resources: contextlib.ExitStack) -> None:
+    loop = asyncio.get_running_loop()
+    loop.add_reader(fd, callback)
+    resources.callback(loop.remove_reader, fd)
