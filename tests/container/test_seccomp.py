@@ -12,6 +12,7 @@ import pytest
 
 from manor.container import seccomp, seccomp_allowlist
 from manor.container.plan import capability_mask
+from manor.container.seccomp import filter_file, read_profile, resolve_profile
 from manor.kernel import namespaces
 from tests.container.container_starts import Containers
 
@@ -183,3 +184,26 @@ def test_wrong_profiles(tmp_path: Path, text: str, expected: str) -> None:
     with pytest.raises(seccomp.BadProfile) as refused:
         seccomp.filter_file(seccomp.read_profile(tmp_path / "profile.json"), tmp_path / "filters")
     assert expected in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("conditions", "applies"),
+    [
+        ({"includes": {}, "excludes": {}}, True),
+        ({"includes": {"caps": ["CAP_KILL"], "minKernel": "4.8", "arches": ["amd64", "arm64"]}}, True),
+        ({"includes": {"caps": ["CAP_KILL", "CAP_SYS_ADMIN"]}}, False),
+        ({"includes": {"minKernel": "100.0"}}, False),
+        ({"includes": {"arches": ["s390x"]}}, False),
+        ({"excludes": {"caps": ["CAP_SYS_ADMIN", "CAP_KILL"]}}, False),
+        ({"excludes": {"caps": ["CAP_SYS_ADMIN"], "arches": ["s390x"]}}, True),
+    ],
+)
+def test_dockers_includes_and_excludes_select_rules(containers, tmp_path, conditions, applies):
+    rules = [
+        {"name": "uname", "action": "SCMP_ACT_ERRNO", **conditions},
+        {"names": ["read"], "action": "SCMP_ACT_ALLOW"},
+    ]
+    (tmp_path / "docker.json").write_text(json.dumps({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": rules}))
+    resolved = resolve_profile(read_profile(tmp_path / "docker.json"), ["KILL"])
+    _, output = containers.run("uname", filters=(filter_file(resolved, tmp_path),))
+    assert ("Operation not permitted" if applies else "Linux") in output

@@ -141,3 +141,10 @@ def test_a_path_that_names_the_root_or_leaves_it_is_refused(path: str) -> None:
     for function in (cgroups.remove, cgroups.kill_all, cgroups.join):
         with pytest.raises(ValueError, match="is not the path of a control group"):
             function(path)
+
+
+def test_oom_kills_are_read_from_memory_events_on_v2(tmp_path: Path) -> None:
+    layout = cgroups.Layout((cgroups.Hierarchy(tmp_path, "cgroup2", "", ("memory",)),))
+    (tmp_path / "web").mkdir()
+    (tmp_path / "web/memory.events").write_text("low 0\nhigh 0\nmax 40\noom 3\noom_kill 2\noom_group_kill 0\n")
+    assert (cgroups.oom_kills("/web", at=layout), cgroups.oom_kills("/gone", at=layout)) == (2, None)

@@ -16,8 +16,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+import pyrage
+import yaml
+
 from manor.kernel import cgroups, mounts
+from manor.kernel.files import write_whole
 from manor.lithos.formats.output import output_files
+from manor.lithos.formats.sandbox import DEFAULT_SANDBOX_TEXT
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, Record, RecordStore, read_status
 
 T = TypeVar("T")
@@ -95,6 +100,21 @@ class Machine:
             **options,
         }
         (self.root / f"sandboxes/{name}.yaml").write_text(json.dumps(document))
+
+    def default_sandbox(self, network: str = "host") -> str:
+        """Replace the sandbox `shop` with the default sandbox. Returns the public key."""
+        key = pyrage.x25519.Identity.generate()
+        write_whole(self.root / "default.key", f"{key}\n".encode(), mode=0o600)
+        options = yaml.safe_load(DEFAULT_SANDBOX_TEXT) | {
+            "image-dir": f"{self.images}/@{{role}}",
+            "used-images-list": None,
+            "volumes-dir": f"{self.root}/volumes/@{{role}}",
+            "secrets-private-key": str(self.root / "default.key"),
+            "network": network,
+        }
+        (self.root / "default-sandbox.yaml").write_text(json.dumps(options))
+        (self.root / "sandboxes/shop.yaml").unlink()
+        return str(key.to_public())
 
     def image(self, name: str = "first", configs: Mapping[str, Mapping[str, Any] | str] = {}) -> Path:
         """A small image: busybox, the guest program, and container configs by name."""

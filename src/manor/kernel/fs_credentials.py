@@ -37,7 +37,7 @@ _SETGROUPS: Final = {"x86_64": 116, "aarch64": 159}  # the C library's own chang
 
 
 @contextlib.contextmanager
-def opening_files_as(identity: FileIdentity) -> Iterator[None]:
+def opening_files_as(identity: FileIdentity, *, keep_capabilities: bool = False) -> Iterator[None]:
     """This thread, and no other, opens files with the rights of somebody else and without capabilities.
 
     For root only; who is not root is himself. Source: credentials(7), capabilities(7).
@@ -55,7 +55,7 @@ def opening_files_as(identity: FileIdentity) -> Iterator[None]:
         _set_groups(identity.groups)
         libc.setfsgid(identity.gid)
         libc.setfsuid(identity.uid)
-        syscalls.check(libc.capset(ctypes.byref(header), none))
+        syscalls.check(libc.capset(ctypes.byref(header), before if keep_capabilities else none))
         if libc.setfsuid(-1) != identity.uid or libc.setfsgid(-1) != identity.gid:
             raise PermissionError(errno.EPERM, f"cannot open files as user {identity.uid}")
         yield

@@ -31,7 +31,12 @@ _UMOUNT_NOFOLLOW: Final = 8
 
 _AT_FDCWD: Final = -100
 _AT_RECURSIVE: Final = 0x8000
+_AT_EMPTY_PATH: Final = 0x1000
 _MOUNT_ATTR_RDONLY: Final = 0x1
+_MOUNT_ATTR_NOSUID_NODEV: Final = 0x2 | 0x4
+_MOUNT_ATTR_IDMAP: Final = 0x10_0000
+_OPEN_TREE_CLONE: Final = 0x1
+_MOVE_MOUNT_EMPTY_PATHS: Final = 0x4 | 0x40
 
 _DATA_BYTES_MAX: Final = os.sysconf("SC_PAGE_SIZE") - 1  # mount(2) copies one page of options, with its closing zero
 
@@ -90,6 +95,25 @@ def _set_read_only(target: str | Path, *, recursive: bool) -> None:
         ctypes.sizeof(attributes),
         name=os.fspath(target),
     )
+
+
+def bind_descriptors(source: int, target: int, *, read_only: bool = False, id_map: int | None = None) -> None:
+    """Bind-mount recursively, with nosuid and nodev. No path is resolved, so no symlink can redirect the mount.
+
+    Args:
+        id_map: a user namespace. Id N on disk then appears as that namespace's N. EINVAL if the filesystem cannot.
+    """
+    flags = _AT_EMPTY_PATH | _AT_RECURSIVE
+    attributes = _MountAttributes(attr_set=_MOUNT_ATTR_NOSUID_NODEV | _MOUNT_ATTR_RDONLY * read_only)
+    if id_map is not None:
+        attributes.attr_set |= _MOUNT_ATTR_IDMAP
+        attributes.userns_fd = id_map
+    tree = syscalls.syscall(syscalls.OPEN_TREE, source, b"", flags | _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    try:
+        syscalls.syscall(syscalls.MOUNT_SETATTR, tree, b"", flags, ctypes.byref(attributes), ctypes.sizeof(attributes))
+        syscalls.syscall(syscalls.MOVE_MOUNT, tree, b"", target, b"", _MOVE_MOUNT_EMPTY_PATHS)
+    finally:
+        os.close(tree)
 
 
 def overlay(

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
-from manor.kernel import syscalls
+from manor.kernel import mounts, syscalls
 
 T = TypeVar("T")
 
@@ -51,6 +51,20 @@ def in_network_namespace(namespace: int | str | Path, function: Callable[[], T])
 
     def inside() -> T:
         enter(namespace, NEWNET)
+        return function()
+
+    return _in_own_thread(inside)
+
+
+def with_private_mounts(function: Callable[[], T]) -> T:
+    """Call `function` in a thread with its own mount namespace and working directory.
+
+    Only that thread and the processes it starts see its mounts, so they need no cleanup, even after a crash.
+    """
+
+    def inside() -> T:
+        unshare(NEWNS)
+        mounts.make_slave("/")
         return function()
 
     return _in_own_thread(inside)

@@ -7,6 +7,8 @@ import os
 from typing import Final
 
 # System calls newer than 5.1 have the same number on every architecture (asm-generic/unistd.h).
+OPEN_TREE: Final = 428
+MOVE_MOUNT: Final = 429
 OPENAT2: Final = 437
 PIDFD_GETFD: Final = 438
 MOUNT_SETATTR: Final = 442

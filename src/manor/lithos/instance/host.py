@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import grp
 import os
 import resource
@@ -16,7 +15,7 @@ from typing import Final
 
 from manor.container.launch import INIT, INIT_INSIDE
 from manor.kernel import cgroups, mounts
-from manor.kernel.files import UNFINISHED
+from manor.kernel.files import UNFINISHED, locked_directory
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.validation.report import find_programs
@@ -94,6 +93,8 @@ def _make_directories(places: Places) -> None:
         (places.metrics, 0o755),
         (places.notify, 0o755),
         (places.filters, 0o700),
+        (places.id_ranges, 0o755),
+        (places.layers, 0o700),
         (places.logs / "config", 0o750),
     ):
         _make(path, mode=mode)
@@ -135,12 +136,8 @@ def host_lock(places: Places) -> Iterator[None]:
 
     The lock is on a directory that nobody else can open: who can open a file can lock it, and keep us waiting for ever.
     """
-    fd = os.open(places.filters, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX)
+    with locked_directory(places.filters):
         yield
-    finally:
-        os.close(fd)
 
 
 def _make_devices(places: Places) -> None:
@@ -184,7 +181,8 @@ def take_down(host: Host) -> bool:
         while mounts.is_mount_point(places.devices):
             mounts.unmount(places.devices, lazy=True)
         shutil.rmtree(places.filters, ignore_errors=True)
-        for directory in (places.state, places.devices, places.notify, places.records):
+        shutil.rmtree(places.id_ranges, ignore_errors=True)
+        for directory in (places.state, places.devices, places.notify, places.records, places.layers):
             with contextlib.suppress(OSError):
                 directory.rmdir()
         return True

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final, Literal
 
 from manor.container.plan import Mount, Plan, capability_mask
-from manor.kernel.id_map import IdMap
-from manor.lithos.formats.container import SYSTEMD_VARIABLES, Persistent, Readonly, Secrets, Statedir, Tmpfs
+from manor.kernel.id_map import format_map
+from manor.lithos.formats.container import SYSTEMD_VARIABLES, DataVolume, Persistent, Readonly, Secrets, Statedir, Tmpfs
 from manor.lithos.instance.host import CONSOLE, NOTIFY_DIRECTORY
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
@@ -44,14 +44,17 @@ class Prepared:
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     terminal: str | None = None
     more_arguments: Sequence[str] = ()
+    open_files_max: int | None = None
 
 
 def container_plan(instance: Instance, prepared: Prepared) -> Plan:
+    """Build the launch plan. With `own-ids`, the caller replaces its mounts with those of `rootfs.py`."""
     config, who = instance.container, instance.identity
+    open_files = min(config.fileno_limit, prepared.open_files_max or config.fileno_limit)
     return Plan(
         mounts=(
             ("read-only", (str(prepared.image), ""), "/", 0, 0),
-            ("device", (str(prepared.devices), ""), "/dev", 0, 0),
+            *device_mounts(prepared),
             *_mounts(instance, prepared),
         ),
         argv=(config.executable, *instance.arguments, *prepared.more_arguments),
@@ -59,13 +62,14 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
         pid_variables=(*instance.pid_variables, *((LISTEN_PID,) if config.socket_activated else ())),
         directory=config.workdir,
         umask=UMASK,
-        limits=((resource.RLIMIT_NOFILE, config.fileno_limit, config.fileno_limit),),
+        limits=((resource.RLIMIT_NOFILE, open_files, open_files),),
         filters=tuple(prepared.filters),
-        user=(who.uid, who.gid),
-        ids=(_map_text(who.uid_map), _map_text(who.gid_map)) if who.uid_map else None,
-        capabilities=capability_mask(instance.limits.kept_capabilities),
+        user=(who.uid, who.gid, *config.supplementary_groups),
+        ids=(format_map(who.uid_map), format_map(who.gid_map)) if who.uid_map and not instance.limits.own_ids else None,
+        capabilities=capability_mask(instance.capabilities),
         namespaces=("uts", "cgroup"),
         system=True,
+        pid_1=config.pid_1,
         group="own" if prepared.terminal is None else "terminal",
         restart_s=config.restart_timeout if config.restart_process_only and not instance.name.is_command else None,
     )
@@ -87,24 +91,25 @@ def environment(instance: Instance, *, term: str, secrets: Mapping[str, str]) ->
     return tuple(f"{name}={value}" for name, value in variables.items())
 
 
-def _map_text(id_map: IdMap) -> str:
-    return "".join(f"{part.inside} {part.outside} {part.count}\n" for part in id_map)
-
-
-def _mounts(instance: Instance, prepared: Prepared) -> Iterator[Mount]:
+def device_mounts(prepared: Prepared) -> Iterator[Mount]:
+    """/dev and the mounts of lithos inside it."""
+    yield ("device", (str(prepared.devices), ""), "/dev", 0, 0)
     if prepared.notify is not None:
         yield ("read-only", (str(prepared.notify), ""), NOTIFY_DIRECTORY, 0, 0)
     if prepared.terminal is not None:
         yield ("device", (prepared.terminal, ""), CONSOLE, 0, 0)
+
+
+def _mounts(instance: Instance, prepared: Prepared) -> Iterator[Mount]:
     for path in prepared.covered:
         yield ("read-only", (str(prepared.files), Path(path).name), path, 0, 0)
     for number, volume in enumerate(instance.volumes):
         if isinstance(getattr(volume_above(instance.volumes, volume.mount_point), "volume", None), Tmpfs):
             yield ("directory", None, volume.mount_point, 0o755, 0)  # the tmpfs is new and empty
-        yield _volume_mount(volume, number, prepared)
+        yield volume_mount(volume, number, prepared)
 
 
-def _volume_mount(planned: PlannedVolume, number: int, prepared: Prepared) -> Mount:
+def volume_mount(planned: PlannedVolume, number: int, prepared: Prepared) -> Mount:
     volume, place = planned.volume, planned.mount_point
     match volume:
         case Tmpfs():
@@ -113,7 +118,8 @@ def _volume_mount(planned: PlannedVolume, number: int, prepared: Prepared) -> Mo
             return ("writable", (str(prepared.state_dir), volume.path.strip("/")), place, 0, 0)
         case Secrets():
             return ("read-only", (str(prepared.files), f"secrets/{number}"), place, 0, 0)
-        case Readonly() | Persistent():
+        case Readonly() | Persistent() | DataVolume():
             assert planned.host is not None
-            kind: Literal["read-only", "writable"] = "read-only" if isinstance(volume, Readonly) else "writable"
+            read_only = volume.read_only if isinstance(volume, DataVolume) else isinstance(volume, Readonly)
+            kind: Literal["read-only", "writable"] = "read-only" if read_only else "writable"
             return (kind, (planned.host.base, planned.host.beneath), place, 0, 0)

@@ -22,7 +22,7 @@ import msgspec
 from manor.container import seccomp, seccomp_allowlist
 from manor.container.launch import Container, LaunchFailed, Surroundings
 from manor.container.launch import launch as launch_container
-from manor.kernel import cgroups, process
+from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
@@ -31,8 +31,11 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
+from manor.lithos.instance.image_layers import attributes_layer, resolve_image
 from manor.lithos.instance.log_rotation import open_log, write_line
+from manor.lithos.instance.own_ids import user_namespace, with_allocated_ids
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF, Prepared, container_plan
+from manor.lithos.instance.rootfs import assemble_rootfs
 from manor.lithos.log import log
 from manor.lithos.network.bridge import make_network
 from manor.lithos.network.router import Router
@@ -87,7 +90,10 @@ def start(request: Request, host: Host) -> Started:
         with contextlib.ExitStack() as opened:
             output = None if request.interactive else _open_output(request, places.devices, opened)
             _refuse_if_impossible(instance)
-            record = msgspec.structs.replace(record, image=str(instance.image.resolve()))
+            instance = with_allocated_ids(instance, host)
+            request = replace(request, instance=instance)
+            image = resolve_image(instance.image) if instance.limits.own_ids else instance.image.resolve()
+            record = msgspec.structs.replace(record, image=str(image))
             lacking, groups, born_in = opened.enter_context(_group(instance, record.cgroup, host))
             record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=host.layout))
             prepared = _prepare(request, record, host)
@@ -105,7 +111,7 @@ def start(request: Request, host: Host) -> Started:
             stdio = (0, 1, 2) if output is None else _piped_stdio(request, output, around, opened)
             _write_start_line(request, output)
             launching = True
-            container = launch_container(container_plan(instance, prepared), stdio, around)
+            container = _launch(request, prepared, stdio, around, host)
     except OSError as error:
         kill_leftovers(record, host)
         reason = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error)
@@ -114,6 +120,24 @@ def start(request: Request, host: Host) -> Started:
         kill_leftovers(record, host)
         raise
     return Started(with_pids(record, container.pid), container, lacking)
+
+
+def _launch(
+    request: Request, prepared: Prepared, stdio: Sequence[int | None], around: Surroundings, host: Host
+) -> Container:
+    instance = request.instance
+    plan = container_plan(instance, prepared)
+    if not instance.limits.own_ids:
+        return launch_container(plan, stdio, around)
+    first_id = instance.identity.uid_map[0].outside
+    around.users = user_namespace(first_id)
+    with attributes_layer(host.places.layers, prepared.image, first_id) as attributes:
+
+        def assemble_and_launch() -> Container:
+            plan["mounts"] = assemble_rootfs(instance, prepared, attributes, request.record.cgroup, host.layout)
+            return launch_container(plan, stdio, around)
+
+        return namespaces.with_private_mounts(assemble_and_launch)
 
 
 def kill_leftovers(record: Record, host: Host) -> None:
@@ -235,7 +259,7 @@ def _refuse_if_impossible(instance: Instance) -> None:
     """What only the host can say. Raises StartRefused with every reason."""
     findings = image_findings(instance, starting=True)
     most, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], instance.container.fileno_limit
-    if wanted > most:
+    if wanted > most and not instance.limits.own_ids:  # a published image takes what there is
         raise StartRefused(f"{instance.entry.config}: `fileno-limit` {wanted} is above the {most} of lithos itself")
     if reasons := [f"{instance.entry.config}: {f.text}" for f in findings if not f.warning]:
         raise StartRefused("; ".join(reasons))
@@ -261,6 +285,7 @@ def _prepare(request: Request, record: Record, host: Host) -> Prepared:
         secrets=secrets,
         terminal=request.terminal,
         more_arguments=request.more_arguments,
+        open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
     )
 
 
@@ -342,11 +367,17 @@ def _make_missing(planned: PlannedVolume) -> None:
 def _write_network_files(instance: Instance, files: Path) -> tuple[str, ...]:
     """`hosts` and `resolv.conf`, where the image has a regular file to cover."""
     limits, covered = instance.limits, []
-    if is_regular_in_image(instance.image, HOSTS):
+    if limits.own_ids or is_regular_in_image(instance.image, HOSTS):
         lines = "".join(f"{address} {name}\n" for name, address in sorted(limits.additional_hosts.items()))
-        _write(files / "hosts", _read(limits.hosts_file, "hosts-file"), lines.encode())
+        hosts = _read(limits.hosts_file, "hosts-file")
+        if limits.own_ids:  # Erlang, Java and Apache look up their own host name
+            names = (socket.gethostname(), socket.gethostname().partition(".")[0])
+            lines += "".join(
+                f"127.0.1.1 {name}\n" for name in dict.fromkeys(names) if name.encode() not in hosts.split()
+            )
+        _write(files / "hosts", hosts, lines.encode())
         covered.append(HOSTS)
-    if is_regular_in_image(instance.image, RESOLV_CONF):
+    if (limits.own_ids and os.path.exists(limits.resolv_conf)) or is_regular_in_image(instance.image, RESOLV_CONF):
         source = limits.resolv_conf
         if limits.network != "host" and only_loopback(source) and RESOLVED_CONF.exists():
             source = str(RESOLVED_CONF)
@@ -407,7 +438,8 @@ def _open_output(request: Request, devices: Path, opened: contextlib.ExitStack) 
     assert request.record.output is not None
     instance = request.instance
     try:
-        output = open_log(request.record.output, request.record.name, instance.limits)
+        owner = (0, 0) if instance.limits.own_ids else instance.identity.on_host  # own ids must not reach a disk
+        output = open_log(request.record.output, request.record.name, instance.limits, owner)
     except OSError as error:
         if request.record.output == JOURNAL:
             raise

@@ -20,6 +20,7 @@ from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read_life, read_status
 from manor.lithos.instance.host import Host, is_on_tmpfs, join_group, leave_group, prepare, require_root, take_down
+from manor.lithos.instance.image_layers import drop_unused_layers
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.sockets import SharedSockets
 from manor.lithos.instance.start import is_alive, kill_leftovers, with_pids
@@ -73,6 +74,7 @@ class MasterProcess:
         records, leftovers = self._take_over()
         aims = wanted(configured, [record for record in records if record.boot_id == process.boot_id()])
         self._clear_groups(groups, aims)
+        drop_unused_layers(self._places.layers, (record.image for record in records))
         self._make_ready(configured)
         metrics = Metrics(self._places.metrics)
         master = Master(
@@ -90,6 +92,7 @@ class MasterProcess:
             return True
         log.warning("Stopped")
         metrics.remove()
+        drop_unused_layers(self._places.layers, ())
         nobody_left = take_down(host)
         if nobody_left:
             Router(host.config, host.places).remove()

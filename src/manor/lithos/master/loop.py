@@ -33,6 +33,7 @@ from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.notify import NotifySockets
+from manor.lithos.instance.own_ids import with_allocated_ids
 from manor.lithos.instance.sockets import SharedSockets, open_listening
 from manor.lithos.instance.start import (
     Request,
@@ -337,8 +338,9 @@ class Master:
         self._launching.add(task)
         held_once = []
         try:
-            owner, sockets = instance.identity.on_host, {}
+            sockets = {}
             for port in instance.ports:
+                owner = with_allocated_ids(instance, self._host).identity.on_host
                 held = self._sockets.get(port, owner) if port.shared else open_listening(port, owner)
                 sockets[port.fd] = held.fileno()
                 held_once += [] if port.shared else [held]

@@ -13,13 +13,21 @@ from pathlib import Path
 from typing import Final
 
 from manor.container.launch import open_source
+from manor.kernel.process import kernel_version
 from manor.kernel.rooted_paths import open_inside, stat_inside
-from manor.lithos.formats.container import Persistent, Readonly, Statedir, Tmpfs, reserved_place
+from manor.lithos.formats.container import DataVolume, Persistent, Readonly, Statedir, Tmpfs, reserved_place
 from manor.lithos.formats.field_types import normal
-from manor.lithos.validation.results import Finding, HostPath, Instance, PlannedVolume, container
+from manor.lithos.validation.results import Finding, HostPath, Instance, PlannedVolume, container, sandbox
 from manor.lithos.validation.volumes import volume_above
 
 NEEDED_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
+OWN_IDS_KERNEL: Final = (5, 19)  # the first with overlays on id-mapped layers
+
+# `e_machine` of elf(5), and the machines that run it.
+_ELF_MACHINES: Final = {
+    3: ("386", "x86_64"), 62: ("amd64", "x86_64"), 40: ("arm", "aarch64"), 183: ("arm64", "aarch64"),
+    21: ("ppc64le", "ppc64le"), 22: ("s390x", "s390x"), 243: ("riscv64", "riscv64"),
+}  # fmt: skip
 
 
 def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
@@ -27,7 +35,9 @@ def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
 
     Missing host directories are errors only if it is to start now: they may come with the first start of a database.
     """
-    for needed in NEEDED_DIRECTORIES:
+    if instance.limits.own_ids:  # missing directories are created in the overlay
+        yield from _own_ids_findings(instance)
+    for needed in () if instance.limits.own_ids else NEEDED_DIRECTORIES:
         if not _is_directory(instance.image, needed):  # bubblewrap would follow a link, and sees the host
             yield container((), f"the image has no directory `{needed}`, or a link; make it when the image is built")
     for volume in instance.volumes:
@@ -36,9 +46,51 @@ def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
     yield from _executable_findings(instance)
 
 
+def _own_ids_findings(instance: Instance) -> Iterator[Finding]:
+    if (running := kernel_version()) < OWN_IDS_KERNEL:
+        needed, found = ("{}.{}".format(*version) for version in (OWN_IDS_KERNEL, running))
+        yield sandbox(("own_ids",), f"`own-ids` needs Linux {needed} or later and this is {found}; upgrade the kernel")
+    machine = os.uname().machine
+    name, runs_on = _ELF_MACHINES.get(_elf_machine(instance.image, instance.container.executable), ("", machine))
+    if runs_on != machine:
+        yield container(
+            "executable", f"the image is for {name} and this machine is {machine}; use an image built for it"
+        )
+    for volume in instance.volumes:
+        if isinstance(volume.volume, Persistent) and volume.host is not None and not _is_private(volume.host.base):
+            text = (
+                f"volume `{volume.mount_point}`: with `own-ids`, root inside creates root's files in {volume.host.base}"
+            )
+            yield container(("volumes", volume.mount_point), f"{text}; put it below a directory with mode 0700")
+
+
+def _is_private(path: str) -> bool:
+    """Whether a parent keeps the host's users away from setuid programs that a container could leave here."""
+    parents = (parent.stat() for parent in Path(path).resolve().parents[::-1] if parent.exists())
+    return any(status.st_uid == 0 and not status.st_mode & 0o011 for status in parents)
+
+
+def _elf_machine(image: Path, path: str) -> int:
+    """Return `e_machine` of an executable, or of its interpreter if it is a script; 0 if unknown."""
+    for _ in range(2):
+        try:
+            if not stat.S_ISREG(stat_inside(image, path).st_mode):
+                break
+            with open(open_inside(image, path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
+                head = file.read(256) or b""
+        except OSError:  # `_executable_findings` reports it
+            break
+        if head.startswith(b"\x7fELF"):
+            return int.from_bytes(head[18:20], "big" if head[5:6] == b"\2" else "little")
+        if not head.startswith(b"#!") or not (words := head[2:].split()):
+            break
+        path = os.fsdecode(words[0])
+    return 0
+
+
 def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: bool) -> Iterator[Finding]:
     path = ("volumes", volume.mount_point)
-    if volume.host is not None:
+    if volume.host is not None and not isinstance(volume.volume, DataVolume):
         makes = isinstance(volume.volume, Persistent) and volume.volume.mkdir
         try:
             os.close(open_source((volume.host.base, volume.host.beneath)))
@@ -50,7 +102,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
         except OSError as error:
             text = f"volume `{volume.mount_point}`: `{volume.host.path}`: {error.strerror}; no link may be in it"
             yield container(path, text)
-    if volume.mount_point == "/dev/shm":
+    if volume.mount_point == "/dev/shm" or instance.limits.own_ids:
         return  # the directory is ours
     above = volume_above(instance.volumes, volume.mount_point)
     if above is not None and isinstance(above.volume, Tmpfs | Statedir):
@@ -75,7 +127,7 @@ def _workdir_findings(instance: Instance) -> Iterator[Finding]:
     else:
         beneath = path.removeprefix(above.mount_point)
         there = not beneath or (above.host is not None and _is_in(above.host, beneath))
-    if not there:
+    if not there and not instance.limits.own_ids:
         yield container("workdir", f"working directory `{path}` does not exist in image or volumes; make it")
 
 

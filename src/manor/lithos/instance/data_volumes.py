@@ -1,0 +1,99 @@
+"""Create `!Volume` directories and seed empty ones with what the image has at the mount point, as Docker does.
+
+Seeding is crash-safe. The copy is made in VOLUMES_DIR/.seeding/KEY/partial, synced, and renamed to `complete`; only
+then does it move into the volume. The next start discards a partial copy and finishes moving a complete one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import stat
+from pathlib import Path
+from typing import Final
+
+from manor.kernel.file_systems import sync_file_system
+from manor.kernel.files import locked_directory, remove_tree, sync_directory
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT
+from manor.lithos.instance.own_ids import closing_fd
+from manor.lithos.validation.results import HostPath
+
+# Others may list volume names but not enter: on disk, the container's uid 999 or setuid root is the host's too.
+VOLUMES_DIR_MODE: Final = 0o744
+NOBODY: Final = 65_534
+
+
+def ensure_volume(place: HostPath, seed: int | None, first_id: int) -> None:
+    """Create a volume if it is missing, and fill an empty one from the directory `seed`. Raises OSError."""
+    base, volume = Path(place.base), Path(place.path)
+    scratch = base / ".seeding" / hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest()
+    base.mkdir(mode=VOLUMES_DIR_MODE, parents=True, exist_ok=True)
+    if stat.S_IMODE(base.stat().st_mode) != VOLUMES_DIR_MODE:
+        base.chmod(VOLUMES_DIR_MODE)
+    scratch.mkdir(parents=True, exist_ok=True)
+    volume.parent.mkdir(parents=True, exist_ok=True)
+    partial, complete = scratch / "partial", scratch / "complete"
+    with locked_directory(scratch):
+        # An empty seed leaves an existing volume alone: a running container may have changed its owner.
+        needs_seed = seed is not None and (not volume.exists() or (_is_empty(volume) and not _is_empty(seed)))
+        if seed is not None and needs_seed and not complete.exists():
+            remove_tree(partial)
+            _copy_tree(seed, partial, first_id)
+            (sync_directory if _is_empty(partial) else sync_file_system)(partial)
+            partial.rename(complete)
+        if complete.exists():
+            _move_into(complete, volume)
+        elif not volume.exists():
+            volume.mkdir()
+            volume.chmod(0o755)
+            sync_directory(volume.parent)
+
+
+def _is_empty(directory: Path | int) -> bool:
+    with os.scandir(directory) as entries:
+        return next(entries, None) is None
+
+
+def _move_into(copy: Path, volume: Path) -> None:
+    if not volume.exists():
+        copy.rename(volume)
+        sync_directory(volume.parent)
+        return
+    # Another container may have the directory mounted, so it must keep its inode.
+    _apply_status(volume, copy.stat(), 0)
+    for entry in copy.iterdir():
+        if not os.path.lexists(volume / entry.name):
+            entry.rename(volume / entry.name)
+    sync_directory(volume)
+    remove_tree(copy)
+
+
+def _copy_tree(source: int, target: Path, first_id: int) -> None:
+    """Copy directories, files and symlinks with their modes, times and in-container owners. Follows no symlink."""
+    waiting, directories = ["."], []
+    while waiting:
+        name = waiting.pop()
+        with closing_fd(open_beneath_no_symlinks(source, name, os.O_PATH | os.O_NOFOLLOW)) as fd:
+            status, opened, copy = os.fstat(fd), f"/proc/self/fd/{fd}", target / name
+            if stat.S_ISDIR(status.st_mode):
+                copy.mkdir()
+                waiting += (f"{name}/{child}" for child in os.listdir(opened))
+                directories.append((copy, status))
+            elif stat.S_ISLNK(status.st_mode):
+                copy.symlink_to(os.readlink("", dir_fd=fd))
+                _apply_status(copy, status, first_id)
+            elif stat.S_ISREG(status.st_mode):
+                shutil.copyfile(opened, copy)
+                _apply_status(copy, status, first_id)
+    for copy, status in directories:  # last, because adding entries changes their times
+        _apply_status(copy, status, first_id)
+
+
+def _apply_status(path: Path, status: os.stat_result, first_id: int) -> None:
+    uid, gid = (n - first_id if 0 <= n - first_id < OWN_IDS_COUNT else NOBODY for n in (status.st_uid, status.st_gid))
+    os.chown(path, uid, gid, follow_symlinks=False)
+    if not stat.S_ISLNK(status.st_mode):
+        os.chmod(path, status.st_mode & (0o7777 if stat.S_ISDIR(status.st_mode) else 0o777))
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)

@@ -1,0 +1,135 @@
+"""The overlay that shows an image with a sandbox's own ids. Its layers, from the top:
+
+    upper        the container's changes, on a tmpfs
+    attributes   owners and modes that delivery could not apply without root; only for images that list some
+    image        an id-mapped mount, in which the owner of the image's top directory appears as root
+
+The attributes layer is made by running chown and chmod on an overlay with `metacopy`, which copies no file contents.
+It is cached in a tmpfs per image and id range. An overlay keeps its layers alive, so the cache can be dropped any time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import stat
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
+from manor.delivery.errors import ImageMalformed
+from manor.kernel import mounts, namespaces
+from manor.kernel.files import locked_directory, remove_tree
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.errors import StartRefused
+from manor.lithos.instance.own_ids import bind_source, closing_fd, user_namespace
+
+ROOT: Final = "root"
+MOUNT_FLAGS: Final = mounts.MS_NOSUID | mounts.MS_NODEV
+
+
+def resolve_image(image: Path) -> Path:
+    """Resolve an image's path, following only root's symlinks. Raises StartRefused.
+
+    The container's root can read all of its image, so whoever delivers images must not point one at the host's files.
+    """
+    resolved = Path("/")
+    for name in image.parts[1:]:
+        resolved = resolved.parent if name == ".." else resolved / name
+        if stat.S_ISLNK((status := resolved.lstat()).st_mode):
+            if status.st_uid != 0:
+                raise StartRefused(f"{resolved} is a symlink that root does not own; `own-ids` needs a directory there")
+            resolved = resolve_image(resolved.parent / resolved.readlink())
+    return resolved
+
+
+def mount_overlay(image: Path, first_id: int, attributes: Path | None) -> None:
+    """Mount the overlay at `root` in the working directory, an empty tmpfs in a private mount namespace.
+
+    Relative paths keep the host's out of the container's mount table.
+    """
+    for name in ("image", "upper", "work", ROOT):
+        os.mkdir(name)
+    os.chown("upper", first_id, first_id)  # the overlay's `/` has the owner and mode of this directory
+    os.chmod("upper", 0o755)
+    top = os.stat(image)
+    with closing_fd(os.open("image", os.O_PATH)) as target:
+        bind_source(
+            ("/", str(image).lstrip("/")),
+            target,
+            read_only=True,
+            id_map=user_namespace(first_id, top.st_uid, top.st_gid),
+        )
+    if attributes is not None:
+        os.symlink(attributes, "attributes")
+    lower = "image" if attributes is None else "attributes:image"
+    options = f"lowerdir={lower},upperdir=upper,workdir=work,metacopy=on,index=off,xino=auto"
+    try:
+        mounts.mount("overlay", ROOT, "overlay", MOUNT_FLAGS, options)
+    except OSError as error:
+        raise StartRefused(f"cannot mount an overlay on {image}: {error.strerror}; `dmesg` has the reason") from error
+
+
+@contextlib.contextmanager
+def attributes_layer(cache: Path, image: Path, first_id: int) -> Iterator[Path | None]:
+    """Yield the image's attributes layer, building it if needed, or None if it needs none. Raises StartRefused."""
+    try:
+        listing = os.lstat(image / ATTRIBUTES_FILE)
+    except FileNotFoundError:
+        listing = None
+    if listing is None:
+        yield None
+        return
+    entry = cache / f"{_image_key(str(image))}.{listing.st_ino}.{listing.st_ctime_ns}.{first_id}"
+    layer = entry / "tmpfs"
+    with locked_directory(cache, fcntl.LOCK_SH):  # against `drop_unused_layers`
+        layer.mkdir(parents=True, exist_ok=True)
+        with locked_directory(entry):
+            if not (layer / "complete").exists():
+                try:
+                    attributes = read_attributes(image)
+                except ImageMalformed as error:
+                    raise StartRefused(str(error)) from error
+                _unmount(layer)  # an interrupted build
+                mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700")
+                namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes))
+                (layer / "complete").touch()
+        yield layer / "upper"
+
+
+def _build_layer(layer: Path, image: Path, first_id: int, attributes: Mapping[bytes, Attributes]) -> None:
+    os.chdir(layer)
+    mount_overlay(image, first_id, None)
+    with closing_fd(os.open(ROOT, os.O_PATH)) as root:
+        for path, wanted in attributes.items():
+            name = os.fsdecode(path)
+            try:
+                with closing_fd(open_beneath_no_symlinks(root, name, os.O_PATH | os.O_NOFOLLOW)) as fd:
+                    os.chown(f"/proc/self/fd/{fd}", first_id + wanted.uid, first_id + wanted.gid)
+                    if not stat.S_ISLNK(os.fstat(fd).st_mode):
+                        os.chmod(f"/proc/self/fd/{fd}", wanted.mode)
+            except OSError as error:
+                raise StartRefused(f"{image / ATTRIBUTES_FILE}: `{name}`: {error.strerror}; push it again") from error
+    mounts.unmount(ROOT, lazy=True)
+
+
+def drop_unused_layers(cache: Path, images_in_use: Iterable[str]) -> None:
+    """Free the cached layers of all other images. Does nothing while a container is starting."""
+    keep = set(map(_image_key, images_in_use))
+    with contextlib.suppress(OSError), locked_directory(cache, fcntl.LOCK_EX | fcntl.LOCK_NB):
+        for entry in cache.iterdir():
+            if entry.name.partition(".")[0] not in keep:
+                _unmount(entry / "tmpfs")
+                remove_tree(entry)
+
+
+def _image_key(image: str) -> str:
+    return hashlib.blake2b(os.fsencode(image), digest_size=12).hexdigest()
+
+
+def _unmount(path: Path) -> None:
+    while os.path.ismount(path):
+        mounts.unmount(path, lazy=True)

@@ -1,0 +1,102 @@
+"""`own-ids`: give each sandbox 65,536 user and group ids of its own, so that root inside is unprivileged outside.
+
+Images and volumes are id-mapped, so these ids never reach a disk and an allocation only has to last until reboot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+import zlib
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from manor.container.launch import create_user_namespace, open_source
+from manor.container.plan import Source
+from manor.kernel import mounts
+from manor.kernel.id_map import IdMap, IdRange, format_map
+from manor.lithos.errors import StartRefused
+from manor.lithos.formats.container import Persistent
+from manor.lithos.formats.field_types import Span
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT
+from manor.lithos.instance.host import Host
+from manor.lithos.validation.results import Instance
+from manor.lithos.validation.volumes import planned_volumes
+
+_namespaces: dict[tuple[int, int, int], int] = {}  # open until the master re-executes, which it does at each reload
+_namespaces_lock = threading.Lock()
+
+
+class IdMappingUnsupported(StartRefused):
+    """A directory is on a filesystem without id-mapped mounts."""
+
+
+def with_allocated_ids(instance: Instance, host: Host) -> Instance:
+    """Replace the placeholder ids of an `own-ids` instance with its sandbox's range. Raises StartRefused, OSError."""
+    if not instance.limits.own_ids:
+        return instance
+    id_map = _shifted_map(allocate_range(host.places.id_ranges, host.config.id_pool, instance.name.sandbox))
+    identity = replace(instance.identity, uid_map=id_map, gid_map=id_map)
+    volumes = tuple(
+        replace(one, owner=(one.volume.user, one.volume.group)) if isinstance(one.volume, Persistent) else one
+        for one in planned_volumes(instance.container, instance.limits, identity, instance.name)[0]
+    )
+    return replace(instance, identity=identity, volumes=volumes)
+
+
+def allocate_range(directory: Path, pool: Span, sandbox: str) -> int:
+    """Return the first id of the sandbox's range. A symlink `FIRST_ID -> SANDBOX` claims a range atomically."""
+    ranges = range(pool.low, pool.high - OWN_IDS_COUNT + 2, OWN_IDS_COUNT)
+    preferred = zlib.crc32(sandbox.encode())
+    for step in range(len(ranges)):
+        first = ranges[(preferred + step) % len(ranges)]
+        with contextlib.suppress(FileExistsError):
+            os.symlink(sandbox, f"{directory}/{first}")
+        if os.readlink(f"{directory}/{first}") == sandbox:
+            return first
+    raise StartRefused(f"all {len(ranges)} ranges of `id-pool` {pool} are taken; widen it in master.yaml")
+
+
+def user_namespace(first_id: int, root_uid: int = 0, root_gid: int = 0) -> int:
+    """Return a cached user namespace for a range, in which `root_uid` and `root_gid` map to `first_id`."""
+    key = (first_id, root_uid, root_gid)
+    with _namespaces_lock:
+        if key not in _namespaces:
+            maps = format_map(_shifted_map(first_id, root_uid)), format_map(_shifted_map(first_id, root_gid))
+            _namespaces[key] = create_user_namespace(maps)
+        return _namespaces[key]
+
+
+def _shifted_map(first_id: int, root: int = 0) -> IdMap:
+    """Map id N to `first_id` + N, except that `root` and 0 trade places."""
+    if root == 0:
+        parts = [(0, 0, OWN_IDS_COUNT)]
+    elif root >= OWN_IDS_COUNT:
+        parts = [(root, 0, 1), (1, 1, OWN_IDS_COUNT - 1)]
+    else:
+        parts = [(root, 0, 1), (1, 1, root - 1), (0, root, 1), (root + 1, root + 1, OWN_IDS_COUNT - root - 1)]
+    return tuple(IdRange(inside, first_id + offset, count) for inside, offset, count in parts if count)
+
+
+@contextlib.contextmanager
+def closing_fd(fd: int) -> Iterator[int]:
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def bind_source(source: Source, target: int, *, read_only: bool, id_map: int | None = None) -> None:
+    """Bind-mount a host path. Raises IdMappingUnsupported, OSError."""
+    with closing_fd(open_source(source)) as fd:
+        try:
+            mounts.bind_descriptors(fd, target, read_only=read_only, id_map=id_map)
+        except OSError as error:
+            error.filename = os.path.join(*source).rstrip("/")
+            if id_map is None or error.errno != errno.EINVAL:
+                raise
+            cause = "its filesystem does not support the id-mapped mounts that `own-ids` needs"
+            raise IdMappingUnsupported(f"{error.filename}: {cause}; move it to ext4, XFS or Btrfs") from error

@@ -1,0 +1,161 @@
+"""Assemble the root filesystem of an `own-ids` container: overlay, volumes, /etc files and cgroup view.
+
+All of it is mounted in a private mount namespace, from which the container is then launched, so it disappears with the
+container. Mount points are resolved inside the new root and used by descriptor: no symlink in an image or a volume can
+lead to the host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posixpath
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.container.plan import Mount, Source
+from manor.kernel import cgroups, mounts
+from manor.kernel.fs_credentials import FileIdentity, opening_files_as
+from manor.kernel.rooted_paths import make_directories_inside, open_inside
+from manor.lithos.errors import StartRefused
+from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, Readonly, reserved_place
+from manor.lithos.instance.data_volumes import ensure_volume
+from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
+from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
+from manor.lithos.instance.plan import Prepared, device_mounts, volume_mount
+from manor.lithos.validation.results import Instance, PlannedVolume
+
+SHM: Final = "/dev/shm"
+SHM_BYTES: Final = 64 * 2**20  # Docker's default
+BYTES_PER_INODE: Final = 4096
+CGROUP_VIEW: Final = "/sys/fs/cgroup"
+VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})  # those that a JVM reads
+
+
+def assemble_rootfs(
+    instance: Instance, prepared: Prepared, attributes: Path | None, cgroup: str, layout: cgroups.Layout
+) -> list[Mount]:
+    """Mount everything and return the mounts of the launch plan. Call it in `namespaces.with_private_mounts`."""
+    stage, first_id, size = prepared.files / "mounts", instance.identity.uid_map[0].outside, instance.writable_root_size
+    stage.mkdir()
+    mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
+    os.chdir(stage)
+    os.umask(0o022)  # of this thread only
+    mount_overlay(prepared.image, first_id, attributes)
+    shm: Mount = ("tmpfs", None, SHM, 0o1777, SHM_BYTES)
+    with closing_fd(os.open(ROOT, os.O_PATH)) as fd:
+        root = _Root(fd, first_id)
+        root.make_system_directories()
+        for volume in instance.volumes:  # before any mount hides a part of the image
+            root.seed(volume)
+        for path in prepared.covered:
+            with root.mount_point(path, is_file=True) as target:
+                bind_source((str(prepared.files), posixpath.basename(path)), target, read_only=True)
+        for number, volume in enumerate(instance.volumes):
+            mount = volume_mount(volume, number, prepared)
+            if volume.mount_point == SHM:
+                shm = mount
+            else:
+                root.mount_volume(volume, mount)
+        if not reserved_place(instance.container.workdir):
+            os.close(root.open_directory(instance.container.workdir))
+    if not instance.container.writable_root:
+        mounts.mount("none", ROOT, "none", mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_RDONLY | MOUNT_FLAGS)
+    return [
+        ("writable", (str(stage), ROOT), "/", 0, 0),
+        *device_mounts(prepared),
+        shm,
+        ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
+    ]
+
+
+class _Root:
+    """The mounted overlay. What it lacks is created as the container's root; the host's has no id in it."""
+
+    def __init__(self, fd: int, first_id: int) -> None:
+        self._fd = fd
+        self._first_id = first_id
+        self._path = os.readlink(f"/proc/self/fd/{fd}")
+
+    def _as_container_root(self) -> contextlib.AbstractContextManager[None]:
+        return opening_files_as(FileIdentity(self._first_id, self._first_id, ()), keep_capabilities=True)
+
+    def make_system_directories(self) -> None:
+        """Make /dev, /proc and /sys real directories: bubblewrap would resolve a symlink on the host."""
+        for name in (place.lstrip("/") for place in RESERVED_PLACES):
+            with contextlib.suppress(FileNotFoundError):
+                if stat.S_ISDIR(os.lstat(name, dir_fd=self._fd).st_mode):
+                    continue
+                os.unlink(name, dir_fd=self._fd)
+            os.mkdir(name, dir_fd=self._fd)
+
+    def open_directory(self, path: str) -> int:
+        try:
+            return open_inside(self._fd, path, os.O_PATH | os.O_DIRECTORY)
+        except FileNotFoundError:
+            with self._as_container_root():
+                return make_directories_inside(self._fd, path)
+
+    def _open_file(self, path: str) -> int:
+        with contextlib.suppress(FileNotFoundError):
+            return open_inside(self._fd, path, os.O_PATH | os.O_NOFOLLOW)  # a mount can cover a symlink itself
+        with closing_fd(self.open_directory(posixpath.dirname(path))) as parent, self._as_container_root():
+            return os.open(posixpath.basename(path), os.O_CREAT | os.O_EXCL, 0o644, dir_fd=parent)
+
+    @contextlib.contextmanager
+    def mount_point(self, path: str, *, is_file: bool = False) -> Iterator[int]:
+        try:
+            fd = self._open_file(path) if is_file else self.open_directory(path)
+        except OSError as error:
+            raise StartRefused(f"cannot create the mount point `{path}`: {error.strerror}") from error
+        with closing_fd(fd):
+            resolved = os.readlink(f"/proc/self/fd/{fd}").removeprefix(self._path)
+            if not resolved or reserved_place(resolved):
+                raise StartRefused(f"mount point `{path}` is a symlink to `{resolved or '/'}`; mount at another place")
+            yield fd
+
+    def seed(self, planned: PlannedVolume) -> None:
+        if not isinstance(planned.volume, DataVolume) or planned.host is None:
+            return
+        with contextlib.ExitStack() as opened:
+            seed = None
+            if planned.volume.seed:
+                with contextlib.suppress(FileNotFoundError):
+                    seed = opened.enter_context(closing_fd(open_inside(self._fd, planned.mount_point, os.O_DIRECTORY)))
+            ensure_volume(planned.host, seed, self._first_id)
+
+    def mount_volume(self, planned: PlannedVolume, mount: Mount) -> None:
+        kind, source, place, mode, size = mount
+        with self.mount_point(place, is_file=planned.host is not None and os.path.isfile(planned.host.path)) as target:
+            if not isinstance(source, tuple):
+                options = f"size={size},mode={mode:o},uid={self._first_id},gid={self._first_id}"
+                mounts.mount("tmpfs", f"/proc/self/fd/{target}", "tmpfs", MOUNT_FLAGS, options)
+                return
+            id_map = None if planned.host is None else user_namespace(self._first_id)
+            try:
+                bind_source(source, target, read_only=kind == "read-only", id_map=id_map)
+            except IdMappingUnsupported:
+                if not isinstance(planned.volume, Readonly):
+                    raise
+                bind_source(source, target, read_only=True)  # world-readable files still serve
+
+
+def _cgroup_view(stage: Path, cgroup: str, layout: cgroups.Layout) -> Source:
+    """Return a directory that shows the container its own cgroup as the root of each hierarchy."""
+    if layout.kind is cgroups.Kind.V2:
+        return f"{layout.unified}{cgroup}", ""
+    os.mkdir("cgroup")
+    for hierarchy in layout.mounted:
+        if hierarchy.is_v2 or VISIBLE_V1_CONTROLLERS.isdisjoint(hierarchy.controllers):
+            continue
+        name, source = ",".join(hierarchy.controllers), f"{hierarchy.path}{cgroup}"
+        if not os.path.isdir(source):  # cpuset, in which containers stay in the master's cgroup
+            source = f"{hierarchy.path}{cgroups.groups_of()[name]}"
+        os.mkdir(f"cgroup/{name}")
+        with contextlib.suppress(FileNotFoundError):  # the machine is itself a container that sees only a subtree
+            mounts.bind(source, f"cgroup/{name}")
+        for controller in set(hierarchy.controllers) - {name}:
+            os.symlink(name, f"cgroup/{controller}")
+    return str(stage), "cgroup"

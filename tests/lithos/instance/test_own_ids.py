@@ -1,0 +1,193 @@
+"""Containers with their own ids: writable root, delivered owners, volumes, cgroup view and the default sandbox."""
+
+import json
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from manor.delivery.attributes import ATTRIBUTES_FILE
+from manor.lithos.errors import StartRefused
+from manor.lithos.formats.field_types import Span
+from manor.lithos.formats.master_config import DEFAULT_ID_POOL
+from manor.lithos.instance import data_volumes
+from manor.lithos.instance.own_ids import allocate_range, closing_fd
+from manor.lithos.process_config import encrypt_secret
+from manor.lithos.validation.results import HostPath
+from tests.lithos.machine import shell, wait_until
+
+pytestmark = pytest.mark.system
+
+WEB = {"web": {"image": "first", "config": "/config/web.yaml"}}
+
+
+def config(script, more=""):
+    return f"kind: CommandOrDaemon\nexecutable: /bin/sh\narguments: [-c, {json.dumps(script)}]\n{more}"
+
+
+def run(machine, script, more=""):
+    """Run a script as a command and return its output lines."""
+    (machine.images / "shop/first/config/job.yaml").write_text(config(script, more))
+    machine.processes({"job": {"kind": "Command", "image": "first", "config": "/config/job.yaml"}})
+    done = machine.run("lithos_cmd", "--master", machine.config, "--tee", "shop", "job")
+    assert done.returncode == 0, done.stdout + done.stderr
+    return [" ".join(line.split()) for line in done.stdout.splitlines()]
+
+
+@pytest.fixture
+def image(machine):
+    machine.default_sandbox()
+    return machine.image("shop/first")
+
+
+def test_root_is_unprivileged_outside_and_writes_a_limited_overlay(machine, image):
+    for name in ("dev", "proc", "sys"):
+        (image / name).rmdir()
+    (image / "etc/hosts").symlink_to("/nowhere")
+    (image / "etc/passwd").write_text("app:x:999:999::/:/bin/sh\n")
+    script = """
+    cat /proc/self/uid_map; id -G; pwd; grep -E 'Cap(Inh|Eff|Amb)' /proc/self/status
+    echo new >> /etc/passwd && chown 999 /bin/guest /scratch && touch /dev/shm/x &&
+        grep -q localhost /etc/hosts && echo ok
+    su app -c 'grep CapEff /proc/self/status > /dev/stdout'
+    cd /sys/fs/cgroup; limit=$(ls memory.max memory/memory.limit_in_bytes); cat $limit; echo 1G > $limit || echo fixed
+    dd if=/dev/zero of=/big bs=1M count=5 2>&1 | grep -o 'No space'
+    """
+    options = """writable-root: true\nwritable-root-size: 2Mi\nmemory-limit: 64Mi\nworkdir: /new/dir
+supplementary-groups: [7]\nvolumes: {/scratch: !Tmpfs {}}"""
+    uid_map, *lines = run(machine, script, options)
+    inside, outside, count = map(int, uid_map.split())
+    assert (inside, count) == (0, 65_536) and outside in DEFAULT_ID_POOL
+    none = "0" * 16
+    assert lines == [
+        "0 7", "/new/dir", f"CapInh: {none}", "CapEff: 00000000a00425fb", f"CapAmb: {none}",
+        "ok", f"CapEff: {none}", str(64 * 2**20), "fixed", "No space",
+    ]  # fmt: skip
+    script = "cat /etc/passwd; stat -c %u /bin/guest; touch /x 2>&1; touch /data/x"
+    assert run(machine, script, "volumes: {/data: !Volume {name: data}}") == [
+        "app:x:999:999::/:/bin/sh", "0", "touch: /x: Read-only file system",
+    ]  # fmt: skip
+
+
+def test_delivered_owners_are_restored_and_seed_volumes_once(machine, image):
+    (image / "data/file").write_text("seed\n")
+    os.link(image / "data/file", image / "etc/same")  # delivery hard-links equal files
+    (image / "data/link").symlink_to("/etc/same")
+    (image / ATTRIBUTES_FILE).write_text("2750 999:998 data\n600 999:0 data/file\n777 5:5 data/link\n1777 0:0 tmp\n")
+    subprocess.run(["chown", "-hR", "999:120", image], check=True)
+    script = "stat -c '%a %u:%g' / /etc/same /tmp /data /data/file /data/link; cat /data/file; echo more >> /data/file"
+    owners = ["755 0:0", "644 0:0", "1777 0:0", "2750 999:998", "600 999:0", "777 5:5"]
+    volumes = "volumes: {/data: !Volume {name: data}, /data/a/b: !Volume {name: inner}}"
+    assert run(machine, script, "writable-root: true") == [*owners, "seed"]
+    assert run(machine, script, volumes) == [*owners, "seed"]
+    assert run(machine, script, volumes) == [*owners, "seed", "more"]
+    assert (machine.root / "volumes/shop/data/file").stat().st_uid == 999
+    assert (machine.root / "volumes/shop").stat().st_mode & 0o777 == 0o744
+    assert (image / "data/file").read_text() == "seed\n"
+
+
+def test_host_paths_need_a_private_parent(machine, image):
+    sandbox = json.loads((machine.root / "default-sandbox.yaml").read_text())
+    sandbox["writable-paths"] = {"/host": str(machine.host_dir / "shop")}
+    sandbox["readonly-paths"] = {"/all": str(machine.host_dir)}
+    (machine.root / "sandboxes/shop.yaml").write_text(json.dumps(sandbox))
+    options = """user-id: 9\nvolumes: {/a: !Persistent {path: /host, mkdir: true, user: 9, mode: 0o700},
+    /b: !Statedir {user: 9, mode: 0o700}, /c: !Readonly /all, /d: !Volume {name: d, read-only: true}}"""
+    script = "touch /a/x /b/x && stat -c %u /c/shop/x; touch /c/y /d/y 2>&1 | grep -c Read-only"
+    with pytest.raises(AssertionError, match="below a directory with mode 0700"):
+        run(machine, script, options)
+    machine.root.chmod(0o700)
+    assert run(machine, script, options) == ["9", "2"]
+    assert (machine.host_dir / "shop/x").stat().st_uid == 9
+
+
+def test_mount_points_resolve_inside_the_container(machine, image):
+    (image / "here").symlink_to("/tmp")
+    (image / "system").symlink_to("/proc")
+    name = f"{machine.root.name}-inside"
+    assert run(machine, "ls /tmp", f"volumes: {{/here/{name}: !Tmpfs {{}}}}") == [name]
+    assert not Path("/tmp", name).exists()
+    with pytest.raises(AssertionError, match="`/system` is a symlink to `/proc`"):
+        run(machine, "true", "volumes: {/system: !Tmpfs {}}")
+
+
+def test_only_root_may_symlink_an_image(machine, image):
+    image.rename(machine.host_dir / "elsewhere")
+    image.symlink_to(machine.host_dir / "elsewhere")
+    assert run(machine, "echo runs") == ["runs"]
+    os.lchown(image, 999, 999)
+    with pytest.raises(AssertionError, match="is a symlink that root does not own"):
+        run(machine, "echo runs")
+
+
+def test_a_daemon_as_pid_1_is_adopted_and_keeps_its_anonymous_volume(machine, image):
+    script = """trap 'exit 0' TERM; echo x >> /data/n; echo x >> /n
+    echo pid $$ volume $(wc -l < /data/n) root $(wc -l < /n) > /proc/1/fd/1; touch /up; sleep 1000 & wait"""
+    options = """pid-1: true\nwritable-root: true\nvolumes: {/data: !Volume {}}\nrestart-timeout: 0\nkill-timeout: 100
+readiness: {exec: [/bin/sh, -c, 'test -e /up -a -e /proc/self/status'], interval: 0.05, timeout: 60}"""
+    machine.image("shop/first", {"web": config(script, options)})
+    (image / ATTRIBUTES_FILE).write_text("1777 0:0 tmp\n")
+    switched = machine.switch(WEB)
+    assert switched.returncode == 0 and "add `volumes: { /data: !Volume { name: data } }`" in switched.stderr
+    machine.start()
+    pid = machine.wait_states(web_0="ready")["shop/web.0"].pid
+    machine.kill()
+    machine.start()
+    wait_until(lambda: f'Adopted "shop/web.0" (pid {pid})' in machine.log(), machine.describe)
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: machine.said("pid 1 volume 2 root 1"), machine.describe)
+    assert machine.stop() == 0
+    assert "exited with code 0" in machine.output().splitlines()[-1]
+    assert machine.leftovers() == []
+
+
+@pytest.mark.case("svc-09")
+def test_a_role_cannot_use_another_roles_secrets(machine):
+    secret = encrypt_secret(machine.default_sandbox(), "shop", b"hunter2")
+    for role in ("shop", "sho"):
+        web = shell("echo $PASSWORD; sleep 1000", **{"secret-environ": {"PASSWORD": secret}})
+        machine.image(f"{role}/first", {"web": web})
+        machine.processes(WEB, role)
+    machine.start()
+    reason = "secret `PASSWORD`: it was not encrypted for role `sho`"
+    wait_until(lambda: machine.said("hunter2") and reason in machine.error("sho/web.0"), machine.describe)
+    refused = machine.switch(WEB, "sho")
+    assert refused.returncode == 1 and reason in refused.stderr
+    assert "hunter2" not in machine.output("sho") + machine.log() + refused.stderr
+
+
+def test_sandboxes_get_distinct_stable_ranges(tmp_path):
+    pool = Span(65_536, 5 * 65_536 - 1)
+    first = {name: allocate_range(tmp_path, pool, name) for name in "abcd"}
+    assert sorted(first.values()) == [65_536 * n for n in (1, 2, 3, 4)]
+    assert {name: allocate_range(tmp_path, pool, name) for name in "dcba"} == first
+    with pytest.raises(StartRefused, match="all 4 ranges"):
+        allocate_range(tmp_path, pool, "e")
+
+
+@pytest.mark.parametrize("renames", range(4))
+def test_interrupted_seeding_of_a_shared_empty_volume_is_finished(tmp_path, monkeypatch, renames):
+    place, rename, allowed = (
+        HostPath(base=str(tmp_path / "volumes"), beneath="static"),
+        Path.rename,
+        iter(range(renames)),
+    )
+    for name in "abc":
+        (tmp_path / "seed" / name).mkdir(parents=True)
+    data_volumes.ensure_volume(place, None, 0)
+    inode = os.stat(place.path).st_ino
+
+    def failing_rename(path, target):
+        if next(allowed, None) is None:
+            raise InterruptedError
+        rename(path, target)
+
+    monkeypatch.setattr(data_volumes, "sync_file_system", data_volumes.sync_directory)  # not other tests' writes
+    with closing_fd(os.open(tmp_path / "seed", os.O_DIRECTORY)) as seed:
+        with monkeypatch.context() as patched, pytest.raises(InterruptedError):
+            patched.setattr(Path, "rename", failing_rename)
+            data_volumes.ensure_volume(place, seed, 0)
+        data_volumes.ensure_volume(place, seed, 0)
+    assert (sorted(os.listdir(place.path)), os.stat(place.path).st_ino) == (["a", "b", "c"], inode)
