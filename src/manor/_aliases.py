@@ -291,6 +291,8 @@ NAMES: Final[dict[str, str]] = {
     "vagga.errors:MAKE_ROOM": "FREE_SPACE_HINT",
     "vagga.errors:tidy_end": "cleanup_on_signal",
     "vagga.errors:told": "describe_os_error",
+    "vagga.steps.bases:Image": "vagga.steps.image:Image",
+    "vagga.inputs.downloads:BLOCK_BYTES": "vagga.inputs.file_digests:BLOCK_BYTES",
     "vagga.image_store.layers:settle": "normalize_layer",
     "vagga.image_store.store:out_of_sight": "rename_for_deletion",
     "vagga.image_store.store:turn": "exclusive_lock",

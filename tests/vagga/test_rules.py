@@ -14,7 +14,7 @@ from manor.vagga.id_ranges import parse_ranges
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import Layer, flatten, merge, normalize_layer, read_entries
 from manor.vagga.run.arguments import variables
-from manor.vagga.run.planner import parse_environ_file
+from manor.vagga.run.environ_file import parse_environ_file
 from manor.vagga.run.supervise import ExitPolicy
 from manor.vagga.warm_start.runner import environment, matches
 

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.vagga.redaction import redact_urls
 
 FREE_SPACE_HINT: Final = "make room, for instance with `vagga _clean --unused`"
 FULL_BYTES: Final = 1 << 20  # a disk with less room than this is the reason when a program fails
@@ -52,7 +53,9 @@ class PreparationError(VaggaError):
 
 
 class StepFailed(PreparationError):
-    """A program of a step ended with a status, by a signal, or could not be started."""
+    """A step's program failed or could not be started. `output` holds the last lines that it printed."""
+
+    output = ""
 
 
 class NeedsBuild(VaggaError):
@@ -133,7 +136,7 @@ def warn(text: str) -> None:
     """Tell a user something that stops nobody; the same text once in a run."""
     if text not in _warned and not _quiet:
         _warned.add(text)
-        print(f"vagga: warning: {text}", file=sys.stderr, flush=True)
+        print(f"vagga: warning: {redact_urls(text)}", file=sys.stderr, flush=True)
 
 
 def full_disk(place: Path) -> str:

@@ -17,6 +17,7 @@ import msgspec
 from manor.config.errors import shortened
 from manor.config.units import Check, Range, Size
 from manor.vagga.errors import ConfigurationError
+from manor.vagga.redaction import redact_urls
 
 PROJECT_FILE: Final = ".vagga.settings.yaml"
 VARIABLE: Final = "VAGGA_SETTINGS"
@@ -32,7 +33,7 @@ def mirror_problem(value: str) -> str | None:
     """What is wrong with an address that becomes a word in a package manager's list of sources."""
     if re.fullmatch(r"https?://[^\s\[\]]+", value):
         return None
-    return f"`{shortened(value)}` is no address; begin with https://, and take blanks and brackets out"
+    return f"`{shortened(redact_urls(value))}` is no address; begin with https://, and take blanks and brackets out"
 
 
 HostPath: TypeAlias = Annotated[str, Check(_home_or_absolute)]
@@ -48,6 +49,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     propagate_environ: tuple[str, ...] = ()
     ca_bundle: HostPath | None = None
     build_secrets: dict[str, HostPath] = {}
+    forward_ssh_agent: bool | None = None
     layers_max_size: Annotated[Size, Range(0)] | None = None
     debian_mirror: Url | None = None
     debian_security_mirror: Url | None = None

@@ -106,7 +106,7 @@ def test_a_damaged_archive_is_called_so(tmp_path: Path, name: str, pack: Callabl
     (tmp_path / "root").mkdir()
     for damaged in (whole[:half], whole[:half] + b"\xff" * 50_000 + whole[half + 50_000 :]):
         (tmp_path / name).write_bytes(damaged)
-        with pytest.raises(PreparationError, match=f"{name} is no whole archive"):
+        with pytest.raises(PreparationError, match=f"{name} is corrupt or truncated"):
             archives.unpack(tmp_path / name, tmp_path / "root")
         remove_tree(tmp_path / "root/file")
 

@@ -7,6 +7,7 @@ check that they have copied just that: an image is known by what was read, never
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import platform
@@ -36,11 +37,13 @@ from manor.vagga.image_store.layers import (
     mark_synced,
     merge,
 )
-from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, exclusive_lock, write_json
+from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, exclusive_lock, storage_problem, write_json
 from manor.vagga.project.config import Container
+from manor.vagga.redaction import redact_data
 from manor.vagga.settings import Settings
 from manor.vagga.steps.build_root import HOST_FILES, SKELETON, BuildRoot
 from manor.vagga.steps.files import InputChanged
+from manor.vagga.steps.image import TEMPORARY
 from manor.vagga.steps.node import installed_modules
 from manor.vagga.steps.packages import finish_packages
 from manor.vagga.steps.python import installed_packages
@@ -132,7 +135,7 @@ class Builder:
                     step.build(guest)
                     done.state = done.state if step.name == "Container" else guest.state
                     continue
-                layer = find_layer(self._order.store, self._key(step.name, counted.counts, other))
+                layer = find_layer(self._order.store, self._key(_layer_kind(step), counted.counts, other))
                 if layer is None:
                     text = f"step {number} of container `{self._order.name}` has no layer"
                     raise PreparationError(f"{text}; run `vagga _build {self._order.name}`")
@@ -172,7 +175,7 @@ class Builder:
                 done.state = guest.state
             how = "state"
         else:
-            key = self._key(step.name, counted.counts, identity)
+            key = self._key(_layer_kind(step), counted.counts, identity)
             force = self._order.force or (step.remote and self._order.refresh_before > 0)
             header = f"{self._order.name} {number}/{len(self._order.container.setup)} {step.title}"
             how = self._layer(key, header, log, force, lambda guest, _: step.build(guest), number, counted)
@@ -236,10 +239,16 @@ class Builder:
             (place / "nothing").mkdir()
             lower = [layer.diff for layer in reversed(done.layers)] or [place / "nothing"]
             options = {"userxattr": None, "volatile": None}
-            mounts.overlay(
-                store.stage, lower=lower, upper=place / "diff", work=place / "work", options=options,
-                beneath=store.base.parent,
-            )  # fmt: skip
+            try:
+                mounts.overlay(
+                    store.stage, lower=lower, upper=place / "diff", work=place / "work", options=options,
+                    beneath=store.base.parent,
+                )  # fmt: skip
+            except OSError as error:
+                if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+                    raise
+                cause = f"cannot hold overlay layers ({error.strerror}), which is usual for overlayfs, NFS and FUSE"
+                raise storage_problem(store.base, cause) from None
             try:
                 with contextlib.closing(self._guest(number, counted, log)) as guest:
                     (store.stage).chmod(0o755)
@@ -287,7 +296,7 @@ class Builder:
             state=done.state,
         )  # fmt: skip
         write_json(place / "meta.json", meta)
-        write_json(place / "recipe.json", done.recipe)
+        write_json(place / "recipe.json", redact_data(msgspec.to_builtins(done.recipe)))
         (place / "timings.log").write_text("".join(done.timings))
         for name, text in zip(("uid_map", "gid_map"), order.ids, strict=True):
             (place / name).write_text(text)
@@ -335,6 +344,10 @@ class Builder:
             raise PreparationError(f"{where}: {text}{look}") from error
 
 
+def _layer_kind(step: Step) -> str:
+    return f"{step.name} {step.layer_format}" if step.layer_format else step.name
+
+
 def finish(guest: BuildRoot, beside: Path) -> None:
     """Bring the root into its final state; lists of packages go beside the layer."""
     lists = beside / LISTS
@@ -346,13 +359,17 @@ def finish(guest: BuildRoot, beside: Path) -> None:
         (lists / "npm-list.txt").write_text(modules)
     for path in guest.state.removed:
         guest.remove(path)
-    for path in (*guest.state.emptied, "/tmp", "/var/tmp"):
+    for path in guest.state.emptied:
         guest.empty_directory(path)
+    imported = guest.state.tools.get("image-temporary", {})  # an imported image keeps its own files and modes
+    for path in TEMPORARY:
+        for name in set(guest.list_directory(path)) - set(imported.get(path, ())):
+            guest.remove(f"{path}/{name}")
     for path in (*guest.state.emptied, *guest.state.ensured, *(f"/{name}" for name in SKELETON)):
         guest.make_directory(path)
     for name in SKELETON:
         place = guest.root / name
-        if not place.is_symlink():
+        if not place.is_symlink() and not imported:
             place.chmod(0o1777 if name == "tmp" else 0o755)
     for path in (*HOST_FILES, "/etc/machine-id"):
         if path in HOST_FILES or os.path.lexists(f"{guest.root}{path}"):

@@ -14,6 +14,7 @@ from typing import Final
 from manor.kernel import rooted_paths
 from manor.vagga.image_store.layers import Entry, get_layer, read_entries
 from manor.vagga.image_store.store import Image, Store
+from manor.vagga.steps.image_config import IMAGE_CONFIG
 
 NAMED_MAX: Final = 3  # files named in one warning; the number of all is told
 PYC_CHECKED_BY_HASH: Final = 1  # PEP 552: the lowest bit of the flags behind the magic number
@@ -32,8 +33,13 @@ def find_warnings(store: Store, image: Image) -> Iterator[str]:
     configs = sorted((root / "config").glob("*.yaml"))
     if not configs:
         yield "no /config/*.yaml in the image; lithos reads there how to run it"
-    for path in configs:
-        yield from _config_warnings(root, f"/config/{path.name}")
+    names = [f"/config/{path.name}" for path in configs]
+    imported = "image" in image.meta().state.tools
+    for name in names:
+        if not (imported and name == IMAGE_CONFIG):
+            yield from _config_warnings(root, name)
+    if imported and names == [IMAGE_CONFIG]:
+        return  # a published image runs as it is
     if any((root / "work").iterdir()):
         yield "there is something below /work, which is the project here and nothing in production; copy it elsewhere"
     base = get_layer(store, image.meta().layers[0])

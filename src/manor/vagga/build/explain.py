@@ -10,6 +10,7 @@ import msgspec
 from manor.vagga.build.cache_keys import RecipeStep
 from manor.vagga.errors import UnknownVersion
 from manor.vagga.project.config import build_order
+from manor.vagga.redaction import redact_data, redact_urls
 
 if TYPE_CHECKING:
     from manor.vagga.build.image_lookup import Images
@@ -76,10 +77,12 @@ def changes_of(images: Images, name: str) -> list[str]:
         head = f"step {same + 1} of {total}, {new.title}: "
         old_step = there[same] if same < len(there) else None
         if old_step is None or old_step.step != new.step:
-            reasons.append(head + (f"was {old_step.title}" if old_step else "is new"))
+            reasons.append(head + (f"was {redact_urls(old_step.title)}" if old_step else "is new"))
         else:
-            found = list(_differences(old_step.counts, plain))
-            reasons += [head + text for text in found] or [head + "the container it takes has another version"]
+            found = list(_differences(redact_data(old_step.counts), redact_data(plain)))
+            has_source = images.project.containers[name].setup[same].needs_container is not None
+            unseen = "the container it takes has another version" if has_source else "credentials or id ranges changed"
+            reasons += [head + text for text in found or [unseen]]
     else:
         reasons.append(f"steps {total + 1}-{len(there)} are gone")
     ran = f"steps {same + 1}-{total} will run" if same + 1 < total else f"step {total} will run" if same < total else ""

@@ -23,7 +23,15 @@ from manor.kernel.files import remove_tree
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import UsageError, cleanup_on_signal
 from manor.vagga.image_store.layers import walk_files
-from manor.vagga.image_store.oci_layout import ARCHITECTURES, BLOBS, GZIPPED, LAYOUT, MANIFEST, PLAIN, add_blob
+from manor.vagga.image_store.oci_layout import (
+    BLOBS,
+    GZIPPED,
+    LAYOUT,
+    MANIFEST,
+    PLAIN,
+    add_blob,
+    host_architecture,
+)
 from manor.vagga.image_store.store import Image, locked
 from manor.vagga.inputs.downloads import run_host
 from manor.vagga.steps.build_root import PATH
@@ -48,8 +56,8 @@ def pack_image(images: Images, image: Image, form: str, compression: str, to: st
             layout = place if form == "oci" else Path(directory, "layout")
             _write_layout(images, image, layout, "none" if compression == "none" else "gzip")
             if form == "oci-archive":
-                with open(place, "wb") as file:
-                    pack(layout, file, "none")
+                # In the namespace the layout belongs to root, so the archive does not depend on who packs it.
+                run_in_user_namespace(images.maps(image.name), lambda _: _write_tar(layout, place, "none"))
 
 
 @cleanup_on_signal()
@@ -94,11 +102,12 @@ def _write_layout(images: Images, image: Image, layout: Path, compression: str) 
     described = add_blob(layout, layer, GZIPPED if compression == "gzip" else PLAIN)
     environ = {"PATH": PATH, **meta.state.environ, **container.environ}
     config = {
-        "architecture": ARCHITECTURES.get(os.uname().machine, os.uname().machine),
+        "architecture": meta.state.tools.get("image-platform", {}).get("architecture") or host_architecture(),
         "os": "linux",
         "created": datetime.fromtimestamp(meta.epoch, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "config": {
-            "Env": [f"{name}={value}" for name, value in environ.items()],
+            **msgspec.to_builtins(meta.state.image_config),
+            "Env": [f"{name}={value}" for name, value in sorted(environ.items())],
             "Labels": {"name": meta.name, "version": meta.version, "identity": meta.identity},
         },
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{plain_digest}"]},
@@ -110,6 +119,7 @@ def _write_layout(images: Images, image: Image, layout: Path, compression: str) 
     (layout / "oci-layout").write_text('{"imageLayoutVersion":"1.0.0"}')
     for directory, _, names in os.walk(layout, topdown=False):
         for place in (*(Path(directory, name) for name in names), Path(directory)):
+            os.chown(place, -1, os.getgid())  # a set-group-ID directory passes on its own group
             place.chmod(0o755 if place.is_dir() else 0o644)
             os.utime(place, (meta.epoch, meta.epoch))
 
@@ -178,7 +188,8 @@ def _add(
             archive.addfile(entry)
             return
         entry.size = status.st_size
-        entry.pax_headers = {f"SCHILY.xattr.{name}": _attribute(place, name) for name in sorted(os.listxattr(place))}
+        names = sorted(set(os.listxattr(place)) - {"security.selinux"})  # the label belongs to the host
+        entry.pax_headers = {f"SCHILY.xattr.{name}": _attribute(place, name) for name in names}
         with place.open("rb") as content:
             archive.addfile(entry, content)
 

@@ -18,6 +18,7 @@ from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.layers import get_layer
+from manor.vagga.image_store.sparse import stored_size
 from manor.vagga.image_store.store import LAST_USE, Image, is_in_use, locked, rename_for_deletion
 
 if TYPE_CHECKING:
@@ -188,6 +189,10 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
     for image in images.store.images():
         if image.directory not in wanted:
             yield image.directory, "the configuration does not want it"
+    for path in images.store.leftovers(recent=True):
+        yield path, "left by an interrupted build"
+    for path in unused_layers(images, set()):
+        yield path, "made none of the images left"
     for directory in _below(images.store.cache):
         for path in [directory] if directory.name in TOOL_CACHES else _below(directory):
             if path.name[0] != "." and time.time() - _changed_at(path) > DOWNLOADS_KEPT_S:
@@ -252,7 +257,7 @@ def size_of(path: Path) -> int:
         for name in names:
             try:
                 status = os.lstat(f"{directory}/{name}")
-                total += status.st_size // status.st_nlink
+                total += stored_size(status) // status.st_nlink
             except OSError:
                 continue
     return total

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from manor import VERSION
 from manor.config.errors import ConfigError, ManorError
 from manor.vagga.errors import Terminated, be_quiet, describe_os_error
+from manor.vagga.redaction import redact_urls
 from manor.vagga.session import HELP, USAGE, Session, parse_flags
 from manor.vagga.warm_start.runner import hold_streams
 
@@ -30,10 +31,10 @@ def main(words: Sequence[str]) -> int:
         sys.stdout.flush()
         return status
     except ConfigError as error:
-        print(error, file=sys.stderr)
+        _print_error(str(error))
         return 126
     except ManorError as error:
-        print(f"vagga: {error}", file=sys.stderr)
+        _print_error(f"vagga: {error}")
         return error.exit_status
     except KeyboardInterrupt:
         print("vagga: interrupted", file=sys.stderr)
@@ -45,14 +46,18 @@ def main(words: Sequence[str]) -> int:
         _drop_output()
         return 128 + signal.SIGPIPE
     except OSError as error:
-        print(f"vagga: {describe_os_error(error)}", file=sys.stderr)
+        _print_error(f"vagga: {describe_os_error(error)}")
         _drop_output()
         return 121
     except Exception as error:
         if os.environ.get("MANOR_LOG") in ("debug", "trace"):
             raise
-        print(f"vagga: defect: {type(error).__name__}: {error}; MANOR_LOG=debug shows where", file=sys.stderr)
+        _print_error(f"vagga: defect: {type(error).__name__}: {error}; MANOR_LOG=debug shows where")
         return DEFECT
+
+
+def _print_error(text: str) -> None:
+    print(redact_urls(text), file=sys.stderr)
 
 
 def _drop_output() -> None:

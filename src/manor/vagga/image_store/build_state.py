@@ -6,6 +6,8 @@ from typing import Any
 
 import msgspec
 
+from manor.vagga.image_store.runtime_config import RuntimeConfig
+
 
 class Distribution(msgspec.Struct, frozen=True, kw_only=True):
     """Which system the root is."""
@@ -44,3 +46,8 @@ class BuildState(msgspec.Struct, kw_only=True):
     @property
     def epoch_or_default(self) -> int:
         return 1 if self.epoch is None else self.epoch
+
+    @property
+    def image_config(self) -> RuntimeConfig:
+        """The config of the image imported by `!Image` or `!Dockerfile`; empty without one."""
+        return msgspec.convert(self.tools.get("image", {}), RuntimeConfig)

@@ -15,7 +15,6 @@ import fcntl
 import hashlib
 import os
 import re
-import shutil
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from manor.kernel import process, rooted_paths
 from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.sparse import copy_content, stored_size
 from manor.vagga.image_store.store import LAST_USE, Image, Store, replace_link
 from manor.vagga.warm_start.runner import lock_in_use
 
@@ -129,7 +129,7 @@ def commit_layer(
     # Equal files in the same place are one identity; but ids outside, and what the step hands on, may still differ.
     handed_on = msgspec.json.encode(state, order="deterministic").decode()
     name = hashlib.sha256("\n".join((identity, *ids, handed_on)).encode()).hexdigest()[:NAME_DIGITS]
-    size = sum(entry.size for entry in entries.values())
+    size = sum(stored_size(os.lstat(f"{unfinished}/diff/{path}")) for path, entry in entries.items() if entry.size)
     meta = LayerMeta(
         identity=identity, step=step, seconds=seconds, size=size, boot=process.boot_id(), state=state.copy()
     )
@@ -353,7 +353,7 @@ def copy_one(source: str, target: str, status: os.stat_result) -> None:
     elif stat.S_ISFIFO(status.st_mode):
         os.mkfifo(target)
     else:
-        shutil.copyfile(source, target, follow_symlinks=False)  # reflinks where the file system can
+        copy_content(source, target)
     _copy_metadata(source, target, status)
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import refuse_link
 
 BLOBS: Final = "blobs/sha256"
@@ -25,27 +26,45 @@ ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """What an image consists of: files with its layers, the lowest first, and `NAME=VALUE` entries."""
+    """An image on disk: its layer files (lowest first), its `NAME=VALUE` environment and its whole runtime config."""
 
     layers: list[Path]
     environ: list[str]
+    config: RuntimeConfig = field(default_factory=RuntimeConfig)
 
 
-def read_layout(place: Path) -> Layout:
-    """The image in a layout that skopeo has written; PreparationError when there is none for this machine."""
-    described = msgspec.json.decode((place / "index.json").read_bytes())["manifests"][0]
-    manifest = _read(place, described)
-    if manifest.get("mediaType") == INDEX or "manifests" in manifest:
-        machine = ARCHITECTURES.get(os.uname().machine, os.uname().machine)
-        fitting = [m for m in manifest["manifests"] if m.get("platform", {}).get("architecture") == machine]
-        if not fitting:
-            raise PreparationError(f"the image has no manifest for {machine}; choose another one")
-        manifest = _read(place, fitting[0])
-    config = _read(place, manifest["config"])
-    return Layout(
-        [_blob(place, layer) for layer in manifest["layers"]],
-        (config.get("config") or {}).get("Env") or [],
-    )
+def host_architecture() -> str:
+    """Return this machine's architecture as images name it."""
+    return ARCHITECTURES.get(os.uname().machine, os.uname().machine)
+
+
+def transport_name(place: Path) -> str:
+    """Return the name by which skopeo and buildah read the image in a directory."""
+    return "oci" if (place / "index.json").exists() else "dir"
+
+
+def read_layout(place: Path, architecture: str | None = None) -> Layout:
+    """Read an image that skopeo wrote. PreparationError if it is malformed or for another architecture."""
+    wanted = architecture or host_architecture()
+    try:
+        top = place / ("index.json" if transport_name(place) == "oci" else "manifest.json")
+        refuse_link(top)
+        manifest = msgspec.json.decode(top.read_bytes())
+        for _ in range(2):  # a layout's index may point to a multi-platform index
+            if entries := manifest.get("manifests"):
+                matching = [entry for entry in entries if entry.get("platform", {}).get("architecture") == wanted]
+                manifest = _read(place, (matching or entries)[0])
+        document = _read(place, manifest["config"])
+        config = msgspec.convert(document.get("config") or {}, RuntimeConfig)
+        layers = [_blob(place, layer) for layer in manifest["layers"] or ()]
+    except (msgspec.MsgspecError, LookupError, TypeError, AttributeError) as error:
+        raise PreparationError(f"the image's manifest or config is malformed ({error}); rebuild the image") from None
+    system, found = document.get("os") or "linux", document.get("architecture") or wanted
+    if system != "linux" or (ARCHITECTURES.get(found, found) != wanted and (found, wanted) != ("386", "amd64")):
+        raise PreparationError(
+            f"the image is for {system}/{found}, not linux/{wanted}; use one built for {wanted}, or set `architecture`"
+        )
+    return Layout(layers, config.env or [], config)
 
 
 def add_blob(layout: Path, file: Path, media_type: str) -> dict[str, Any]:
@@ -67,6 +86,7 @@ def _blob(place: Path, described: dict[str, Any]) -> Path:
     name = described["digest"].removeprefix("sha256:")
     if not re.fullmatch("[0-9a-f]{64}", name):
         raise PreparationError(f"`{name}` in {place} is no digest; remove that layout, vagga fetches it again")
-    for path in (place / "blobs", place / BLOBS, place / BLOBS / name):
+    directory = place / BLOBS if transport_name(place) == "oci" else place
+    for path in (place / "blobs", directory, directory / name):
         refuse_link(path)
     return path

@@ -166,16 +166,20 @@ class Store:
     def commit(self, unfinished: Path, meta: ImageMeta, key: str) -> Image:
         """Give a finished image its name, or drop it if its equal is there already; then let the version lead to it."""
         sync_file_system(unfinished)
-        for digits in range(SHORT, len(meta.identity) + 1, SHORT):
-            image = Image(meta.name, self.roots / f"{meta.name}.{meta.identity[:digits]}")
+        # Equal files can still differ in their id maps, or in the state that derived containers inherit.
+        variant = hashlib.sha256(msgspec.json.encode(_essence(meta), order="deterministic")).hexdigest()
+        for suffix in ("", meta.identity[SHORT : 2 * SHORT], variant[:SHORT], secrets.token_hex(SHORT)):
+            image = Image(meta.name, self.roots / f"{meta.name}.{meta.identity[:SHORT]}{suffix}")
             try:
                 os.rename(unfinished, image.directory)
             except OSError:
                 if not image.directory.exists():
                     raise
-                there = _meta(image)
-                if there is None or (there.identity, there.ids) != (meta.identity, meta.ids):
-                    continue  # another content that begins with the same digits, or other ids outside
+                existing = _meta(image)
+                if existing is None or _essence(existing) != _essence(meta):
+                    continue
+                for name in ("recipe.json", "meta.json") if existing.version != meta.version else ():
+                    os.replace(unfinished / name, self.own(image.directory) / name)
             break
         replace_link(self.versions / f"{meta.name}.{key}", f"../.roots/{image.directory.name}")
         return image
@@ -207,7 +211,7 @@ class Store:
             else:
                 fcntl.flock(lock, fcntl.LOCK_SH)
 
-    def leftovers(self) -> list[Path]:
+    def leftovers(self, *, recent: bool = False) -> list[Path]:
         """What killed processes have left."""
         found = []
         caches = (
@@ -216,15 +220,27 @@ class Store:
             else []
         )
         links = (self.links, self.versions, self.steps)
-        for parent in (self.roots, self.layers, self.volumes, self.transient, *links, *caches):
+        for parent in (self.roots, self.layers, self.volumes, self.transient, *links, self.cache, *caches):
             for name in os.listdir(parent) if parent.is_dir() else []:
                 place = parent / name
                 if name == STAGE or not (name.startswith(UNFINISHED) or parent == self.transient):
                     continue
                 with contextlib.suppress(OSError):
-                    if time.time() - place.lstat().st_mtime > LEFT_BEHIND_S and not is_in_use(place):
+                    # A directory is locked before anything else is put into it.
+                    was_locked = recent and (place / LAST_USE).exists() and len(os.listdir(place)) > 1
+                    if (was_locked or time.time() - place.lstat().st_mtime > LEFT_BEHIND_S) and not is_in_use(place):
                         found.append(place)
         return found
+
+
+def storage_problem(base: Path, cause: str) -> PreparationError:
+    """Return the error for a file system that images cannot be stored on."""
+    remedy = "set `storage-dir` in ~/.config/vagga/settings.yaml to a directory on a local disk (in Docker, a volume)"
+    return PreparationError(f"the file system of {base} {cause}; {remedy}")
+
+
+def _essence(meta: ImageMeta) -> tuple[object, ...]:
+    return meta.identity, meta.ids, meta.state
 
 
 def _meta(image: Image) -> ImageMeta | None:
@@ -248,6 +264,8 @@ def in_cache(cache: Path, name: str) -> Path:
         place /= part
         with contextlib.suppress(FileExistsError):
             place.mkdir(parents=True)
+            if place.parent.name == "shared":  # a volume, which other users of the container read
+                place.chmod(place.stat().st_mode | 0o755)
         refuse_link(place)
     with contextlib.suppress(OSError):  # of a read-only file system
         os.utime(place)  # says `_clean` that it is used

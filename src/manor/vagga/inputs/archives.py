@@ -10,9 +10,9 @@ import bz2
 import calendar
 import contextlib
 import gzip
+import itertools
 import lzma
 import os
-import shutil
 import stat
 import sys
 import tarfile
@@ -25,11 +25,21 @@ from typing import IO, Final, cast
 from manor.kernel import rooted_paths
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, warn
+from manor.vagga.image_store.sparse import write_sparse
 
 ATTRIBUTE: Final = "SCHILY.xattr."
 WHITEOUT: Final = ".wh."  # of OCI layers: `.wh.NAME` removes NAME, `.wh..wh..opq` all that was in the directory before
 OPAQUE: Final = ".wh..wh..opq"
+ZIP_UNIX: Final = 3  # "version made by" in a zip entry
 Member = tuple[tarfile.TarInfo, IO[bytes] | None]
+
+
+class CorruptArchive(PreparationError):
+    """An archive is truncated or cannot be decoded."""
+
+    def __init__(self, name: str, cause: object) -> None:
+        super().__init__(f"{name} is corrupt or truncated: {cause}; fetch it again")
+        self.cause = str(cause)
 
 
 def unpack(
@@ -46,13 +56,15 @@ def unpack(
     with open(archive, "rb") as file:
         try:
             for member, content in _members(file):
-                inner = _inner_name(member.name, subdir)
+                inner = _inner_name(member.name.lstrip("/") if whiteouts else member.name, subdir)
                 if inner is not None:
                     unpacking.put(member, inner, content)
+        except NotImplementedError as error:  # such as Deflate64, which Windows uses for large zip files
+            raise PreparationError(f"{archive.name}: {error}; repack it with ordinary deflate") from error
         except _corruption_errors() as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # of the file system
-            raise PreparationError(f"{archive.name} is no whole archive: {error}; fetch it again") from error
+            raise CorruptArchive(archive.name, error) from error
     if subdir and not unpacking.count:
         raise PreparationError(f"nothing in the archive lies below `{subdir}`; correct `subdir`")
     unpacking.finish()
@@ -70,7 +82,7 @@ class _Extractor:
         self._keep_owners = keep_owners
         self._whiteouts = whiteouts
         self._links: set[str] = set()
-        self._brought: set[str] = set()
+        self._added: set[str] = set()  # paths of this layer, which its own whiteouts never hide
         self._directories: list[tuple[str, int]] = []
         self._parent: tuple[str, int] = ("", os.dup(self._top))
 
@@ -81,15 +93,16 @@ class _Extractor:
             self._set_metadata(member, ".", self._top)
             return
         above, _, last = name.rpartition("/")
-        if not self._whiteouts and any(above == link or above.startswith(f"{link}/") for link in self._links):
+        if not self._whiteouts and not self._links.isdisjoint(_lineage(above)):
             raise PreparationError(
                 f"the archive's `{name}` lies behind a link that it has brought itself; do not use it"
             )
-        parent = self._open_parent(above)
-        if self._whiteouts and last.startswith(WHITEOUT):
-            self._remove(parent, above, last)
+        if self._whiteouts and f"/{WHITEOUT}" in f"/{name}":
+            if f"/{WHITEOUT}" not in f"/{above}":  # else AUFS bookkeeping, such as .wh..wh.plnk/
+                self._apply_whiteout(above, last)
             return
-        self._brought.add(name)
+        parent = self._open_parent(above)
+        self._added.add(name)
         if member.isdir():
             self._directories.append((name, int(member.mtime)))
             directory = self._directory(name, last, parent)
@@ -99,7 +112,7 @@ class _Extractor:
             self._remove_existing(parent, last)
             fd = os.open(last, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=parent)
             with open(fd, "wb") as file:
-                shutil.copyfileobj(cast("IO[bytes]", content), file, 1 << 20)
+                write_sparse(cast("IO[bytes]", content), file)
             self._set_metadata(member, last, parent)
         elif member.issym():
             self._remove_existing(parent, last)
@@ -127,27 +140,46 @@ class _Extractor:
 
     def _open_parent(self, above: str) -> int:
         if above != self._parent[0]:
+            self._added.update(_lineage(above))
+            try:
+                fd = rooted_paths.make_directories_inside(self._root, f"{self._path}/{above}")
+            except (NotADirectoryError, FileNotFoundError):  # a file or a dangling symlink is in the way
+                if not self._whiteouts:
+                    raise
+                fd = self._real_directories(above)
             os.close(self._parent[1])
-            self._parent = (above, rooted_paths.make_directories_inside(self._root, f"{self._path}/{above}"))
+            self._parent = (above, fd)
         return self._parent[1]
 
+    def _real_directories(self, path: str) -> int:
+        """Open a directory that a layer implies without listing it, replacing lower files and symlinks on the way."""
+        fd = os.dup(self._top)
+        for name in _lineage(path):
+            parent, fd = fd, self._directory(name, os.path.basename(name), fd)
+            os.close(parent)
+            self._added.add(name)
+        return fd
+
     def _directory(self, name: str, last: str, parent: int) -> int:
-        """One that is there, perhaps behind a link as /lib is, or a new one."""
+        """Open or create a directory. A layer replaces a symlink there; a plain archive follows it, as for /lib."""
+        flags = os.O_PATH | os.O_DIRECTORY
         with contextlib.suppress(OSError):
-            return rooted_paths.open_inside(self._root, f"{self._path}/{name}", os.O_PATH | os.O_DIRECTORY)
+            if self._whiteouts:
+                return rooted_paths.open_beneath_no_symlinks(parent, last, flags)
+            return rooted_paths.open_inside(self._root, f"{self._path}/{name}", flags)
         self._remove_existing(parent, last)
-        os.mkdir(last, 0o700, dir_fd=parent)
-        return rooted_paths.open_beneath_no_symlinks(parent, last, os.O_PATH | os.O_DIRECTORY)
+        return rooted_paths.make_directories_inside(parent, last)
 
     def _remove_existing(self, parent: int, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            is_directory = stat.S_ISDIR(os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode)
-            if is_directory and not self._whiteouts:
+            if _is_directory(parent, name) and not self._whiteouts:
                 raise PreparationError(f"cannot unpack `{name}`: a directory is in the way")
             remove_tree(name, dir_fd=parent)
 
     def _link(self, member: tarfile.TarInfo, last: str, parent: int) -> None:
-        target = _inner_name(member.linkname, self._subdir)
+        target = _inner_name(member.linkname.lstrip("/") if self._whiteouts else member.linkname, self._subdir)
+        if target == _inner_name(member.name.lstrip("/"), self._subdir):
+            return  # tar writes a file that it is given twice as a link to itself
         self._remove_existing(parent, last)
         try:
             with rooted_paths.open_parent_inside(self._root, f"{self._path}/{target}") as (directory, name):
@@ -155,14 +187,26 @@ class _Extractor:
         except OSError as error:
             raise PreparationError(f"the archive links to `{target}`, which is not there: {error.strerror}") from error
 
-    def _remove(self, parent: int, above: str, last: str) -> None:
-        names = [last.removeprefix(WHITEOUT)]
-        if last == OPAQUE:
-            with contextlib.ExitStack() as held:
-                held.callback(os.close, readable := os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=parent))
-                names = [n for n in os.listdir(readable) if (f"{above}/{n}" if above else n) not in self._brought]
-        for name in names:
-            remove_tree(name, dir_fd=parent)
+    def _apply_whiteout(self, above: str, last: str) -> None:
+        """Delete what lower layers have at a path, wherever the marker stands in this layer, following no symlink."""
+        hidden = last.removeprefix(WHITEOUT)
+        if hidden in ("", ".", ".."):
+            raise tarfile.TarError(f"the whiteout `{above}/{last}` names no file")
+        self._open_parent("")  # the cached parent may be about to be replaced
+        os.close(self._real_directories(above))
+        pending = [(above, None if last == OPAQUE else [hidden])]
+        while pending:
+            directory, names = pending.pop()
+            fd = rooted_paths.open_beneath_no_symlinks(self._top, directory or ".", os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                for name in names or os.listdir(fd):
+                    path = os.path.join(directory, name)
+                    if path not in self._added:
+                        remove_tree(name, dir_fd=fd)
+                    elif os.access(name, os.F_OK, dir_fd=fd, follow_symlinks=False) and _is_directory(fd, name):
+                        pending.append((path, None))
+            finally:
+                os.close(fd)
 
     def _set_metadata(self, member: tarfile.TarInfo, name: str, parent: int) -> None:
         """Owner, mode, attributes, time."""
@@ -182,6 +226,15 @@ class _Extractor:
         seconds = int(member.mtime)
         os.utime(name, (seconds, seconds), dir_fd=parent, follow_symlinks=False)
         self.newest = max(self.newest, seconds)
+
+
+def _is_directory(parent: int, name: str) -> bool:
+    return stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode)
+
+
+def _lineage(path: str) -> Iterator[str]:
+    """`a/b/c` -> `a`, `a/b`, `a/b/c`."""
+    return itertools.accumulate(filter(None, path.split("/")), lambda above, name: f"{above}/{name}")
 
 
 def _corruption_errors() -> tuple[type[Exception], ...]:
@@ -204,7 +257,7 @@ def _members(file: IO[bytes]) -> Iterator[Member]:
     """By what the content begins with, whatever the name says."""
     magic = file.read(6)
     file.seek(0)
-    if magic.startswith(b"PK"):
+    if magic.startswith((b"PK\x03\x04", b"PK\x05\x06", b"PK\x07\x08")):
         yield from _zip_members(file)
         return
     stream: IO[bytes] = file
@@ -228,10 +281,13 @@ def _members(file: IO[bytes]) -> Iterator[Member]:
 def _zip_members(file: IO[bytes]) -> Iterator[Member]:
     with zipfile.ZipFile(file) as archive:
         for entry in archive.infolist():
-            member = tarfile.TarInfo(entry.filename.rstrip("/"))
             mode = entry.external_attr >> 16
+            if entry.create_system != ZIP_UNIX:  # Windows tools write backslashes, and modes of 0666 or 0777 if any
+                entry.filename, mode = entry.filename.replace("\\", "/"), mode & ~0o022
+            member = tarfile.TarInfo(entry.filename.rstrip("/"))
             member.mode = stat.S_IMODE(mode) or (0o755 if entry.is_dir() else 0o644)
-            member.mtime = calendar.timegm((*entry.date_time, 0, 0, 0))
+            with contextlib.suppress(ValueError):  # some tools leave the date at zero
+                member.mtime = calendar.timegm((*entry.date_time, 0, 0, 0))
             if entry.is_dir():
                 member.type = tarfile.DIRTYPE
                 yield member, None

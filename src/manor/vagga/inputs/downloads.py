@@ -10,11 +10,10 @@ import contextlib
 import hashlib
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
-import time
-import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -23,13 +22,17 @@ from manor.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, is_quiet
 from manor.vagga.image_store.store import Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.redaction import redact_urls
 from manor.vagga.settings import Settings, expanded
+from manor.vagga.warm_start.runner import proxy_variables
 
 ATTEMPTS: Final = 3
 WITHOUT_A_BYTE_S: Final = 60.0
 PROGRAM_TIMEOUT_S: Final = 3600.0
-BLOCK_BYTES: Final = 1 << 20
 SCHEMES: Final = ("http://", "https://")
+IMAGE_TRANSPORTS: Final = ("docker://", "oci:", "oci-archive:", "docker-archive:")
+# Git exports these to hooks; they would point our git commands at the user's own repository.
+REPOSITORY_VARIABLES: Final = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY")
 
 
 def url_problem(url: str) -> str | None:
@@ -48,13 +51,34 @@ def url_cache_input(url: str, sha256: str | None, files: ProjectFiles) -> str:
     return url
 
 
+def image_problem(reference: str) -> str | None:
+    """Return what is wrong with an image reference, if anything."""
+    if not reference.startswith(IMAGE_TRANSPORTS):
+        return f"`{reference}` has no transport; write `docker://{reference}`"
+    if not reference.startswith("docker:") and re.search(r":/|\.\.", reference):
+        return f"`{reference}` is outside of the project; use a relative path inside it"
+    return None
+
+
+def image_cache_inputs(reference: str, files: ProjectFiles) -> dict[str, str]:
+    """Identify an image for the build cache. A layout's index.json covers all its blobs through their digests."""
+    transport, _, rest = reference.partition(":")
+    if transport == "docker":
+        return {"reference": reference}
+    path, _, tag = rest.partition(":")
+    return {
+        "content": files.content(files.behind_links(f"{path}/index.json" if transport == "oci" else path)),
+        "tag": tag,
+    }
+
+
 class Fetcher:
     """Args: the cache directory; what was fetched before this moment has to be fetched again."""
 
     def __init__(self, files: ProjectFiles, settings: Settings, cache: Path, *, refresh_before: float = 0.0) -> None:
         self.settings = settings
         self.refresh_before = refresh_before
-        self._files = files
+        self.files = files
         self._cache = cache
 
     def file(self, url: str, sha256: str | None = None) -> Path:
@@ -63,7 +87,7 @@ class Fetcher:
             name = sha256 or hashlib.sha256(url.encode()).hexdigest()
             return self.kept(f"downloads/{name}", lambda to: self._download(url, sha256, to), fixed=sha256 is not None)
         if url.startswith("./"):
-            path = self._files.root / self._files.behind_links(url).place
+            path = self.files.root / self.files.behind_links(url).place
         else:
             path = external_path(url, self.settings)
         if sha256 is not None:
@@ -95,52 +119,14 @@ class Fetcher:
         return final
 
     def _download(self, url: str, sha256: str | None, to: Path) -> None:
-        """With several attempts, each going on where the last one has stopped."""
-        import http.client  # with all that it brings a tenth of what `vagga` alone takes
-        import urllib.error
+        from manor.vagga.inputs.http_download import download  # urllib and ssl are slow to import
 
         if not is_quiet():
             print(f"vagga: fetching {shown(url)}", file=sys.stderr, flush=True)
-        reason = ""
-        for attempt in range(ATTEMPTS):
-            if attempt:
-                time.sleep(attempt)
-            try:
-                self._continue(url, to)
-                break
-            except urllib.error.HTTPError as error:
-                reason = f"{error.code} {error.reason}"
-                if error.code < 500 and error.code not in (408, 416, 429):
-                    raise PreparationError(f"cannot fetch {shown(url)}: {reason}; correct the address") from None
-                to.unlink(missing_ok=True)
-            except (OSError, http.client.HTTPException) as error:
-                reason = str(getattr(error, "reason", error)) or type(error).__name__
-        else:
-            raise PreparationError(
-                f"cannot fetch {shown(url)}: {reason}, after {ATTEMPTS} attempts; the settings can name a mirror"
-            )
+        download(url, to, certificates=self.settings.certificates, attempts=ATTEMPTS, timeout_s=WITHOUT_A_BYTE_S)
         if sha256 is not None:
             with open(to, "rb") as file:
                 _check_sum(url, hashlib.file_digest(file, "sha256").hexdigest(), sha256)
-
-    def _continue(self, url: str, to: Path) -> None:
-        import http.client
-        import ssl
-        import urllib.request
-
-        there = to.stat().st_size if to.exists() else 0
-        request = urllib.request.Request(url, headers={"User-Agent": "vagga", "Accept-Encoding": "identity"})
-        if there:
-            request.add_header("Range", f"bytes={there}-")
-        context = ssl.create_default_context(cafile=self.settings.certificates) if url.startswith("https") else None
-        with urllib.request.urlopen(request, timeout=WITHOUT_A_BYTE_S, context=context) as answer:
-            goes_on = answer.status == 206
-            with open(to, "ab" if goes_on else "wb") as file:
-                while block := answer.read(BLOCK_BYTES):
-                    file.write(block)
-                wanted = answer.headers.get("Content-Length")
-                if wanted is not None and file.tell() - (there if goes_on else 0) != int(wanted):
-                    raise http.client.IncompleteRead(b"")
 
     def git(self, url: str, revision: str | None, *, submodules: bool) -> Path:
         """A work tree without `.git`."""
@@ -148,7 +134,7 @@ class Fetcher:
 
         def clone(to: Path) -> None:
             run_host("git", ["init", "--quiet", str(to)])
-            git = ["-C", str(to)]
+            git = ["-C", str(to), "-c", "core.autocrlf=false", "-c", "core.eol=lf"]  # the same files for every user
             run_host("git", [*git, "remote", "add", "origin", "--", url])
             wanted = revision or "HEAD"
             try:
@@ -168,18 +154,28 @@ class Fetcher:
 
         return self.kept(f"git/{name}", clone, fixed=bool(re.fullmatch("[0-9a-f]{40,64}", revision or "")))
 
-    def image(self, reference: str) -> Path:
-        """An OCI layout of an image from a registry or a file."""
+    def image(self, reference: str, architecture: str | None = None) -> Path:
+        """Copy an image into the cache: one from a registry by its name, one in the project by its content."""
         transport, _, rest = reference.partition(":")
-        if transport != "docker":
+        key = reference
+        if transport == "docker":
+            reference = re.sub(r":[\w.-]+(?=@sha256:)", "", reference)  # skopeo rejects a tag together with a digest
+        else:
+            key = f"{transport} {image_cache_inputs(reference, self.files)}"
             path, colon, tag = rest.partition(":")
-            reference = f"{transport}:{self._files.root / self._files.behind_links(path).place}{colon}{tag}"
-        name = hashlib.sha256(reference.encode()).hexdigest()
+            reference = f"{transport}:{self.files.root / self.files.behind_links(path).place}{colon}{tag}"
+        options = [f"--override-arch={architecture}"] if architecture else []
 
         def copy(to: Path) -> None:
-            run_host("skopeo", ["copy", "--quiet", reference, f"oci:{to}:latest"])
+            try:  # `dir:` keeps the config as it is; converting to `oci:` would drop Docker's health check
+                run_host("skopeo", [*options, "copy", "--quiet", reference, f"dir:{to}"])
+            except PreparationError as error:
+                if found := re.search(r"Digest did not match, expected (sha256:\w{12})", str(error)):
+                    text = f"layer {found[1]} is corrupt: its content does not match its digest"
+                    raise PreparationError(f"{text}; export or push the image again") from None
+                raise
 
-        return self.kept(f"images/{name}", copy, fixed="@sha256:" in reference)
+        return self.kept(f"images/{hashlib.sha256(' '.join([key, *options]).encode()).hexdigest()}", copy)
 
 
 def external_path(url: str, settings: Settings) -> Path:
@@ -195,13 +191,15 @@ def run_host(program: str, words: Sequence[str], more: Mapping[str, str] = {}) -
     path = shutil.which(program)
     if path is None:
         raise PreparationError(f"`{program}` is not installed; install the package `{program}`")
-    variables = {**os.environ, "GIT_TERMINAL_PROMPT": "0", "GIT_ALLOW_PROTOCOL": "git:http:https:ssh", **more}
-    variables.setdefault("GIT_SSH_COMMAND", "ssh -oBatchMode=yes")
+    variables = {name: value for name, value in os.environ.items() if name not in REPOSITORY_VARIABLES}
+    variables |= {**proxy_variables(os.environ), "GIT_TERMINAL_PROMPT": "0", "GIT_ALLOW_PROTOCOL": "git:http:https:ssh"}
+    if program == "git":
+        variables["GIT_SSH_COMMAND"] = ssh_command()
     result = subprocess.run(
         [path, *words],
         stdin=subprocess.DEVNULL,
         capture_output=True,
-        env=variables,
+        env={**variables, **more},
         timeout=PROGRAM_TIMEOUT_S,
         check=False,
     )
@@ -209,6 +207,19 @@ def run_host(program: str, words: Sequence[str], more: Mapping[str, str] = {}) -
         said = [_plain(line) for line in result.stderr.decode(errors="replace").strip().splitlines()[-5:]]
         raise PreparationError(f"`{program}` failed: {'; '.join(said) or f'status {result.returncode}'}")
     return result.stdout.decode(errors="replace")
+
+
+def ssh_command() -> str:
+    """Return the shell command that the user's git runs for SSH. The default one never prompts."""
+    if command := os.environ.get("GIT_SSH_COMMAND"):
+        return command
+    with contextlib.suppress(FileNotFoundError):
+        words = ["git", "config", "--show-scope", "--get-all", "core.sshCommand"]
+        listed = subprocess.run(words, capture_output=True, text=True, check=False).stdout
+        # Not the repository's own config, which the project's commands can write.
+        if commands := re.findall(r"(?m)^(?:system|global|command)\t(.+)", listed):
+            return str(commands[-1])
+    return shlex.quote(program) if (program := os.environ.get("GIT_SSH")) else "ssh -oBatchMode=yes"
 
 
 def _plain(line: str) -> str:
@@ -219,8 +230,7 @@ def _plain(line: str) -> str:
 
 def shown(url: str) -> str:
     """Without a password."""
-    parts = urllib.parse.urlsplit(url)
-    return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    return redact_urls(url).replace("://***@", "://")
 
 
 def _check_sum(url: str, real: str, wanted: str) -> None:

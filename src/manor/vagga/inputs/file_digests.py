@@ -20,7 +20,7 @@ import msgspec
 from manor.kernel import rooted_paths
 from manor.kernel.files import write_whole
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
-from manor.vagga.inputs.file_selection import Selection
+from manor.vagga.inputs.file_selection import FileFilter
 from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class ProjectFiles:
         self._digests = DigestCache()
         self._texts: dict[str, str] = {}
 
-    def select(self, path: str, selection: Selection) -> list[SelectedFile]:
+    def select(self, path: str, selection: FileFilter) -> list[SelectedFile]:
         """What is selected below a path of the project, in the byte order of the paths; the path itself first.
 
         Raises UnknownVersion when it does not exist (yet), ConfigurationError when a link leads out of the project.
@@ -70,7 +70,7 @@ class ProjectFiles:
             return [top]
         return [top, *sorted(self._walk(place, "", selection), key=lambda found: os.fsencode(found.path))]
 
-    def _walk(self, directory: str, prefix: str, selection: Selection) -> Iterator[SelectedFile]:
+    def _walk(self, directory: str, prefix: str, selection: FileFilter) -> Iterator[SelectedFile]:
         with os.scandir(self.root / directory) as entries:
             for entry in entries:
                 path, place = prefix + entry.name, os.path.normpath(f"{directory}/{entry.name}")
@@ -110,8 +110,16 @@ class ProjectFiles:
         """A small text file; read once, so that what counts is what is used. Raises UnknownVersion."""
         if path not in self._texts:
             content = rooted_paths.read_inside(self.root, self.behind_links(path).place, TEXT_BYTES_MAX)
-            self._texts[path] = content.decode(errors="replace")
+            self._texts[path] = decode_text(content)
         return self._texts[path]
+
+    def exists(self, path: str) -> bool:
+        """Check for an optional input. Its later appearance invalidates cached plans."""
+        try:
+            self.behind_links(path)
+        except UnknownVersion:
+            return False
+        return True
 
     def save(self) -> None:
         """Keep what was learnt about contents for the next call."""
@@ -215,6 +223,11 @@ class DigestCache:
             return msgspec.msgpack.decode(self._file.read_bytes(), type=dict[str, _CachedDigest]) if self._file else {}
         except (OSError, msgspec.MsgspecError):
             return {}
+
+
+def decode_text(content: bytes) -> str:
+    """Decode UTF-8 with or without a byte order mark, or UTF-16 as Windows PowerShell writes it."""
+    return content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
 
 
 def _times(status: os.stat_result) -> tuple[int, int, int]:

@@ -13,11 +13,11 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final
+from typing import Final, Protocol
 
 from manor.config.globs import name_expression
 
-DEFAULT_RULES: Final = ("!.git/", "!.hg/", "!.svn/", "!.vagga/", "!*.bak", "!*.orig", "!*~", "!#*#", "!.#*")
+DEFAULT_RULES: Final = ("!.git", "!.hg/", "!.svn/", "!.vagga/", "!*.bak", "!*.orig", "!*~", "!#*#", "!.#*")
 
 RULES_MAX: Final = 1_000  # every path is held against every rule
 
@@ -64,6 +64,14 @@ class Rule:
         plain = next((n for n, part in enumerate(self.parts) if part is None), len(self.parts))
         depth = directory.count("/") + 1
         return self.anchored and depth < len(self.parts) and plain >= depth and self.may_match_below(directory)
+
+
+class FileFilter(Protocol):
+    """Decides which paths below a directory are selected, and which directories are searched."""
+
+    def takes(self, path: str, *, is_directory: bool) -> bool: ...
+
+    def enters(self, path: str) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ Port: TypeAlias = Annotated[int, Range(1, 65535)]
 Path: TypeAlias = tuple[str | int, ...]
 
 CMDLINE: Final = "$cmdline"
+IMAGE_COMMAND: Final = "$image"  # as the first word of `run`: the entrypoint of an imported image
 NETWORK: Final = ipaddress.IPv4Network("172.23.0.0/24")
 BRIDGE: Final = ipaddress.IPv4Address("172.23.0.254")
 

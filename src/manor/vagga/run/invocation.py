@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from manor.container.launch import LaunchFailed
 from manor.vagga.errors import PreparationError, SetupError
 from manor.vagga.project.config import Command
+from manor.vagga.redaction import redact_urls
 from manor.vagga.run.arguments import Call
 from manor.vagga.run.planner import Planner
 from manor.vagga.session import Flags, Session
@@ -47,7 +48,7 @@ def apply_flags(plan: CommandPlan, flags: Flags) -> None:
     if "isolate_network" in flags:
         plan["container"]["namespaces"] = ("network",)
     if "verbose" in flags:
-        print(_described(plan), file=sys.stderr)
+        print(redact_urls(_described(plan)), file=sys.stderr)
 
 
 def listen(text: str) -> int:
@@ -81,7 +82,7 @@ def _described(plan: CommandPlan) -> str:
     lines = [f"vagga: {shlex.join(container['argv'])}, with"]
     for kind, source, place, _, _ in container["mounts"]:
         path = os.path.join(*source).rstrip("/") if isinstance(source, tuple) else ""
-        lines.append(f"  {place}: {kind} {layers.get(path, path)}".rstrip())
+        lines.append(f"  {place}: {kind} {layers.get(source[0], path) if source else path}".rstrip())
     return "\n".join(lines)
 
 

@@ -112,6 +112,7 @@ class Network:
         """The directory for bridge commands; at first all nodes reach each other."""
         (self.directory / "bin").mkdir()
         (self.directory / "hosts").write_text(self.hosts)
+        (self.directory / "hosts").chmod(0o644)
         (self.directory / "bin/vagga").write_text(SCRIPT)
         (self.directory / "bin/vagga").chmod(0o755)
         for name in ("question", "answer"):

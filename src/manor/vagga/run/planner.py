@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
+import msgspec
+
 from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, Source
 from manor.container.seccomp import NO_TYPING, filter_file
 from manor.kernel import rooted_paths
@@ -24,12 +26,17 @@ from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import ConfigurationError, SetupError
 from manor.vagga.id_ranges import Maps
-from manor.vagga.image_store.store import LAST_USE, Image, in_cache
+from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.store import LAST_USE, Image, in_cache, storage_problem
+from manor.vagga.inputs.file_digests import decode_text
+from manor.vagga.inputs.git_worktree import worktree_mounts
 from manor.vagga.inputs.path_rules import normal
-from manor.vagga.project.config import CMDLINE, Command
-from manor.vagga.project.volumes import DEFAULTS, Persistent, Volume
+from manor.vagga.project.config import CMDLINE, IMAGE_COMMAND, Command
+from manor.vagga.project.volumes import DEFAULTS, Persistent, Tmpfs, Volume
+from manor.vagga.run.environ_file import parse_environ_file
 from manor.vagga.settings import expanded
 from manor.vagga.steps.build_root import HOST_FILES, PATH
+from manor.vagga.steps.image_config import resolve_user
 from manor.vagga.warm_start.plan_cache import cache_directory, state
 from manor.vagga.warm_start.runner import VIEW
 
@@ -50,7 +57,9 @@ class Planner:
         self._store.create()  # parts of it may have been deleted
         self._project = images.project
         self._name = name
-        self._command = command
+        self._state = BuildState() if lower else _current_image(images, command.container).meta().state
+        self._runs_entrypoint = command.run[:1] == (IMAGE_COMMAND,) and not lower
+        self._command = command = self._with_image_config(command) if self._runs_entrypoint else command
         self._container = images.project.containers[command.container]
         self._maps = images.maps(command.container)
         self._writable = command.write_mode == "transient-overlay" or lower is not None
@@ -63,7 +72,7 @@ class Planner:
         self._views = 0
         self._in_use = [str(root.parent / LAST_USE) for root in self._roots]
         self.volumes = {
-            **DEFAULTS,
+            **({} if self._runs_entrypoint else DEFAULTS),
             **{normal(path): volume for path, volume in self._container.volumes.items()},
             **{normal(path): volume for path, volume in command.volumes.items()},
         }
@@ -76,7 +85,7 @@ class Planner:
         container = Plan(
             overlays=self._overlays,
             mounts=mounts,
-            argv=list(words) if words else self._words(),
+            argv=list(words) if words and not self._runs_entrypoint else self._words(),
             filters=[self._filter()],
             user=(command.user_id, command.group_id, *command.supplementary_gids),
             ids=self._nested_id_maps(),
@@ -92,7 +101,7 @@ class Planner:
             "ids": self._maps.texts,
             "takes_words": words is None and command.takes_arguments,
             "directory": None if work_dir is None else os.path.normpath(os.path.join("/work", work_dir)),
-            "weakest": {"TERM": "dumb", "PATH": PATH, "HOME": self._home()},
+            "weakest": {"TERM": "dumb", "PATH": PATH, "HOME": self._home(), **self._state.image_config.variables},
             "fixed": {**self._environ_file(mounts), **self._container.environ, **command.environ},
             "patterns": list(self._project.settings.propagate_environ),
             "removed": [],
@@ -101,6 +110,23 @@ class Planner:
             "in_use": self._in_use,
             "views": [self._store.source(self._view(number)) for number in range(self._views)],
         }
+
+    def _with_image_config(self, command: Command) -> Command:
+        """Resolve `run: [$image]` to the image's entrypoint, user and directory on a writable root, as Docker does."""
+        config = self._state.image_config
+        if not (words := config.command(command.run[1:])):
+            text = f"container `{command.container}` has no ENTRYPOINT or CMD for `{IMAGE_COMMAND}`"
+            raise SetupError(f"{text}; name the program in `run`")
+        user = resolve_user(_current_image(self._images, command.container).root, config.user)
+        return msgspec.structs.replace(
+            command,
+            run=tuple(words),
+            work_dir=command.work_dir or os.path.join("/", config.working_dir or ""),
+            user_id=command.user_id or user.uid,
+            group_id=command.group_id or user.gid,
+            supplementary_gids=command.supplementary_gids or tuple(user.groups),
+            write_mode="transient-overlay",
+        )
 
     def _words(self) -> list[str]:
         """Program and arguments: a text is run by the container's shell."""
@@ -136,7 +162,10 @@ class Planner:
 
     def _mounts(self) -> list[Mount]:
         places: dict[str, list[Mount]] = {"/sys": [("read-only", ("/sys", ""), "/sys", 0, 0)]}
-        places["/work"] = [("writable", (str(self._project.root), ""), "/work", 0, 0)]
+        if not self._runs_entrypoint and "/work" not in self.volumes:
+            places["/work"] = [("writable", (str(self._project.root), ""), "/work", 0, 0)]
+            if isinstance(self.volumes["/run"], Tmpfs):
+                places |= {mount[2]: [mount] for mount in worktree_mounts(self._project.root, self._store)}
         for path in HOST_FILES:
             if os.path.isfile(path):
                 places[path] = [("read-only", (os.path.realpath(path), ""), path, 0, 0)]
@@ -183,10 +212,11 @@ class Planner:
                 raise SetupError(f"{text}; create it there")
         return missing
 
-    @staticmethod
-    def _is_directory(mount: Mount) -> bool:
+    def _is_directory(self, mount: Mount) -> bool:
         kind, source, _, _, _ = mount
-        return kind == "tmpfs" or (isinstance(source, tuple) and os.path.isdir(os.path.join(*source)))
+        if not isinstance(source, tuple):
+            return kind == "tmpfs"
+        return any(place == source[0] for place, _, _ in self._overlays) or Path(*source).is_dir()
 
     def _is_directory_in_image(self, path: str) -> bool | None:
         """Is it a directory in the root? None: it is not there."""
@@ -199,6 +229,8 @@ class Planner:
         """The image, read-only; with an overlay where places are missing or it is to be writable."""
         lower = [self._mount_point_layer(missing), *self._roots] if missing else self._roots
         if not self._writable and len(lower) == 1:
+            if os.statvfs(lower[0]).f_flag & os.ST_NOEXEC:
+                raise SetupError(str(storage_problem(self._store.base, "is mounted noexec, so no program can run")))
             return "read-only", self._store.source(lower[0]), "/", 0, 0
         return "device", self._overlay(lower, writable=self._writable), "/", 0, 0
 
@@ -262,13 +294,13 @@ class Planner:
             source = (os.path.realpath(expanded(known[words[1]])), "/".join(words[2:]))
         else:
             raise SetupError(f"`{path}` cannot be bound; only paths below `/work` and `/volumes/NAME` can")
-        place = os.path.join(*source)
+        place = Path(*source)
         if not os.path.exists(place):
             raise SetupError(f"the source of the volume, `{path}`, does not exist; create {place}")
         mode = os.stat(place).st_mode
         if stat.S_ISCHR(mode) or stat.S_ISBLK(mode):
             return "device", source
-        return ("read-only" if Path(place).is_relative_to(self._store.links) else "writable"), source
+        return ("read-only" if place.is_relative_to(self._store.links) else "writable"), source
 
     def _in_project(self, inner: str, shown: str) -> Source:
         root = self._project.root
@@ -319,7 +351,9 @@ class Planner:
             text = f"`!Snapshot`: there is no directory `{path}` in the image of `{image.name}` ({error.strerror})"
             raise SetupError(f"{text}; add `!EnsureDir {path}`") from None
         try:
-            return self._overlay([Path(os.readlink(f"/proc/self/fd/{fd}"))], writable=True)
+            # An overlay's top directory has the owner and mode of its upper layer, so overlay the whole image.
+            inner = os.path.relpath(os.readlink(f"/proc/self/fd/{fd}"), image.root.resolve())
+            return self._overlay([image.root], writable=True)[0], inner
         finally:
             os.close(fd)
 
@@ -350,12 +384,15 @@ class Planner:
             (at, os.path.join(*source)) for kind, source, at, _, _ in mounts[1:]
             if isinstance(source, tuple) and kind != "device" and (path == at or path.startswith(f"{at}/"))
         ]  # fmt: skip
+        if self._runs_entrypoint and path.startswith("/work/"):
+            covering.append(("/work", str(self._project.root)))
         at, root = max(covering, key=lambda pair: len(pair[0]), default=("", str(self._roots[0])))
+        root, inner = os.path.split(root.rstrip("/")) if path == at else (root, path[len(at) :])
         try:
-            text = rooted_paths.read_inside(root, path[len(at) :], TEXT_BYTES_MAX).decode(errors="replace")
+            text = decode_text(rooted_paths.read_inside(root, inner, TEXT_BYTES_MAX))
         except OSError as error:
             raise SetupError(f"{path}:1:1: cannot read the environ-file: {error.strerror}; create it") from None
-        host = os.path.normpath(root + path[len(at) :])
+        host = os.path.normpath(f"{root}/{inner}")
         for place in (host, os.path.realpath(host)):
             self._project.watched[place] = state(place)
         return parse_environ_file(text, path)
@@ -379,24 +416,6 @@ def make_volume(images: Images, final: Path, volume: Persistent, maps: Maps) -> 
                 os.rename(made, final)
 
     run_in_user_namespace(maps, work)
-
-
-def parse_environ_file(text: str, file: str) -> dict[str, str]:
-    """`NAME=value` lines; blank ones and `#` are skipped, one pair of quotes is taken off a value."""
-    variables = {}
-    for number, line in enumerate(text.splitlines(), start=1):
-        if not line.strip() or line.lstrip().startswith("#"):
-            continue
-        name, given, value = line.partition("=")
-        if not given or not name.strip():
-            raise SetupError(
-                f"{file}:{number}:1: no `NAME=value`: `{line.strip()}`; correct the line or comment it out"
-            )
-        value = value.strip()
-        if len(value) >= 2 and value[0] == value[-1] and value[0] in "\"'":
-            value = value[1:-1]
-        variables[name.strip()] = value
-    return variables
 
 
 def _current_image(images: Images, name: str) -> Image:

@@ -18,11 +18,13 @@ from manor.vagga.image_store.build_state import Distribution
 from manor.vagga.image_store.layers import copy_one, walk_files
 from manor.vagga.image_store.store import locked, refuse_link
 from manor.vagga.inputs import archives
-from manor.vagga.inputs.downloads import Fetcher, url_cache_input
+from manor.vagga.inputs.downloads import Fetcher
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.file_selection import parse_rules
 from manor.vagga.inputs.path_rules import InsidePath, normal
+from manor.vagga.redaction import redact_urls
 from manor.vagga.settings import mirror_problem
+from manor.vagga.steps.apt_sources import apply_ubuntu_mirror
 from manor.vagga.steps.packages import host_apt_options, prepare_apt
 from manor.vagga.steps.step import CacheInputs, Problems, Step
 
@@ -59,7 +61,10 @@ class Debian(Step, frozen=True, kw_only=True):
         mirror = self.mirror or settings.debian_mirror
         name = f"debian-{self.codename}-{'-'.join(self.components)}-{platform.machine()}"
         if mirror or settings.debian_security_mirror:
-            name += "-" + re.sub("[^a-z0-9]+", "-", f"{mirror} {settings.debian_security_mirror}".lower())[:100]
+            name += (
+                "-"
+                + re.sub("[^a-z0-9]+", "-", redact_urls(f"{mirror} {settings.debian_security_mirror}").lower())[:100]
+            )
         tarball = guest.cache("bases") / f"{name}.tar"
         epoch = tarball.with_suffix(".epoch")
         for path in (tarball, epoch):
@@ -141,6 +146,7 @@ class Ubuntu(Step, frozen=True):
         guest.state.epoch = archives.unpack(Path(file), guest.root, keep_owners=True)
         guest.state.distribution = Distribution(name="ubuntu", release=self.codename)
         prepare_apt(guest)
+        apply_ubuntu_mirror(guest)
 
 
 class Alpine(Step, frozen=True):
@@ -169,45 +175,6 @@ class Alpine(Step, frozen=True):
         mirror = (guest.settings.alpine_mirror or ALPINE).rstrip("/")
         repositories = "".join(f"{mirror}/{self.version}/{part}\n" for part in ("main", "community"))
         guest.write("/etc/apk/repositories", repositories.encode())
-
-
-class Image(Step, frozen=True):
-    """An image of a registry, of an OCI layout or of an archive; fetched by skopeo."""
-
-    content: ClassVar[str] = "reference"
-    remote: ClassVar[bool] = True
-
-    reference: str
-
-    def __problems__(self) -> Problems:
-        if not re.match("docker://|oci:|oci-archive:|docker-archive:", self.reference):
-            yield (), f"`{self.reference}` says no transport; write `docker://{self.reference}`"
-        elif not self.reference.startswith("docker:") and re.search(r":/|\.\.", self.reference):
-            yield (), f"`{self.reference}` lies outside of the project; name a path in it"
-
-    def counts(self, files: ProjectFiles) -> CacheInputs:
-        """Of what lies in the project the content counts; an OCI layout's index names all the rest by digests."""
-        transport, _, rest = self.reference.partition(":")
-        if transport == "docker":
-            return {"reference": self.reference}
-        path, _, tag = rest.partition(":")
-        return {
-            "content": url_cache_input(f"./{path}/index.json" if transport == "oci" else f"./{path}", None, files),
-            "tag": tag,
-        }
-
-    def fetch(self, fetcher: Fetcher) -> Any:
-        return str(fetcher.image(self.reference))
-
-    def build(self, guest: BuildRoot) -> None:
-        from manor.vagga.image_store.oci_layout import read_layout
-
-        layout = read_layout(Path(guest.fetch()))
-        newest = 0
-        for layer in layout.layers:
-            newest = max(newest, archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True))
-        guest.state.epoch = newest
-        guest.state.environ |= dict(entry.split("=", 1) for entry in layout.environ if "=" in entry)
 
 
 class Container(Step, frozen=True):

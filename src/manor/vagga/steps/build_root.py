@@ -25,10 +25,13 @@ from manor.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.store import Store, in_cache
-from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.file_digests import TEXT_BYTES_MAX, ProjectFiles
+from manor.vagga.inputs.git_worktree import worktree_mounts
 from manor.vagga.inputs.path_rules import below_work, normal
+from manor.vagga.redaction import Redactor, read_secrets, redact_urls
 from manor.vagga.settings import Settings, expanded
-from manor.vagga.warm_start.runner import PROXIES
+from manor.vagga.warm_start.exec_errors import diagnose
+from manor.vagga.warm_start.runner import PROXIES, proxy_variables
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 TOOLS_DIRECTORY: Final = (
@@ -98,6 +101,21 @@ class BuildRoot:
             with open(fd, "wb") as file:
                 file.write(content)
                 os.fchmod(fd, mode)
+
+    def read_text(self, path: str) -> str:
+        """Read a text file of the image; empty if there is none."""
+        try:
+            return rooted_paths.read_inside(self.root, path, TEXT_BYTES_MAX).decode(errors="replace")
+        except OSError:
+            return ""
+
+    def list_directory(self, path: str) -> list[str]:
+        """List a directory of the image, sorted; empty if there is none."""
+        return list_inside(self.root, path)
+
+    def which(self, name: str) -> str | None:
+        """Find a program of the image in the build's PATH."""
+        return find_program(self.root, name, self.environment()["PATH"])
 
     def make_directory(self, path: str) -> None:
         """A directory with its parents, 0755, also in the project, to mount there; an existing one is left alone."""
@@ -233,7 +251,8 @@ class BuildRoot:
         except LaunchFailed as error:
             os.close(output)
             searched = "" if "/" in words[0] else f", searched in PATH={variables['PATH']}"
-            raise StepFailed(f"cannot run `{_shown(words)}`: {error}{searched}") from None
+            cause = diagnose(plan) or f"{error}{searched}"
+            raise StepFailed(f"cannot run `{_shown(words)}`: {cause}") from None
         finally:
             os.close(said)
             os.close(line)
@@ -241,7 +260,8 @@ class BuildRoot:
         _, status = os.waitpid(started.pid, 0)
         os.close(started.pidfd)
         os.close(ours)
-        _check(words, os.waitstatus_to_exitcode(status), last)
+        code = os.waitstatus_to_exitcode(status)
+        _check(words, code, last, diagnose(plan) if code in (2, 126, 127) else None)
 
     def tell(self, text: str) -> None:
         """A line of our own among the output."""
@@ -295,11 +315,12 @@ class BuildRoot:
             variables["DEBIAN_FRONTEND"] = "noninteractive"
         if self.settings.certificates is not None:
             variables |= dict.fromkeys(CERTIFICATE_VARIABLES, CERTIFICATES)
-        return {**variables, **self.state.environ}
+        shadowed = {name.swapcase() for name in self.state.environ if name.lower() in PROXIES}
+        return {name: value for name, value in variables.items() if name not in shadowed} | self.state.environ
 
     @staticmethod
     def proxies() -> dict[str, str]:
-        return {name: os.environ[name] for name in PROXIES if name in os.environ}
+        return proxy_variables(os.environ)
 
     def _plan(self, words: Sequence[str], variables: Mapping[str, str], user: Sequence[int], directory: str) -> Plan:
         return Plan(
@@ -321,7 +342,7 @@ class BuildRoot:
             ("tmpfs", None, "/run", 0o755, 100 << 20),
             ("directory", None, "/run/shm", 0o1777, 0),
             ("directory", None, TOOLS_DIRECTORY, 0o755, 0),
-            *self._store.guarded([("writable", (str(self.files.root), ""), "/work", 0, 0)]),
+            *self._project_mounts(),
         ]
         for path in HOST_FILES:
             if os.path.isfile(path):
@@ -334,12 +355,23 @@ class BuildRoot:
             mounts.append(("directory", None, "/run/secrets", 0o755, 0))
             for name, file in self.settings.build_secrets.items():
                 mounts.append(("read-only", (os.path.realpath(expanded(file)), ""), f"/run/secrets/{name}", 0, 0))
-        lent = {**{path: (self.cache(name), True) for path, name in self.state.caches.items()}, **self._lent}
+        lent = {path: (self.cache(name), True) for path, name in self.state.caches.items()}
+        lent |= {path: value for path, value in self._lent.items() if path != "/work"}
         for path, (host, writable) in lent.items():
             if not path.startswith(f"{TOOLS_DIRECTORY}/"):
                 self.make_directory(path)
             mounts.append(("writable" if writable else "read-only", self._store.source(host), path, 0, 0))
         return mounts
+
+    def _project_mounts(self) -> list[Mount]:
+        """Mount the project at /work, or the copy that the step has lent in its place."""
+        project = self.files.root
+        git = worktree_mounts(project, self._store)
+        if "/work" not in self._lent:
+            return [*self._store.guarded([("writable", (str(project), ""), "/work", 0, 0)]), *git]
+        if (project / ".git").is_dir() and not (project / ".git").is_symlink():  # packages derive versions from tags
+            git = [("read-only", (str(project), ".git"), "/work/.git", 0, 0)]
+        return [("writable", self._store.source(self._lent["/work"][0]), "/work", 0, 0), *git]
 
     def _is_file(self, path: str) -> bool:
         try:
@@ -351,8 +383,9 @@ class BuildRoot:
         """Output to standard error and the log until all who have the pipe have ended; its last lines."""
         last: deque[str] = deque(maxlen=LAST_LINES)
         rest = b""
+        redactor = Redactor(read_secrets(map(expanded, self.settings.build_secrets.values())))
         with open(output, "rb", buffering=0) as stream:
-            while block := stream.read(BLOCK_BYTES):
+            for block in redactor.stream(iter(lambda: stream.read(BLOCK_BYTES), b"")):
                 self._log.write(block)
                 if not is_quiet():
                     sys.stderr.buffer.write(block)
@@ -364,13 +397,34 @@ class BuildRoot:
         return [*last, rest.decode(errors="replace")] if rest else list(last)
 
 
-def _check(words: Sequence[str], status: int, last: Sequence[str]) -> None:
+def list_inside(root: Path, path: str) -> list[str]:
+    """List a directory inside `root`, sorted; empty if there is none."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as held:
+        held.callback(os.close, directory := rooted_paths.open_inside(root, path, os.O_RDONLY | os.O_DIRECTORY))
+        return sorted(os.listdir(directory))
+    return []
+
+
+def find_program(root: Path, name: str, path: str, directory: str = "/") -> str | None:
+    """Return the absolute path at which execvp would find a program inside `root`."""
+    for entry in [""] if "/" in name else path.split(":"):
+        place = os.path.join(directory, entry, name)
+        with contextlib.suppress(OSError):
+            mode = rooted_paths.stat_inside(root, place).st_mode
+            if stat.S_ISREG(mode) and mode & 0o111:
+                return place
+    return None
+
+
+def _check(words: Sequence[str], status: int, last: Sequence[str], cause: str | None = None) -> None:
     if status == 0:
         return
     number = -status if status < 0 else status - 128 if status > 128 else 0
     ending = f"was ended by signal {number}" if number else f"ended with status {status}"
     tail = "".join(f"\n    {line}" for line in last) if is_quiet() else ""
-    raise StepFailed(f"`{_shown(words)}` {ending}{tail}")
+    error = StepFailed(f"`{_shown(words)}` {ending}{f'; {cause}' if cause else ''}{tail}")
+    error.output = "\n".join(last)
+    raise error
 
 
 def _host_path(fd: int) -> Path:
@@ -381,5 +435,5 @@ def _host_path(fd: int) -> Path:
 
 
 def _shown(words: Sequence[str]) -> str:
-    line = " ".join(shlex.join(words).split())
+    line = " ".join(shlex.join(map(redact_urls, words)).split())
     return line if len(line) <= 200 else line[:199] + "…"

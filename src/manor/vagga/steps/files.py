@@ -5,12 +5,15 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Pattern
+from manor.kernel import rooted_paths
 from manor.vagga.errors import PreparationError
-from manor.vagga.inputs.file_digests import BLOCK_BYTES, ProjectFiles, SelectedFile
+from manor.vagga.image_store.sparse import write_sparse
+from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import InsidePath, ProjectPath, below_work, normal
 from manor.vagga.steps.shell import Id
 from manor.vagga.steps.step import CacheInputs, FileSelectingStep, Problems, Step, content_fields
@@ -63,7 +66,7 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
         copied = []
         for one in found:
             place = top / one.path if one.path else top
-            copied.append(self._fields(one, _lay(one, place, guest.files)))
+            copied.append(self._fields(one, _copy_entry(one, place, guest.files)))
             if one.path or top != guest.root:  # the root itself stays as it is
                 os.chown(place, self.owner_uid, self.owner_gid, follow_symlinks=False)
                 if one.kind != stat.S_IFLNK:
@@ -155,7 +158,31 @@ class CacheDirs(Step, frozen=True):
         guest.state.caches |= {normal(path): f"shared/{name}" for path, name in self.directories.items()}
 
 
-def _lay(found: SelectedFile, place: Path, files: ProjectFiles) -> str | None:
+def copy_inputs(files: ProjectFiles, found: Iterable[SelectedFile], into: Path) -> None:
+    """Copy selected files to the same paths below `into`, so that a tool sees only what the cache key covers.
+
+    Modes are normalised as by `!Copy`. Raises InputChanged if a file differs from its recorded digest.
+    """
+    for one in found:
+        os.close(rooted_paths.make_directories_inside(into, os.path.dirname(one.place)))
+        place = into / one.place
+        if place.parent.resolve() != into.resolve() / os.path.dirname(one.place) and one.place != ".":
+            raise InputChanged(f"a directory above `{one.place}` changed during the build; run it again")
+        content = _copy_entry(one, place, files)
+        if content is not None and content != files.content(one):
+            raise InputChanged(f"`{one.place}` keeps changing during the build; run it again when it is stable")
+        if one.kind != stat.S_IFLNK:
+            place.chmod(0o755 if one.kind == stat.S_IFDIR or one.stat.st_mode & 0o100 else 0o644)
+            os.utime(place, ns=(one.stat.st_mtime_ns, one.stat.st_mtime_ns))
+
+
+def check_unchanged(step: Step, guest: BuildRoot) -> None:
+    """Raise InputChanged unless the step's inputs are still those of its cache key."""
+    if step.counts(ProjectFiles(guest.files.root)) != guest.counted:
+        raise InputChanged("the step's input files keep changing during the build; run it again when they are stable")
+
+
+def _copy_entry(found: SelectedFile, place: Path, files: ProjectFiles) -> str | None:
     """Put one entry into its place; what it is made of, as it was read."""
     if found.kind == stat.S_IFDIR:
         if place.is_symlink() or not place.is_dir():
@@ -170,8 +197,6 @@ def _lay(found: SelectedFile, place: Path, files: ProjectFiles) -> str | None:
         place.symlink_to(target)
         return target
     digest = hashlib.sha256()
-    with open(files.open(found.place), "rb", buffering=0) as source, open(place, "xb", buffering=0) as copy:
-        while block := source.read(BLOCK_BYTES):
-            digest.update(block)
-            copy.write(block)
+    with open(files.open(found.place), "rb", buffering=0) as source, open(place, "xb") as copy:
+        write_sparse(source, copy, digest.update)
     return digest.hexdigest()

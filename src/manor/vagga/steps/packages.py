@@ -24,6 +24,7 @@ from manor.vagga.image_store.build_state import Distribution
 from manor.vagga.image_store.store import locked
 from manor.vagga.inputs.downloads import Fetcher, url_cache_input, url_problem
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.steps.apt_sources import UBUNTU_ARCHIVE, apply_ubuntu_mirror, configured_sources, source_files
 from manor.vagga.steps.step import CacheInputs, Problems, Step
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class Repo(Step, frozen=True, kw_only=True):
 
     content: ClassVar[str] = "repository"
     content_or_mapping: ClassVar[bool] = True
+    layer_format: ClassVar[int] = 1
 
     repository: str | None = None
     url: str | None = None
@@ -77,8 +79,15 @@ class Repo(Step, frozen=True, kw_only=True):
             guest.write("/etc/apk/repositories", f"{text.rstrip()}\n{line}\n".encode())
             return
         own = guest.settings.debian_mirror if there.name == "debian" else guest.settings.ubuntu_mirror
-        url = self.url or own or MIRRORS[there.name]
-        line = f"deb {url} {self.suite or suite or there.release} {' '.join(self.components) or component or 'main'}\n"
+        apply_ubuntu_mirror(guest)
+        sources = list(configured_sources(guest))
+        official = (source.url for source in sources if UBUNTU_ARCHIVE.fullmatch(source.url))  # differs on Arm
+        url = self.url or own or next(official, MIRRORS[there.name])
+        # apt rejects two entries for one repository unless they name the same keyring.
+        keyring = next((source.signed_by for source in sources if source.url == url.rstrip("/")), "")
+        options = f"[signed-by={keyring}] " if keyring else ""
+        components = " ".join(self.components) or component or "main"
+        line = f"deb {options}{url} {self.suite or suite or there.release} {components}\n"
         name = hashlib.sha256(line.encode()).hexdigest()[:8]
         guest.write(f"/etc/apt/sources.list.d/vagga-{name}.list", line.encode())
 
@@ -142,7 +151,7 @@ def install_packages(guest: BuildRoot, packages: Sequence[str], *, for_build: Se
     for word in words:
         if word.startswith("-"):
             raise PreparationError(f"`{word}` is no package; options are not passed to the package manager")
-    if distribution(guest).name == "alpine":
+    if distribution(guest).name == "alpine" and words:
         guest.run(["apk", "add", "--no-cache", "--no-progress", *words])
     elif words:
         _Apt(guest).install(words)
@@ -200,10 +209,8 @@ class _Apt:
     def __init__(self, guest: BuildRoot) -> None:
         self._guest = guest
         self._archives = guest.cache("apt/archives")
-        sources = hashlib.sha256()
-        for path in (guest.root / "etc/apt/sources.list", *sorted((guest.root / "etc/apt/sources.list.d").glob("*"))):
-            if path.is_file():
-                sources.update(path.read_bytes())
+        apply_ubuntu_mirror(guest)
+        sources = hashlib.sha256("".join(source_files(guest).values()).encode())
         self._lists = guest.cache("apt") / f"lists-{sources.hexdigest()[:16]}"
         self._own = guest.own_directory(self._archives.parent)
         self._lend()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import stat
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Mode, Pattern, Range
 from manor.vagga.image_store.layers import walk_files
+from manor.vagga.image_store.sparse import copy_content
 from manor.vagga.inputs import archives
 from manor.vagga.inputs.downloads import Fetcher, url_cache_input, url_problem
 from manor.vagga.inputs.file_digests import ProjectFiles
@@ -50,12 +50,14 @@ class Download(_Fetched, frozen=True, kw_only=True):
 
     def build(self, guest: BuildRoot) -> None:
         place = guest.place(self.path, directory=False)
-        shutil.copyfile(guest.fetch(), place)
+        copy_content(guest.fetch(), place)
         place.chmod(self.mode)
 
 
 class Tar(_Fetched, frozen=True, kw_only=True):
     """An archive. Unpacked to `/` by the first step that makes files it is the base, and keeps its owners."""
+
+    layer_format: ClassVar[int] = 1
 
     path: InsidePath = "/"
     subdir: str = ""
@@ -99,5 +101,5 @@ def _put(source: Path, target: Path, status: os.stat_result) -> None:
     if stat.S_ISLNK(status.st_mode):
         target.symlink_to(source.readlink())
     elif stat.S_ISREG(status.st_mode):
-        shutil.copyfile(source, target)
+        copy_content(source, target)
         target.chmod(0o755 if status.st_mode & 0o100 else 0o644)

@@ -15,6 +15,7 @@ import msgspec
 from manor.vagga.errors import warn
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.file_selection import Selection, parse_rules
+from manor.vagga.redaction import redact_urls
 
 if TYPE_CHECKING:
     from manor.vagga.inputs.downloads import Fetcher
@@ -29,6 +30,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     layer: ClassVar[bool] = True
     remote: ClassVar[bool] = False  # `--refresh` does it again
+    layer_format: ClassVar[int] = 0  # increment to invalidate the step's cached layers, but not finished images
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
         """Everything that changes the result, nothing else: plain data. UnknownVersion: not known before the build."""
@@ -67,7 +69,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     @property
     def title(self) -> str:
         """`Sh make install`: one line of bounded length."""
-        line = f"{self.name} {' '.join(self.words.split())}".rstrip()
+        line = f"{self.name} {' '.join(redact_urls(self.words).split())}".rstrip()
         return line if len(line) <= 70 else line[:69] + "…"
 
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 MARKS = ("vagga.yaml", "vagga.local.yaml")  # a directory with one of these is a project
 VARIABLES = ("HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "VAGGA_SETTINGS", "SSL_CERT_FILE")
 ALWAYS = ("/etc/passwd", "/etc/subuid", "/etc/subgid", "/usr/bin/bwrap")  # every plan stands on these
+FORMAT = 2  # increment when the same project gets a different plan or image
 PLANS_MAX = 500
 PLAN_BYTES_MAX = 8 << 20
 NAME_BYTES_MAX = 255
@@ -133,7 +134,7 @@ def cache_directory() -> str | None:
 
 def caller_now(root: str) -> tuple[object, ...]:
     """Who calls, with which release of vagga and Python."""
-    return (VERSION, sys.version, root, os.getuid(), os.getgid(), *(os.environ.get(name) for name in VARIABLES))
+    return (FORMAT, VERSION, sys.version, root, os.getuid(), os.getgid(), *(os.environ.get(name) for name in VARIABLES))
 
 
 def state(path: str) -> State:

@@ -120,9 +120,13 @@ def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[],
         os.close(reading)
         status = _wait(started, terminal)
         end_holders(line) if status > 255 else None
-    except LaunchFailed:
+        if status in (126, 127) and (cause := _diagnose(container)):  # a shell could not execute something
+            print(f"vagga: {cause}", file=sys.stderr, flush=True)
+    except LaunchFailed as error:
         if ended_by := _pending_termination(ignored):
             return 128 + ended_by
+        if str(error).startswith(f"{container['argv'][0]}: ") and (cause := _diagnose(container)):
+            raise LaunchFailed(cause) from None
         raise
     finally:
         if terminal is not None:
@@ -153,13 +157,27 @@ def prepared(plan: CommandPlan, words: Sequence[str], inner: str, closed: Sequen
 
 def environment(plan: CommandPlan, caller: Mapping[str, str]) -> dict[str, str]:
     """The command's variables. Of several sources the later one wins."""
-    variables = {**plan["weakest"], **{name: caller[name] for name in (*PROXIES, "TERM") if caller.get(name)}}
+    overridden = {*plan["fixed"], *plan["given"]}  # a proxy set in one spelling must not survive in the other
+    proxies = {name: value for name, value in proxy_variables(caller).items() if name.swapcase() not in overridden}
+    variables = {**plan["weakest"], **proxies, **({"TERM": caller["TERM"]} if caller.get("TERM") else {})}
     configured = dict(plan["fixed"])
     for pattern in plan["patterns"]:
         configured.update({name: value for name, value in caller.items() if matches(name, pattern)})
     for name in plan["removed"]:
         configured.pop(name, None)
     return {**variables, **configured, **plan["given"]}
+
+
+def proxy_variables(caller: Mapping[str, str]) -> dict[str, str]:
+    """Return the caller's proxy settings in both lower and upper case, since tools disagree on which they read."""
+    found = {}
+    for name in PROXIES:
+        if value := caller.get(name) or caller.get(name.upper()):
+            needs_scheme = name != "no_proxy" and ":" in value and "://" not in value  # apt and npm reject HOST:PORT
+            found[name] = f"http://{value}" if needs_scheme else value
+    if found.get("all_proxy", "").startswith("http"):  # apt and npm do not read it
+        found = {"http_proxy": found["all_proxy"], "https_proxy": found["all_proxy"], **found}
+    return {**found, **{name.upper(): value for name, value in found.items()}}
 
 
 def matches(name: str, pattern: str) -> bool:
@@ -225,6 +243,7 @@ def _make_view(base: str, beneath: str) -> tuple[str, int]:
         fd = os.open("last_use", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=view)
         fcntl.flock(fd, fcntl.LOCK_EX)
         os.mkdir("diff", 0o755, dir_fd=view)
+        os.chmod("diff", 0o755, dir_fd=view)  # becomes the mode of `/`, so the umask must not apply
         os.mkdir("work", 0o700, dir_fd=view)
     finally:
         os.close(view)
@@ -264,12 +283,20 @@ def explain_launch_error(error: Exception, plans: Sequence[CommandPlan]) -> str:
     subject, _, reason = text.rpartition(": ")
     for plan in plans:
         if subject in plan["container"]["argv"][:1]:
+            if cause := _diagnose(prepared(plan, (), "", ())):
+                return cause
             path = {**plan["weakest"], **plan["fixed"], **plan["given"]}["PATH"]
             searched = "" if "/" in subject else f", searched in PATH={path}"
             return f"the program `{subject}` cannot be started: {reason}{searched}; install it in the image"
     if subject.startswith("/"):
         return f"`{subject}` cannot be used in the container: {reason}; create it, or change `work-dir` or `volumes`"
     return f"the container cannot be started: {text}"
+
+
+def _diagnose(container: Plan) -> str | None:
+    from manor.vagga.warm_start.exec_errors import diagnose
+
+    return diagnose(container)
 
 
 def _pending_termination(ignored: Sequence[int]) -> int:

@@ -1,0 +1,83 @@
+"""`!Image`: import a published OCI or Docker image with its owners, modes and runtime config."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
+
+import msgspec
+
+from manor.config.units import Pattern
+from manor.vagga.errors import PreparationError, warn
+from manor.vagga.image_store.oci_layout import read_layout
+from manor.vagga.inputs import archives
+from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.steps.image_config import IMAGE_CONFIG, lithos_config
+from manor.vagga.steps.step import CacheInputs, Problems, Step
+
+if TYPE_CHECKING:
+    from manor.vagga.steps.build_root import BuildRoot
+
+IMPORT_FORMAT: Final = 2  # part of the cache key; increment when the same image unpacks differently
+TEMPORARY: Final = ("/tmp", "/var/tmp")
+EXPORT_LABELS: Final = frozenset({"name", "version", "identity"})  # those of `vagga _pack_image`
+
+Architecture = Annotated[str, Pattern("[a-z0-9]+", "write an architecture such as `amd64` or `arm64`")]
+
+
+class Image(Step, frozen=True):
+    """An image from a registry, an OCI layout or an archive, fetched with skopeo."""
+
+    content: ClassVar[str] = "reference"
+    content_or_mapping: ClassVar[bool] = True
+    remote: ClassVar[bool] = True
+
+    reference: str
+    architecture: Architecture | None = None
+
+    def __problems__(self) -> Problems:
+        if problem := image_problem(self.reference):
+            yield (), problem
+
+    def counts(self, files: ProjectFiles) -> CacheInputs:
+        return {**image_cache_inputs(self.reference, files), "architecture": self.architecture, "format": IMPORT_FORMAT}
+
+    def fetch(self, fetcher: Fetcher) -> Any:
+        return str(fetcher.image(self.reference, self.architecture))
+
+    def build(self, guest: BuildRoot) -> None:
+        import_image(guest, Path(guest.fetch()), self.architecture)
+
+
+def import_image(guest: BuildRoot, directory: Path, architecture: str | None) -> None:
+    """Apply an image's layers to the root, and record its config for lithos, later steps and commands."""
+    layout = read_layout(directory, architecture)
+    newest = 0
+    for number, layer in enumerate(layout.layers, start=1):
+        try:
+            with open(layer, "rb") as file:
+                if hashlib.file_digest(file, "sha256").hexdigest() != layer.name:
+                    raise archives.CorruptArchive(layer.name, "the cached copy does not match its digest")
+            newest = max(newest, archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True))
+        except archives.CorruptArchive as error:
+            raise PreparationError(
+                f"layer {number} of {len(layout.layers)} (sha256:{layer.name[:12]}) is corrupt: {error.cause};"
+                " fetch it again with `vagga _build --refresh`, or rebuild the image"
+            ) from None
+    config = layout.config
+    if not os.path.lexists(guest.root / "tmp"):
+        guest.make_directory("/tmp")
+        (guest.root / "tmp").chmod(0o1777)
+    guest.state.epoch = newest
+    guest.state.environ |= config.variables
+    guest.state.tools["image"] = msgspec.to_builtins(config)
+    guest.state.tools["image-platform"] = {"architecture": architecture}
+    guest.state.tools["image-temporary"] = {path: guest.list_directory(path) for path in TEMPORARY}
+    if config.command() or set(config.labels or ()) != EXPORT_LABELS:  # vagga's own exports come back unchanged
+        try:
+            guest.write(IMAGE_CONFIG, lithos_config(guest.root, config).encode())
+        except PreparationError as error:  # the files are still usable as a base
+            warn(f"{IMAGE_CONFIG} is not written: {error}")

@@ -1,0 +1,161 @@
+"""Translate an OCI image's runtime config into a lithos container config, /config/image.yaml.
+
+Defaults are Docker's, so that a published image runs as its authors tested it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from manor.kernel import rooted_paths
+from manor.vagga.errors import PreparationError, warn
+from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.steps.build_root import PATH, find_program
+
+IMAGE_CONFIG: Final = "/config/image.yaml"
+STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
+GROUPS_MAX: Final = 62
+DATABASE_BYTES_MAX: Final = 16 << 20
+
+
+class Account(NamedTuple):
+    """The numeric identity and home directory of an image's user."""
+
+    uid: int
+    gid: int
+    groups: list[int]
+    home: str
+
+
+class _AnonymousVolume:
+    """Written as `!Volume {}`."""
+
+
+def resolve_user(root: Path, text: str | None) -> Account:
+    """Resolve `USER[:GROUP]`, names or numbers. With an explicit group there are no supplementary ones."""
+    user, _, group = (text or "").partition(":")
+    user = "0" if user in ("", "root") else user
+    entry = next((row for row in _database(root, "passwd", 6) if user in (row[0], row[2])), None)
+    if entry is None and not user.isdecimal():
+        raise PreparationError(f"the image's user `{user}` is not in its /etc/passwd; add it, or use a numeric USER")
+    name, _, uid, gid, _, home, *_ = entry or ["", "", user, "0", "", "/"]
+    groups = _database(root, "group", 4)
+    if group:
+        gid = next((row[2] for row in groups if row[0] == group), "0" if group == "root" else group)
+    if not gid.isdecimal():
+        raise PreparationError(f"the image's group `{gid}` is not in its /etc/group; add it, or use a number")
+    more = {int(row[2]) for row in groups if name and not group and name in row[3].split(",")} - {int(gid)}
+    return Account(int(uid), int(gid), sorted(more)[:GROUPS_MAX], home or "/")
+
+
+def lithos_config(root: Path, config: RuntimeConfig) -> str:
+    """Return the text of /config/image.yaml for the image unpacked at `root`."""
+    import yaml
+
+    account = resolve_user(root, config.user)
+    environ = {"PATH": PATH, "HOME": account.home, **config.variables}
+    command = _absolute_command(root, config, config.command())
+    volumes = sorted({_absolute(path) for path in config.volumes or ()})
+    fields = {
+        "kind": "CommandOrDaemon",
+        "executable": command[0] if command else None,
+        "arguments": command[1:],
+        "environ": {name: _literal(value) for name, value in environ.items()},
+        "workdir": _absolute(config.working_dir or "/"),
+        "user-id": account.uid,
+        "group-id": account.gid,
+        "supplementary-groups": account.groups,
+        "writable-root": True,
+        "pid-1": any(_exists(root, path) for path in ("/etc/s6-overlay", "/etc/s6")) or None,  # s6 insists on it
+        "stop-signal": _stop_signal(config.stop_signal or "TERM"),
+        "kill-timeout": 10,
+        "fileno-limit": 65536,
+        **_health_checks(root, config),
+        "expose": sorted(
+            {port.removesuffix("/tcp") for port in map(str.lower, config.exposed_ports or ()) if _is_port(port)}
+        ),
+        "volumes": {
+            path: _AnonymousVolume() for path in volumes if path.split("/")[1] not in ("", "dev", "proc", "sys")
+        },
+        "_entrypoint": config.entrypoint,
+        "_cmd": config.cmd,
+    }
+
+    class Dumper(yaml.SafeDumper):
+        """Keeps the tag below out of PyYAML's global tables."""
+
+    Dumper.add_representer(_AnonymousVolume, lambda dumper, _: dumper.represent_mapping("!Volume", {}))
+    given = {key: value for key, value in fields.items() if value not in (None, [], {})}
+    header = f"# Generated from the image's config. Override it in a file with `extends: {IMAGE_CONFIG}`.\n"
+    return header + yaml.dump(given, Dumper=Dumper, sort_keys=False, width=1 << 30)
+
+
+def _health_checks(root: Path, config: RuntimeConfig) -> dict[str, Any]:
+    check = config.healthcheck
+    if check is None or len(test := check.test or []) < 2 or test[0] not in ("CMD", "CMD-SHELL"):
+        return {}
+    shell = (config.shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
+    command = _absolute_command(root, config, [*shell, *test[1:]])
+    interval, timeout = (_probe_seconds(ns / 1e9 or 30.0) for ns in (check.interval, check.timeout))
+    retries = check.retries or 3
+    deadline = _probe_seconds(max(60.0, check.start_period / 1e9 + retries * interval))
+    return {
+        "readiness": {"exec": command, "timeout": timeout, "deadline": deadline},
+        "health": {"exec": list(command), "timeout": timeout, "interval": interval, "failures": retries},
+    }
+
+
+def _probe_seconds(seconds: float) -> float:
+    return min(max(seconds, 0.01), 86400.0)
+
+
+def _absolute_command(root: Path, config: RuntimeConfig, words: Sequence[str]) -> list[str]:
+    """lithos does not search PATH. A missing program is no error yet: a later step or a volume may provide it."""
+    if not words:
+        return []
+    directory = _absolute(config.working_dir or "/")
+    program = find_program(root, words[0], config.variables.get("PATH", PATH), directory)
+    fallback = os.path.join(directory if "/" in words[0] else "/usr/bin", words[0])
+    return [_absolute(program or fallback), *map(_literal, words[1:])]
+
+
+def _stop_signal(text: str) -> str | None:
+    for name in STOP_SIGNALS:
+        if text.upper().removeprefix("SIG") in (name, str(signal.Signals[f"SIG{name}"].value)):
+            return name
+    warn(f"lithos does not support the image's stop signal {text} and will send SIGTERM")
+    return None
+
+
+def _is_port(text: str) -> bool:
+    found = re.fullmatch("([0-9]{1,5})(/tcp|/udp)?", text)
+    return found is not None and 0 < int(found[1]) < 65536
+
+
+def _literal(text: str) -> str:
+    """Escape what lithos would expand as a variable."""
+    return text.replace("@{", "@{@}{")
+
+
+def _absolute(path: str) -> str:
+    return os.path.normpath("/" + path.lstrip("/"))
+
+
+def _exists(root: Path, path: str) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(rooted_paths.stat_inside(root, path))
+    return False
+
+
+def _database(root: Path, name: str, columns: int) -> list[list[str]]:
+    try:
+        text = rooted_paths.read_inside(root, f"/etc/{name}", DATABASE_BYTES_MAX).decode(errors="replace")
+    except OSError:
+        return []
+    return [row for line in text.splitlines() if len(row := line.split(":")) >= columns and row[2].isdecimal()]
