@@ -258,6 +258,7 @@ NAMES: Final[dict[str, str]] = {
     "delivery.push:POLL_S": "delivery.spread:POLL_S",
     "delivery.push:THE_USUAL_WAY": "DEFAULT_TRANSPORT",
     "delivery.receiver:Wrong": "BadObjects",
+    "http.access:ANONYMOUS": "http.auth:EVERYBODY",
     "http.api_style:Manners": "ApiStyle",
     "http.auth:Asking": "IncomingRequest",
     "http.auth:Doorkeeper": "Authenticator",

@@ -1,4 +1,4 @@
-"""Objects from a node whose daemon is no root, as packages install it."""
+"""Fetching objects from an rsync daemon that does not run as root, as on an installed node."""
 
 from __future__ import annotations
 

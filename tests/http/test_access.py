@@ -1,3 +1,5 @@
+"""Host and Origin checks, permissions, and the lockout after failed logins."""
+
 import pytest
 
 from manor.http.access import FailureLimit, check_host, check_origin, is_loopback, login_cookie, token_of
@@ -13,14 +15,14 @@ def test_addresses_localhost_and_our_names_are_answered(host: str) -> None:
 
 @pytest.mark.parametrize("host", ["evil.example", "alpha.evil.example:8379", "localhost.evil.example"])
 def test_a_foreign_name_rebound_to_our_address_is_refused(host: str) -> None:
-    with pytest.raises(HttpProblem, match="is no name of this node") as caught:
+    with pytest.raises(HttpProblem, match="is not a name of this node") as caught:
         check_host(host, {"alpha"})
     assert caught.value.status == 403
 
 
 @pytest.mark.parametrize("host", [None, "", "alpha:x", "user@alpha", "alpha/x", "[::1"])
 def test_no_usable_host_is_a_bad_request(host: str | None) -> None:
-    with pytest.raises(HttpProblem, match="no usable `Host`") as caught:
+    with pytest.raises(HttpProblem, match="invalid `Host`") as caught:
         check_host(host, {"alpha"})
     assert caught.value.status == 400
 
@@ -34,7 +36,7 @@ def test_our_own_pages_and_programs_without_origin_may_change_things() -> None:
     "origin", ["http://evil.example", "http://alpha", "http://alpha:80800", "null", "", "http://[::1"]
 )
 def test_a_foreign_page_may_not(origin: str) -> None:
-    with pytest.raises(HttpProblem, match="a page of another host"):
+    with pytest.raises(HttpProblem, match="cross-origin"):
         check_origin(origin, "alpha:8379", cookie=False)
 
 

@@ -1,3 +1,5 @@
+"""Response encodings."""
+
 import json
 import re
 from typing import Any

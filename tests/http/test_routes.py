@@ -1,3 +1,5 @@
+"""URL routing."""
+
 import pytest
 
 from manor.http.formats import Format

@@ -1,4 +1,4 @@
-"""Real servers on free ports of loopback, asked by a real client and, for what clients never do, by bare sockets."""
+"""Real servers on loopback, with an HTTP client and with raw sockets for malformed requests."""
 
 import asyncio
 import json
@@ -128,10 +128,10 @@ def test_a_body_needs_the_json_type_where_the_agent_is_strict() -> None:
     ("body", "position", "text"),
     [
         (b'{"a": 1 x}', 8, "body:1:9: "),
-        (b'{\n "a" 1}', 7, "body:2:6: expecting ':' delimiter; a JSON document would be right"),
+        (b'{\n "a" 1}', 7, "body:2:6: expecting ':' delimiter; expected a JSON document"),
         (b"", 0, "body:1:1: expecting value"),
-        (b'"\xff"', 1, "no UTF-8 at byte 1"),
-        (b"[NaN]", 0, "`NaN` is no JSON value"),
+        (b'"\xff"', 1, "not valid UTF-8 at byte 1"),
+        (b"[NaN]", 0, "`NaN` is not a JSON value"),
         (b"[" * 60_000, 0, "nested too deeply"),
     ],
 )
@@ -305,7 +305,7 @@ def test_a_node_signs_with_the_cluster_key_and_may_then_report_and_read() -> Non
         async with http.post("/v1/node_report?a=%20b", data=b"{}", headers=report) as answer:
             assert (answer.status, (await answer.json())["error"]) == (
                 401,
-                "this request came before; each is good once",
+                "replayed request; a signature is valid once",
             )
         async with http.post(
             "/v1/node_report", data=b"{ }", headers=signed("POST", "/v1/node_report", b"{}")

@@ -1,3 +1,5 @@
+"""Lookup and caching of the web UI's files."""
+
 from pathlib import Path
 
 import pytest

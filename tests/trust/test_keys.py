@@ -1,3 +1,5 @@
+"""The cluster key file, key rotation and packet encryption."""
+
 import hashlib
 from itertools import pairwise
 from pathlib import Path
@@ -72,7 +74,7 @@ def test_a_packet_of_another_purpose_or_cluster_does_not_open() -> None:
 
 @pytest.mark.parametrize("length", range(SEAL_OVERHEAD))
 def test_a_packet_too_short_to_be_sealed_is_refused(length: int) -> None:
-    with pytest.raises(BadSeal, match="are the least"):
+    with pytest.raises(BadSeal, match="the minimum is 41"):
         gossip(OLD).open(b"", bytes(length))
 
 
@@ -99,9 +101,9 @@ def test_a_code_is_good_for_its_data_its_purpose_and_every_key_of_the_file() -> 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("# ok\n  hunter2\n", "k:2:3: this is no key; 32 bytes in base64 or hex would be right"),
-        (OLD[:-2], "k:1:1: this is no key; 32 bytes in base64 or hex would be right"),
-        (f"{OLD}\n{OLD}", "k:2:1: this key is here twice; each key once would be right"),
+        ("# ok\n  hunter2\n", "k:2:3: invalid key; expected 32 bytes in base64 or hex"),
+        (OLD[:-2], "k:1:1: invalid key; expected 32 bytes in base64 or hex"),
+        (f"{OLD}\n{OLD}", "k:2:1: duplicate key; remove this line"),
         ("\n# nothing\n", "k:1:1: no key in this file; `verwalter-ctl key generate` prints one"),
     ],
 )
@@ -115,7 +117,7 @@ def test_a_key_file_others_can_read_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     path.write_text(generate_key())
     path.chmod(0o640)
-    with pytest.raises(KeyFileError, match=r"others may read or write it \(mode 0640\); `chmod 0600"):
+    with pytest.raises(KeyFileError, match=r"others may read or write it \(mode 0640\); run `chmod 0600"):
         ClusterKeys.read(path)
     path.chmod(0o400)
     assert ClusterKeys.read(path).purpose("gossip").keys

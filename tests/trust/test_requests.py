@@ -1,3 +1,5 @@
+"""Signed requests between nodes."""
+
 from typing import Any
 
 import pytest
@@ -56,13 +58,13 @@ def test_a_request_is_good_once() -> None:
     verifier, request = RequestVerifier(KEYS), signed()
     verifier.verify(request, **REPORT, now=NOW)
     for later_s in (0.0, 30.0, 59.9):
-        with pytest.raises(BadSignature, match="came before"):
+        with pytest.raises(BadSignature, match="replayed"):
             verifier.verify(request, **REPORT, now=NOW + later_s)
 
 
 @pytest.mark.parametrize("now", [NOW - 61, NOW + 61])
 def test_a_request_is_good_for_a_minute_around_its_time(now: float) -> None:
-    with pytest.raises(BadSignature, match="61 s from now by our clock; at most 60 s pass"):
+    with pytest.raises(BadSignature, match="61 s from now by our clock; the clock skew limit is 60 s"):
         RequestVerifier(KEYS).verify(signed(), **REPORT, now=now)
 
 
@@ -70,7 +72,7 @@ def test_a_clock_set_back_does_not_make_an_old_request_new() -> None:
     verifier, request = RequestVerifier(KEYS), signed()
     verifier.verify(request, **REPORT, now=NOW)
     verifier.verify(signed(NOW + 100), **REPORT, now=NOW + 100)  # the first nonce is forgotten here
-    with pytest.raises(BadSignature, match="came before"):
+    with pytest.raises(BadSignature, match="replayed"):
         verifier.verify(request, **REPORT, now=NOW)
 
 

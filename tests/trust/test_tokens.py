@@ -1,3 +1,5 @@
+"""Bearer tokens and the token file."""
+
 from pathlib import Path
 
 import pytest
@@ -72,8 +74,8 @@ def test_a_file_of_tokens_others_can_read_is_refused(tmp_path: Path) -> None:
     [
         ('role: "viewer"', "role: root", '2:9: .*"root"'),
         ('role: "viewer"', 'role: "viewer"\n  rolse-allowed: [x]', "3:3: .*did you mean `roles-allowed`"),
-        ('role: "viewer"', 'role: "viewer"\n  expires: tomorrow', "3:12: .*`tomorrow` is no day"),
-        ("scrypt:16384", "scrypt:16383", "3:9: .*scrypt cost 16383; a power of two"),
+        ('role: "viewer"', 'role: "viewer"\n  expires: tomorrow', "3:12: .*`tomorrow` is not a date"),
+        ("scrypt:16384", "scrypt:16383", "3:9: .*scrypt cost 16383; expected a power of two"),
         ("scrypt:16384", "md5", "3:9: "),
         ('name: "ann"', 'name: "an.n"', "1:9: "),
     ],

@@ -1,7 +1,6 @@
-"""What both agents' servers share: formats by suffix, errors, limits, Host and Origin checks, access, static pages.
+"""The HTTP server framework of cantal and verwalter, and the commands' client (`client.py`).
 
-This room never knows what is served. Read `service.py` first: what an agent uses. `pipeline.py` is the way of one
-request through it; these two alone import the HTTP library. `message.py` is what handlers see, `routes.py` finds them,
-`access.py` and `auth.py` decide who may, `formats.py` writes answers, `connections.py` bounds who may hold a
-connection, `static_files.py` finds static files.
+Start with `service.py`. It and `pipeline.py`, which processes one request, are the only modules that import aiohttp.
+`auth.py` authenticates, `access.py` authorises and guards against CSRF, `routes.py` routes, `message.py` has the types
+that handlers see, `formats.py` encodes responses, and `connections.py` limits connections.
 """

@@ -1,9 +1,7 @@
-"""Who may ask: the Host and Origin of a request, the identity behind it, how often one may be wrong.
+"""Authorisation, CSRF and DNS rebinding protection, and rate limiting of failed logins.
 
-Theory of operation. An agent on a developer's machine is reachable by every web page that developer opens. Two checks
-keep those out: `Host` must be a name we know or an IP literal (else a foreign name was rebound to our address), and an
-`Origin`, which only browsers send, must be our own host wherever something may change. After that comes the identity:
-a signature with the cluster key, a token, a cookie that holds a token, or nothing.
+Any web page that a developer opens can reach an agent on that machine. So `Host` must be a known name or an IP literal
+(against DNS rebinding), and on requests that change state `Origin` must match `Host` (against CSRF).
 """
 
 from __future__ import annotations
@@ -20,40 +18,37 @@ from manor.http.limits import FAILING_ADDRESSES_MAX, FAILURES_MAX, FAILURES_WITH
 from manor.trust.tokens import Identity
 
 COOKIE: Final = "manor"
-ANONYMOUS: Final = Identity("anonymous", "admin")  # where no tokens are set up, everybody may everything
 
 
 def check_host(host: str | None, allowed: Collection[str]) -> None:
     """403 unless `Host` is an IP literal, localhost, or one of the allowed names (lower case)."""
     name = host_name(host or "")
     if name is None:
-        raise HttpProblem(400, "no usable `Host` header; the name or address of this node would be right")
+        raise HttpProblem(400, "missing or invalid `Host` header; use this node's name or address")
     if name in ("localhost", *allowed) or _is_address(name):
         return
-    raise HttpProblem(
-        403, f"`{name}` is no name of this node; its address, its host name or one of allowed-hosts would be"
-    )
+    raise HttpProblem(403, f"`{name}` is not a name of this node; use its address or add the name to `allowed-hosts`")
 
 
 def check_origin(origin: str | None, host: str | None, *, cookie: bool) -> None:
-    """403 if a web page of another host asks, or if only a cookie speaks for the request and no page is named."""
+    """403 for a cross-origin request, or for cookie authentication without an `Origin`."""
     if origin is None:
         if cookie:
-            raise HttpProblem(403, "a request that a cookie speaks for needs an `Origin` header")
+            raise HttpProblem(403, "a request authenticated by cookie needs an `Origin` header")
         return
     try:
         source = urlsplit(origin).netloc.lower()
     except ValueError:
         source = ""
     if not source or source != (host or "").lower():
-        raise HttpProblem(403, "a page of another host may not do this")
+        raise HttpProblem(403, "cross-origin requests may not change anything")
 
 
 def host_name(host: str) -> str | None:
-    """The name of a `Host` value without its port, lower case; None if it is none."""
+    """The lower-case name in a `Host` value, without the port; None if it is malformed."""
     try:
         parts = urlsplit(f"//{host}")
-        parts.port  # noqa: B018  raises ValueError if it is no number
+        parts.port  # noqa: B018  raises ValueError unless it is a number
     except ValueError:
         return None
     plain = parts.username is None and not parts.path and not parts.query and not parts.fragment
@@ -89,24 +84,24 @@ def port_cookie_name(headers: Mapping[str, str]) -> str:
 
 
 def login_cookie(token: str, *, secure: bool, name: str = COOKIE) -> str:
-    """The value of `Set-Cookie` that makes the web pages ask with this token; an empty token logs out."""
+    """The `Set-Cookie` value that logs the web UI in. An empty token logs out."""
     ending = "" if token else "; Max-Age=0"
     return f"{name}={token}; Path=/; HttpOnly; SameSite=Strict{'; Secure' if secure else ''}{ending}"
 
 
 def check_permission(identity: Identity | None, access: str) -> None:
-    """401 for nobody, 403 for somebody who may not."""
+    """401 if the caller is not authenticated, 403 if its role lacks the permission."""
     if access == "-":
         return
     if identity is None:
         headers = {"WWW-Authenticate": "Bearer"}
-        raise HttpProblem(401, "this needs a token; `Authorization: Bearer TOKEN` would be right", headers=headers)
+        raise HttpProblem(401, "this needs a token; send `Authorization: Bearer TOKEN`", headers=headers)
     if not any(identity.may(permission) for permission in access):
         raise HttpProblem(403, f"`{identity.name}` has the role {identity.role}, which may not do this")
 
 
 class FailureLimit:
-    """Addresses that showed wrong credentials: ten in a minute, and they are refused for a minute."""
+    """Locks an address out for a minute after ten failed authentications within a minute."""
 
     def __init__(self) -> None:
         self._failures: OrderedDict[str, list[float]] = OrderedDict()  # address -> moments, oldest address first
@@ -120,7 +115,7 @@ class FailureLimit:
             raise HttpProblem(429, "too many wrong credentials from this address; wait a minute", headers=headers)
 
     def failed(self, address: str, now: float) -> None:
-        """One more wrong credential."""
+        """Record a failed authentication."""
         moments = [at for at in self._failures.pop(address, []) if at > now - FAILURES_WITHIN_S]
         moments.append(now)
         if len(moments) >= FAILURES_MAX:

@@ -1,4 +1,4 @@
-"""Where the two agents' interfaces differ, because programs in the field rely on each as it is."""
+"""Conventions in which the two APIs differ: cantal's is FORGIVING, verwalter's is STRICT."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ApiStyle:
     says_ok: bool  # errors are `{"ok": false, "error"}`; else `{"error", "code"}`, and a page for browsers
 
     def document(self, problem: HttpProblem) -> dict[str, Any]:
-        """The error as the agent's clients know it."""
+        """The JSON body of an error response."""
         if self.says_ok:
             return {"ok": False, "error": problem.text, **problem.details}
         return {"error": problem.text, "code": problem.code, **problem.details}

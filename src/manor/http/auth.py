@@ -1,4 +1,7 @@
-"""Who asks: a node by its signature, a person by a token, this machine, or everybody where nothing is set up."""
+"""Authentication: nodes by request signature, users by bearer token or cookie.
+
+Without a token file, every caller is an admin. With one, a service may still let loopback clients read.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,15 @@ from manor.trust.errors import BadSignature
 from manor.trust.requests import SCHEME, RequestVerifier
 from manor.trust.tokens import PERMISSIONS, Identity, Tokens
 
-EVERYBODY: Final = Identity("anonymous", "admin")  # where no tokens are set up
-ON_BEHALF_OF: Final = "Manor-For"  # `NAME;ROLE;PATTERN PATTERN`: for whom a node hands a request on; it is signed too
+EVERYBODY: Final = Identity("anonymous", "admin")  # when there is no token file
+ON_BEHALF_OF: Final = "Manor-For"  # `NAME;ROLE;PATTERN PATTERN`: the user of a forwarded request; signed
 THIS_MACHINE: Final = Identity("local", "viewer")  # any local user, or a container on the host's network
 
 ReadBody = Callable[[], Awaitable[bytes]]
 
 
 class IncomingRequest(Protocol):
-    """What is looked at of a request."""
+    """The parts of a request that authentication reads."""
 
     @property
     def method(self) -> str: ...
@@ -36,18 +39,18 @@ class IncomingRequest(Protocol):
 
 
 class Authenticator:
-    """Keys and tokens of one service, and what it remembers of those who had wrong ones."""
+    """One service's keys, tokens and lockout state."""
 
     def __init__(self, tokens: Tokens | None, verifier: RequestVerifier | None, *, open_to_loopback: bool) -> None:
         self.tokens = tokens
         self.verifier = verifier
-        self.tokens_in_clear = True  # whether tokens are taken from others where nothing hides them on their way
+        self.tokens_in_clear = True  # whether remote clients may send tokens without TLS
         self._open_to_loopback = open_to_loopback
         self._failures = FailureLimit()
-        self._failed_sign_ins = FailureLimit()  # apart: an open page's old cookie must not keep its user out
+        self._failed_sign_ins = FailureLimit()  # separate, so that a stale cookie cannot block a new login
 
     async def identify(self, request: IncomingRequest, access: str, read_body: ReadBody) -> Identity | None:
-        """Who it is, as far as that can be told.
+        """Return the caller's identity, or None for an anonymous caller.
 
         Raises:
             HttpProblem: 401 for wrong credentials, 429 after too many of them; neither where access is `-`.
@@ -60,13 +63,13 @@ class Authenticator:
             raise
 
     async def sign_in(self, token: str, remote: str) -> Identity:
-        """Whose token a page was given. Raises HttpProblem as `identify`."""
-        return await _owner(token, self.tokens or Tokens(()), remote, self._failed_sign_ins)
+        """Verify a token entered in the web UI. Raises HttpProblem like `identify`."""
+        return await _verify_token(token, self.tokens or Tokens(()), remote, self._failed_sign_ins)
 
     def check(self, identity: Identity | None, access: str) -> None:
-        """401 for nobody, 403 for somebody who may not."""
+        """401 if the caller is not authenticated, 403 if its role lacks the permission."""
         if access == "c" and self.tokens is None and self.verifier is None:
-            return  # a node alone on its loopback address, without a key
+            return  # a standalone node without authentication
         if identity is THIS_MACHINE and "v" not in access:
             identity = None  # 401, not 403: it showed no credentials
         check_permission(identity, access)
@@ -74,19 +77,19 @@ class Authenticator:
     async def _identify(self, request: IncomingRequest, read_body: ReadBody) -> Identity | None:
         remote = request.remote or ""
         if request.headers.get("Authorization", "").startswith(f"{SCHEME} "):
-            # Not bound by the failures of others: a container must not be able to cut its node off.
-            return self._signer(request, await read_body())
+            # Exempt from the lockout: a container shares its node's address and could otherwise isolate it.
+            return self._verify_signature(request, await read_body())
         if self.tokens is None:
             return EVERYBODY
         token, _from_cookie = token_of(request.headers)
         if token is None:
             return THIS_MACHINE if self._open_to_loopback and is_loopback(remote) else None
         if not (self.tokens_in_clear or request.secure or is_loopback(remote)):
-            text = "a token is taken only over TLS or from this machine; `tls: {require: false}` allows it"
+            text = "tokens are accepted only over TLS or from this machine; `tls: {require: false}` allows it"
             raise HttpProblem(403, text)
-        return await _owner(token, self.tokens, remote, self._failures)
+        return await _verify_token(token, self.tokens, remote, self._failures)
 
-    def _signer(self, request: IncomingRequest, body: bytes) -> Identity:
+    def _verify_signature(self, request: IncomingRequest, body: bytes) -> Identity:
         if self.verifier is None:
             raise HttpProblem(401, "this node has no cluster key, so it cannot verify a signed request")
         header, asked_by = request.headers["Authorization"], request.headers.get(ON_BEHALF_OF, "")
@@ -102,7 +105,7 @@ class Authenticator:
         return Identity(node_id, "node")
 
 
-async def _owner(token: str, tokens: Tokens, remote: str, failures: FailureLimit) -> Identity:
+async def _verify_token(token: str, tokens: Tokens, remote: str, failures: FailureLimit) -> Identity:
     identity = tokens.remembered(token)
     if identity is None:
         now = time.monotonic()
@@ -111,10 +114,10 @@ async def _owner(token: str, tokens: Tokens, remote: str, failures: FailureLimit
         if identity is None:
             failures.failed(remote, now)
             challenge = {"WWW-Authenticate": "Bearer"}
-            raise HttpProblem(401, "this token is not known, or no longer", headers=challenge)
+            raise HttpProblem(401, "unknown or expired token", headers=challenge)
     return identity
 
 
 def on_behalf_of(identity: Identity | None) -> str:
-    """The value of `Manor-For` with which a node hands a request on."""
+    """The `Manor-For` value for a forwarded request."""
     return "" if identity is None else f"{identity.name};{identity.role};{' '.join(identity.roles_allowed)}"

@@ -1,7 +1,6 @@
-"""How many connections may be open, and how long one may take to say what it wants.
+"""Connection limits and a timeout for request headers (against slowloris).
 
-The HTTP library bounds neither. So each connection's protocol is wrapped in a `LimitedConnection`, which passes
-everything on, counts, and closes those that begin a request and do not finish its headers in time.
+aiohttp has neither, so `LimitedConnection` wraps its protocol.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ class ConnectionLimiter:
         self._by_transport: dict[asyncio.BaseTransport, LimitedConnection] = {}
 
     def factory(self, inner: Callable[[], asyncio.Protocol]) -> Callable[[], asyncio.Protocol]:
-        """A protocol factory that puts the gate before another."""
+        """Wrap a protocol factory with these limits."""
         return lambda: LimitedConnection(self, inner())
 
     def enter(self, connection: LimitedConnection, transport: asyncio.Transport, address: str) -> bool:
-        """May this connection stay? Then it is counted until it leaves."""
+        """Count a new connection, or return False if a limit is reached."""
         if len(self._by_transport) >= self.connections_max or self.by_address[address] >= self.per_address_max:
             self.refused += 1
             return False
@@ -57,13 +56,13 @@ class ConnectionLimiter:
             del self.by_address[address]
 
     def request_begins(self, transport: asyncio.BaseTransport | None) -> None:
-        """The headers are complete: the clock stops."""
+        """Stop the header timeout."""
         connection = self._by_transport.get(transport) if transport is not None else None
         if connection is not None:
             connection.headers_complete()
 
     def request_ends(self, transport: asyncio.BaseTransport | None) -> None:
-        """The answer is sent: the next byte begins the next request."""
+        """The response is sent; the next byte restarts the header timeout."""
         connection = self._by_transport.get(transport) if transport is not None else None
         if connection is not None:
             connection.in_request = False
@@ -94,7 +93,7 @@ class LimitedConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._transport is None:
-            return  # refused: whatever it says is not heard
+            return  # the connection was refused
         if not self.in_request and self._timer is None:
             self._start_clock()
         self._inner.data_received(data)

@@ -1,4 +1,4 @@
-"""HttpProblem: an answer that is an error. Raise it in a handler; the service words it in the agent's form."""
+"""HTTP error responses. Handlers raise `HttpProblem`, and the service formats it in the agent's API style."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ CODES: Final[Mapping[int, str]] = {
 
 
 class HttpProblem(ManorError):
-    """A status from 400 up, one line for people, one word for programs.
+    """A status of 400 or above, with a one-line message and a machine-readable code.
 
     Args:
-        code: the word; by default the status's own from `CODES`.
-        details: further fields of the answer's document, such as `position` or `leader`.
+        code: defaults to the entry in `CODES`.
+        details: extra fields of the response body, such as `position` or `leader`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""One document in three forms, chosen by the suffix of the last path component."""
+"""Response encodings (JSON, indented JSON, gron), selected by the suffix of the path."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def encode(data: Any, format_: Format) -> bytes:
     """The document's bytes. Structs and dataclasses are mappings of their fields; NaN and infinity are null.
 
     Raises:
-        TypeError: something in the data is no plain data, which is a bug of the handler.
+        TypeError: the data is not serialisable, which is a bug in the handler.
     """
     text = msgspec.json.encode(data)
     if format_ is Format.PRETTY:

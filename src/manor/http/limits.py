@@ -1,4 +1,4 @@
-"""The bounds of the agents' servers, together. A route may have its own bound of the body, a service its own times."""
+"""Size limits and timeouts of the HTTP servers. Routes and services can override those for request bodies."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ CONNECTIONS_PER_ADDRESS_MAX: Final = 50
 
 HEADERS_WITHIN_S: Final = 10.0
 BODY_WITHIN_S: Final = 30.0
-ANSWER_WITHIN_S: Final = 120.0  # for each 64 MiB begun
+ANSWER_WITHIN_S: Final = 120.0  # per 64 MiB of response
 ANSWER_STEP_BYTES: Final = 64 * MIB
-IDLE_S: Final = 600.0  # agents ask each other every few seconds and should not dial anew
+IDLE_S: Final = 600.0  # keep-alive: agents reuse their connections to each other
 CLOSE_WITHIN_S: Final = 5.0  # how long closing waits for requests in progress
 
 COMPRESS_ABOVE_BYTES: Final = 1 * KIB
-READ_AT_ONCE_BYTES_MAX: Final = 64 * KIB  # of an answer; more takes other threads, lest everybody else waits
+READ_AT_ONCE_BYTES_MAX: Final = 64 * KIB  # larger responses are processed in a thread, off the event loop
 
 FAILURES_MAX: Final = 10  # wrong credentials from one address ...
 FAILURES_WITHIN_S: Final = 60.0  # ... in this time ...

@@ -1,4 +1,4 @@
-"""What a handler sees of a request and what it may answer. Nothing here does I/O."""
+"""The request and response types that handlers see. No I/O."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class Request:
     path: str  # decoded, without the suffix that chose the format
     format: Format
     parameters: Mapping[str, str]  # of the route's pattern, decoded
-    query: Mapping[str, str]  # of the query string, decoded; of a name given twice the first
-    headers: Mapping[str, str]  # looked up without regard to case
+    query: Mapping[str, str]  # of the query string, decoded; the first value of a repeated name
+    headers: Mapping[str, str]  # case-insensitive
     body: bytes
-    remote: str  # the other side's IP address
-    identity: Identity | None  # None only where the route is open to everybody
+    remote: str  # the client's IP address
+    identity: Identity | None  # None only on public routes
     query_string: str = ""  # as sent
 
     def json(self) -> Any:
@@ -36,29 +36,29 @@ class Request:
         """
         try:
             document = json.loads(self.body, parse_constant=_no_constant)
-            json.dumps(document, ensure_ascii=False).encode()  # half a character (`"\\ud800"`) fits in no text
+            json.dumps(document, ensure_ascii=False).encode()  # rejects lone surrogates
             return document
         except json.JSONDecodeError as error:
-            text = f"body:{error.lineno}:{error.colno}: {_lower(error.msg)}; a JSON document would be right"
+            text = f"body:{error.lineno}:{error.colno}: {_lower(error.msg)}; expected a JSON document"
             raise HttpProblem(400, text, details={"position": error.pos}) from error
         except UnicodeEncodeError as error:
-            raise HttpProblem(400, "the body has half a character", details={"position": error.start}) from error
+            raise HttpProblem(400, "the body has a lone surrogate", details={"position": error.start}) from error
         except UnicodeDecodeError as error:
-            text = f"the body is no UTF-8 at byte {error.start}; JSON in UTF-8 would be right"
+            text = f"the body is not valid UTF-8 at byte {error.start}"
             raise HttpProblem(400, text, details={"position": error.start}) from error
         except RecursionError as error:
             raise HttpProblem(400, "the body is nested too deeply", details={"position": 0}) from error
         except ValueError as error:  # NaN, or a number of a thousand digits
-            raise HttpProblem(400, f"the body is no JSON: {error}", details={"position": 0}) from error
+            raise HttpProblem(400, f"the body is not valid JSON: {error}", details={"position": 0}) from error
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """An answer that is more than a document with status 200. Exactly one of the three contents is used."""
+    """A response with its own status, headers or content type. Set one of `data`, `body` and `file`."""
 
-    data: Any = None  # encoded in the format that was asked for
+    data: Any = None  # encoded in the requested format
     body: bytes | None = None  # sent as it is, with `content_type`
-    file: Path | None = None  # sent from the disk; ranges and conditions work
+    file: Path | None = None  # sent from the disk; supports range and conditional requests
     status: int = 200
     content_type: str | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class Response:
 
 @dataclass(frozen=True, slots=True)
 class AuditRecord:
-    """A changing request and how it ended, for whoever keeps an audit."""
+    """A state-changing request and its outcome, for the audit log."""
 
     method: str
     path: str  # raw, with the query
@@ -77,7 +77,7 @@ class AuditRecord:
 
 
 def _no_constant(name: str) -> Any:
-    raise ValueError(f"`{name}` is no JSON value")
+    raise ValueError(f"`{name}` is not a JSON value")
 
 
 def _lower(text: str) -> str:

@@ -1,4 +1,4 @@
-"""One request on its way through a service: every check in its order, the handler, the answer's form."""
+"""Process one request: route, authenticate, read the body, call the handler, encode the response."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 class ServiceConfig(Protocol):
-    """What an answer has to know of the service: its routes, and the rules for all of them."""
+    """The parts of a `Service` that the pipeline reads."""
 
     routes: RouteTable
     find_page: FindPage | None
@@ -40,14 +40,14 @@ class ServiceConfig(Protocol):
 
 
 class SentFile(web.FileResponse):
-    """A file as an answer. The library prepares an answer once more after it was sent; files do not expect that."""
+    """A file response that tolerates being prepared twice, as aiohttp does after `send`."""
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
         return None if self.prepared else await super().prepare(request)
 
 
 class RequestPipeline:
-    """One request on its way through the service."""
+    """The state of one request."""
 
     def __init__(self, service: ServiceConfig, request: web.Request) -> None:
         self._service = service
@@ -55,7 +55,7 @@ class RequestPipeline:
         self._identity: Identity | None = None
         self._body = b""
         self.changes = request.method not in ("GET", "HEAD")
-        self.body_is_broken = False  # then nobody can tell where the next request begins
+        self.body_is_broken = False  # if so, the connection cannot be reused
 
     def asked(self, status: int) -> AuditRecord:
         request = self._request
@@ -87,7 +87,7 @@ class RequestPipeline:
         if page is None:
             return None
         if self._method != "GET":
-            raise HttpProblem(405, "pages can only be read", headers={"Allow": "GET, HEAD"})
+            raise HttpProblem(405, "static files are read-only", headers={"Allow": "GET, HEAD"})
         headers = self._service.own_headers | {"Cache-Control": page.cache_control}
         if page.file.suffix == ".html":
             headers["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
@@ -98,7 +98,7 @@ class RequestPipeline:
         if route is None:
             allowed = allowed_methods(found.routes)
             raise HttpProblem(
-                405, f"{self._request.method} is not for this path; {allowed} would be", headers={"Allow": allowed}
+                405, f"{self._request.method} is not allowed here; use {allowed}", headers={"Allow": allowed}
             )
         self.changes = route.changes and route.method != "GET"
         await self._authorise(route.access, changes=self.changes, body_bytes_max=self._limit(route))
@@ -148,10 +148,10 @@ class RequestPipeline:
         request = self._request
         nothing = not request.body_exists and "Content-Type" not in request.headers
         if not nothing and request.content_type != "application/json":
-            raise HttpProblem(415, "`Content-Type: application/json` would be right")
+            raise HttpProblem(415, "expected `Content-Type: application/json`")
 
     async def _read_body(self, bytes_max: int) -> bytes:
-        """The whole body, unpacked if it came compressed; at most once."""
+        """Read and decompress the body; later calls return the same bytes."""
         request = self._request
         if self._body or not request.body_exists:
             return self._body
@@ -168,7 +168,7 @@ class RequestPipeline:
                         raise too_large
                     pieces.append(piece)
         except TimeoutError as error:
-            raise HttpProblem(408, "the body did not come in time") from error
+            raise HttpProblem(408, "timed out reading the body") from error
         except web.RequestPayloadError as error:
             self.body_is_broken = True
             raise HttpProblem(400, "the body is not encoded as its headers say") from error
@@ -183,7 +183,7 @@ class RequestPipeline:
                 headers["Content-Type"] = response.content_type
             return SentFile(response.file, status=response.status, headers=headers)
         wanted = _listed(self._request.headers.get("If-None-Match", ""))
-        if "ETag" in headers and headers["ETag"] in wanted:  # without making the answer
+        if "ETag" in headers and headers["ETag"] in wanted:  # skips encoding the body
             return web.Response(status=304, headers=headers)
         body = response.body if response.body is not None else encode(response.data, format_)
         if "ETag" not in headers and self._request.method in ("GET", "HEAD") and response.status == 200:
@@ -201,7 +201,7 @@ class RequestPipeline:
 
 
 async def send(request: web.Request, response: web.StreamResponse) -> None:
-    """Send here and not after the handler returned, so that a reader who never reads is given up."""
+    """Send the response with a timeout, which aiohttp would not apply to a client that stops reading."""
     size = len(response.body) if isinstance(response, web.Response) and isinstance(response.body, bytes) else 0
     if isinstance(response, web.FileResponse):
         size = limits.ANSWER_STEP_BYTES * 16  # its size is known only once it is sent

@@ -1,11 +1,11 @@
-"""Which handler a path belongs to. Pure: a table, and a function that looks into it.
+"""URL routing: the route table and its lookup. No I/O.
 
 A pattern is a path whose components may be `{name}` (one component) and whose last one may be `{name*}` (the rest).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, TypeAlias
@@ -18,7 +18,7 @@ Handler: TypeAlias = Callable[[Request], Any | Awaitable[Any]]
 
 
 class Suffixes(Enum):
-    """What a suffix that is no format means."""
+    """How a path with an unknown suffix is handled."""
 
     JSON = "the same as none"
     NOT_FOUND = "no such path"
@@ -26,10 +26,10 @@ class Suffixes(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One method of one pattern.
+    """The handler of one method and path pattern.
 
-    `access` has one letter for each permission that suffices (v, o, d, a, c), or is `-`: open to everybody.
-    A blocking handler is called in a thread. `changes` is false for a POST that only asks.
+    `access` lists permissions, any of which suffices: (v)iew, (o)perate, (d)eploy, (a)dmin, (c)luster key.
+    `-` is public. A blocking handler runs in a thread. `changes` is false for a read-only POST.
     """
 
     method: str
@@ -48,7 +48,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class RouteMatch:
-    """What a path leads to: the routes by method, and what the path said."""
+    """The routes of a path by method, with the path's parameters and requested format."""
 
     routes: Mapping[str, Route]
     path: str
@@ -62,10 +62,6 @@ class RouteTable:
     def __init__(self) -> None:
         self._literal: dict[str, dict[str, Route]] = {}
         self._patterns: list[tuple[tuple[str, ...], dict[str, Route]]] = []
-
-    def __iter__(self) -> Iterator[Route]:
-        for methods in (*self._literal.values(), *(methods for _pattern, methods in self._patterns)):
-            yield from methods.values()
 
     def add(self, route: Route) -> None:
         methods = self._methods(route.pattern)
@@ -119,7 +115,7 @@ def allowed_methods(routes: Iterable[str]) -> str:
 
 
 def _decoded(path: str) -> list[str] | None:
-    """The path's components; None if one of them is no text, or could be taken for another path by whoever uses it."""
+    """Decode the components of a path; None for invalid UTF-8 or path traversal."""
     try:
         components = [unquote(component, errors="strict") for component in path.split("/")]
     except UnicodeDecodeError:

@@ -1,4 +1,4 @@
-"""The server both agents are: routes in, checked requests to handlers, documents out. Start reading here.
+"""The HTTP server of both agents.
 
     service = Service(name="cantal", version=VERSION, tokens=None, open_to_loopback=True, manners=FORGIVING)
     service.get("/status", lambda request: state.status())                 # plain data, or a message.Response
@@ -9,9 +9,9 @@
     ...
     await running.close()
 
-Every request goes the same way, in this order: size of the headers; Host; route, 404 or the page of that path; method,
+Each request passes these steps in order: header size; Host; route, 404 or a static file; method,
 405; Origin; identity, 401, 429; permission, 403; content type, 415; body, 408, 413; handler; format; compression.
-A handler answers by returning, or raises `HttpProblem`; any other exception is a bug, logged and answered with 500.
+A handler returns its response or raises `HttpProblem`; any other exception is a bug, logged and answered with 500.
 
 `tokens`, `verifier` and `allowed_hosts` are attributes that may be replaced while the service runs.
 """
@@ -49,7 +49,7 @@ MALFORMED_CHARACTERS_MAX: Final = 100
 
 
 class Service:
-    """The routes of one agent and the rules for all of them."""
+    """An agent's routes, authentication and limits."""
 
     def __init__(
         self,
@@ -68,11 +68,11 @@ class Service:
     ) -> None:
         """
         Args:
-            tokens: without them everybody may everything; with them nobody without one, but see `open_to_loopback`.
-            verifier: of requests signed with the cluster key, which then are the only ones that may `c`.
-            allowed_hosts: names of this node; IP literals and localhost always are.
-            open_to_loopback: with tokens, loopback addresses still need none.
-            audit: called after every changing request, also refused ones.
+            tokens: None disables authentication of users.
+            verifier: checks requests signed with the cluster key; only those have the permission `c`.
+            allowed_hosts: names of this node; IP literals and localhost are always allowed.
+            open_to_loopback: loopback clients may read without a token. Changes always need credentials.
+            audit: called after every state-changing request, including refused ones.
         """
         self.doorkeeper = Authenticator(tokens, verifier, open_to_loopback=open_to_loopback)
         self.allowed_hosts = frozenset(host.lower() for host in allowed_hosts)
@@ -121,7 +121,7 @@ class Service:
         self.add(Route("POST", pattern, handler, access, body_bytes_max, blocking=blocking, changes=changes))
 
     def pages(self, find: FindPage) -> None:
-        """What GET answers where no route is. Open to everybody."""
+        """Serve public static files for GET requests that match no route."""
         self.find_page = find
 
     def application(self) -> web.Application:
@@ -139,23 +139,21 @@ class Service:
                 response = self._problem(request, problem)
             except Exception:
                 log.exception("http.bug method=%s path=%s", request.method, request.path)
-                response = self._problem(
-                    request, HttpProblem(500, "this is a bug of the server; its log has the details")
-                )
+                response = self._problem(request, HttpProblem(500, "internal error; see the server's log"))
             if self._audit is not None and answer.changes:
                 self._audit(answer.asked(response.status))
             if answer.body_is_broken:
                 response.force_close()
             await send(request, response)
             if answer.body_is_broken:
-                request.protocol.force_close()  # else the library reads on, and stumbles over it once more
+                request.protocol.force_close()  # or aiohttp would parse the rest of the body as a request
             return response
         finally:
             self.gate.request_ends(request.transport)
 
     def malformed(self, message: str) -> web.Response:
-        """The answer to what is no HTTP; the connection ends with it."""
-        problem = HttpProblem(400, f"this is no HTTP request: {message}")
+        """The response to unparsable HTTP, which closes the connection."""
+        problem = HttpProblem(400, f"malformed HTTP request: {message}")
         body = encode(self.manners.document(problem), Format.JSON)
         response = web.Response(body=body, status=400, headers=self.own_headers, content_type="application/json")
         response.force_close()
@@ -175,7 +173,7 @@ class Service:
 
 
 class _Connection(web.RequestHandler):
-    """The library's connection, but for what it says and logs of requests it could not read."""
+    """aiohttp's connection handler, with JSON errors and quiet logging for malformed requests."""
 
     __slots__ = ("_service",)
 
@@ -198,7 +196,7 @@ class _Connection(web.RequestHandler):
 
 
 class Running:
-    """A service that listens."""
+    """A listening server."""
 
     def __init__(self, runner: web.AppRunner, server: asyncio.Server) -> None:
         self._runner = runner
@@ -206,7 +204,7 @@ class Running:
         self.host, self.port = server.sockets[0].getsockname()[:2]
 
     async def close(self) -> None:
-        """Accept no more, let requests in progress end for a few seconds, then cut."""
+        """Shut down gracefully: stop accepting, and give running requests a few seconds."""
         self._server.close()
         await self._runner.cleanup()
 

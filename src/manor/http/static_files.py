@@ -1,4 +1,4 @@
-"""Static files: which file a path of the web application means."""
+"""Serve the web UI's static files, with cache headers and a Content Security Policy."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ CONTENT_SECURITY_POLICY: Final = (
     "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; "
     "object-src 'none'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
 )
-APPLICATION: Final = Path(__file__).parent.parent / "pages"  # what `make web` builds of web/
-_API: Final = ("/v1/", "/api/")  # an unknown path there is a mistake, which a page would hide
-_HASHED: Final = re.compile(r"[-.][0-9A-Za-z_-]{8,}\.[a-z0-9]+$")  # index-B3x9Qk2a.js: another content, another name
+APPLICATION: Final = Path(__file__).parent.parent / "pages"  # built from web/ by `make web`
+_API: Final = ("/v1/", "/api/")  # unknown API paths get 404, not index.html
+_HASHED: Final = re.compile(r"[-.][0-9A-Za-z_-]{8,}\.[a-z0-9]+$")  # content-hashed names, like index-B3x9Qk2a.js
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A file to send; what never changes may be kept for a year, the rest is asked for again each time."""
+    """A static file. Content-hashed files are cached for a year; others are revalidated on each use."""
 
     file: Path
     unchanging: bool = False
@@ -57,7 +57,7 @@ def file_of(folder: Path, path: str) -> Page | None:
     file = folder.joinpath(*components)
     try:
         resolved, inside = file.resolve(), folder.resolve()
-    except (OSError, RuntimeError):  # a loop of links is the second one
+    except (OSError, RuntimeError):  # RuntimeError: a symlink loop
         return None
     if not resolved.is_relative_to(inside) or not resolved.is_file():
         return None

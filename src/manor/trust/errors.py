@@ -1,10 +1,10 @@
-"""What can be wrong with keys, seals, signatures and tokens.
+"""Authentication errors.
 
 TrustError
-    KeyFileError      the cluster key file cannot be used; nothing was read from it
-    TokensFileError   the file of tokens cannot be used
-    BadSeal           a sealed packet is not of this cluster, or was changed on its way
-    BadSignature      a signed request is not of this cluster, was changed, is too old, or came before
+    KeyFileError      the cluster key file is unusable
+    TokensFileError   the token file is unusable
+    BadSeal           an encrypted packet is from another cluster, or was tampered with
+    BadSignature      a signed request is from another cluster, tampered with, expired or replayed
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from manor.config.errors import ManorError
 
 
 class TrustError(ManorError):
-    """The root of this room's failures. No message ever holds a key, a token or a part of one."""
+    """Base class. No message contains any part of a key or token."""
 
 
 class KeyFileError(TrustError):
-    """/etc/manor/cluster.key:3:1: this is no key; 32 bytes in base64 or hex would be right"""
+    """/etc/manor/cluster.key:3:1: invalid key; expected 32 bytes in base64 or hex"""
 
 
 class TokensFileError(TrustError):
-    """/etc/manor/tokens.yaml:2:11: unknown role `root`; viewer, operator, deployer or admin would be right"""
+    """/etc/manor/tokens.yaml:2:11: unknown role `root`; expected viewer, operator, deployer or admin"""
 
 
 class BadSeal(TrustError):
-    """A packet that does not open: dropped and counted by whoever received it, never answered."""
+    """A packet that fails decryption. Receivers count and drop it without a response."""
 
 
 class BadSignature(TrustError):

@@ -1,18 +1,17 @@
-"""The cluster key: who belongs to the cluster. Purpose keys, sealed packets, message authentication codes.
+"""The cluster key: key derivation, key rotation, packet encryption (sealing) and message authentication codes.
 
-Theory of operation. `/etc/manor/cluster.key` holds one secret of 32 bytes a line. From each of them a key is derived
-for each purpose (BLAKE2b keyed with the secret over `manor:PURPOSE`), so that a packet of one protocol means nothing
-in another. The first line seals and signs, all lines are accepted: a new key is added to every node as second line,
-then made the first everywhere, then the old one is taken away, and no packet is lost meanwhile.
+`/etc/manor/cluster.key` has one 32-byte secret per line. Each protocol derives its own key (BLAKE2b of `manor:PURPOSE`,
+keyed with the secret), so its packets are invalid in any other. The first line seals and signs, and all lines verify.
+To rotate without packet loss, add the new key as the second line everywhere, move it up, then remove the old one.
 
-A sealed packet, after whatever clear header its protocol has:
+A sealed packet, after its protocol's cleartext header:
 
-    offset  bytes  what
-    0       1      key number: first byte of the BLAKE2b (64 bytes, no key) of the cluster key, to find the right line
-    1       24     nonce, random: with 192 bits no counter has to be kept
-    25      n+16   XChaCha20-Poly1305 (IETF) of the plain text, the clear header as associated data
+    offset  bytes  content
+    0       1      key number: the first byte of the cluster key's unkeyed 64-byte BLAKE2b; selects the line
+    1       24     random nonce: at 192 bits, no counter is needed
+    25      n+16   XChaCha20-Poly1305 (IETF) of the plaintext, with the header as associated data
 
-What was recorded can be sent again by anybody: replay windows belong to each protocol, which knows its counters.
+Sealing does not prevent replay: see `replay.py`.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ _BASE64: Final = re.compile(r"[A-Za-z0-9+/]{43}=")
 
 @dataclass(frozen=True, slots=True)
 class PurposeKey:
-    """What one line of the key file is for one purpose."""
+    """The key derived from one line of the key file for one purpose."""
 
     number: int  # 0..255, of the cluster key, so the same for all purposes
     secret: bytes = field(repr=False)
@@ -68,7 +67,7 @@ class PurposeKeys:
     keys: tuple[PurposeKey, ...]
 
     def seal(self, header: bytes, plain: bytes) -> bytes:
-        """Key number, nonce and ciphertext; `header` travels in the clear before it and cannot be changed."""
+        """Encrypt; returns key number, nonce and ciphertext. `header` is authenticated but not encrypted."""
         key = self.keys[0]
         nonce = secrets.token_bytes(NONCE_BYTES)
         return (
@@ -76,13 +75,13 @@ class PurposeKeys:
         )
 
     def open(self, header: bytes, sealed: bytes) -> bytes:
-        """The plain text.
+        """Verify and decrypt.
 
         Raises:
-            BadSeal: too short, of no key we have, or header or content were changed.
+            BadSeal: truncated, sealed with an unknown key, or tampered with.
         """
         if len(sealed) < SEAL_OVERHEAD:
-            raise BadSeal(f"sealed packet of {len(sealed)} bytes; {SEAL_OVERHEAD} are the least")
+            raise BadSeal(f"sealed packet of {len(sealed)} bytes; the minimum is {SEAL_OVERHEAD}")
         nonce, ciphertext = sealed[1 : 1 + NONCE_BYTES], sealed[1 + NONCE_BYTES :]
         candidates = [key for key in self.keys if key.number == sealed[0]]
         for key in candidates:  # two keys may have one number, once in 256 pairs
@@ -94,11 +93,11 @@ class PurposeKeys:
         raise BadSeal(f"sealed packet with key number {sealed[0]} does not open; {reason}")
 
     def mac(self, data: bytes) -> bytes:
-        """32 bytes that only this cluster can make for this purpose and this data."""
+        """Return the 32-byte message authentication code of the data."""
         return _mac(self.keys[0].secret, data)
 
     def verify_mac(self, data: bytes, mac: bytes) -> bool:
-        """Was it made by any of our keys? Takes the same time wherever the first difference is."""
+        """Check a MAC against all keys, in constant time."""
         matches = [hmac.compare_digest(_mac(key.secret, data), mac) for key in self.keys]
         return any(matches)
 
@@ -134,9 +133,9 @@ class ClusterKeys:
             at = Position(file, number, len(line) - len(line.lstrip()) + 1)
             secret = _decode(word)
             if secret is None:
-                raise KeyFileError(f"{at}: this is no key; 32 bytes in base64 or hex would be right")
+                raise KeyFileError(f"{at}: invalid key; expected 32 bytes in base64 or hex")
             if secret in found:
-                raise KeyFileError(f"{at}: this key is here twice; each key once would be right")
+                raise KeyFileError(f"{at}: duplicate key; remove this line")
             found.append(secret)
         if not found:
             raise KeyFileError(f"{file}:1:1: no key in this file; `verwalter-ctl key generate` prints one")

@@ -1,4 +1,4 @@
-"""Reading and making files that nobody but their owner may read."""
+"""Read and create secret files, which only their owner may access."""
 
 from __future__ import annotations
 
@@ -13,10 +13,7 @@ OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 def read_private_file(path: Path, *, bytes_max: int, refused: type[TrustError]) -> bytes:
-    """The content of a regular file of mode 0600 or stricter; `refused` in every other case.
-
-    The mode is asked of the open descriptor: the file that is judged is the file that is read.
-    """
+    """Read a regular file of mode 0600 or stricter, or raise `refused`. Checks the open descriptor, avoiding races."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a fifo must not hang us
     except OSError as error:
@@ -27,9 +24,7 @@ def read_private_file(path: Path, *, bytes_max: int, refused: type[TrustError]) 
             raise refused(f"{path}:1:1: is not a regular file")
         if status.st_mode & OTHERS:
             mode = stat.S_IMODE(status.st_mode)
-            raise refused(
-                f"{path}:1:1: others may read or write it (mode {mode:04o}); `chmod 0600 {path}` would be right"
-            )
+            raise refused(f"{path}:1:1: others may read or write it (mode {mode:04o}); run `chmod 0600 {path}`")
         if status.st_size > bytes_max:
             raise refused(f"{path}:1:1: has {status.st_size} bytes; at most {bytes_max} are read")
         with open(descriptor, "rb", closefd=False) as file:
@@ -39,7 +34,7 @@ def read_private_file(path: Path, *, bytes_max: int, refused: type[TrustError]) 
 
 
 def create_private_file(path: Path, content: bytes) -> None:
-    """Make a file of mode 0600 that was not there; FileExistsError if it was, and then nothing changed."""
+    """Create a file with mode 0600. Raises FileExistsError rather than overwrite one."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with open(descriptor, "wb") as file:
         file.write(content)

@@ -2,8 +2,8 @@
 
 TIME is milliseconds since 1970 in decimal, NONCE 16 random bytes in hex, FROM and TO the ids of sender and recipient,
 MAC in hex. The MAC is over these lines, joined by newlines: `manor-request.2`, method, path with query as sent, TIME,
-NONCE, FROM, TO, the BLAKE2b (32 bytes, hex) of the body. A request is good for a minute around its TIME, only once, and
-only for its recipient, where that one knows its own id.
+NONCE, FROM, TO, the BLAKE2b (32 bytes, hex) of the body. A request is valid for a minute around its TIME, only once,
+and only for its recipient.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Signer = Callable[[str, str, bytes], str]  # method, path with query, body -> th
 
 MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 SCHEME: Final = "Manor"
-WINDOW_S: Final = 60.0  # either way: the clocks of two nodes may differ that much
+WINDOW_S: Final = 60.0  # the tolerated clock skew, in either direction
 NONCE_BYTES: Final = 16
 NONCES_MAX: Final = 200_000  # 1,000 nodes sending one request a second, for two windows, and as much again
 
@@ -83,7 +83,7 @@ def sign_as_this_machine(
 
 
 class RequestVerifier:
-    """Remembers what it has seen, so keep one per server; only requests that verified take memory."""
+    """Verifies signatures and rejects replays. Keep one per server; only valid requests use memory."""
 
     def __init__(self, keys: PurposeKeys, own_id: str | None = None) -> None:
         """With `own_id` requests for anybody else are refused."""
@@ -91,21 +91,21 @@ class RequestVerifier:
         self._own_id = own_id
         self._seen: set[str] = set()
         self._by_age: list[tuple[int, str]] = []  # heap of (TIME, NONCE) of what is in _seen
-        self._forgotten_until_ms = 0  # what is older may have been seen: our clock may have been set back
+        self._forgotten_until_ms = 0  # older requests are refused even if the clock is set back
 
     def take_keys(self, keys: PurposeKeys) -> None:
-        """The key file was read again; what has come before stays known."""
+        """Switch to reloaded keys, keeping the nonces already seen."""
         self._keys = keys
 
     def verify(self, header: str, *, method: str, path: str, body: bytes, now: float) -> str:
         """The id of the node that signed.
 
         Raises:
-            BadSignature: the reason in one line, fit for the answer.
+            BadSignature: the reason in one line, safe to send to the client.
         """
         match = _HEADER.fullmatch(header)
         if match is None:
-            raise BadSignature("not a signed request; `Manor TIME:NONCE:FROM:TO:MAC` would be right")
+            raise BadSignature("not a signed request; expected `Manor TIME:NONCE:FROM:TO:MAC`")
         sent_at, nonce, node_id, to, mac = match.groups()
         if not self._keys.verify_mac(_signed(method, path, sent_at, nonce, node_id, to, body), bytes.fromhex(mac)):
             raise BadSignature("wrong signature; both nodes need the same cluster key")
@@ -114,11 +114,11 @@ class RequestVerifier:
         sent_at_ms, now_ms = int(sent_at), int(now * 1000)
         if abs(sent_at_ms - now_ms) > WINDOW_S * 1000:
             raise BadSignature(
-                f"signed {abs(sent_at_ms - now_ms) / 1000:.0f} s from now by our clock; at most 60 s pass"
+                f"signed {abs(sent_at_ms - now_ms) / 1000:.0f} s from now by our clock; the clock skew limit is 60 s"
             )
         self._forget(before_ms=now_ms - int(WINDOW_S * 1000))
         if sent_at_ms < self._forgotten_until_ms or nonce in self._seen:
-            raise BadSignature("this request came before; each is good once")
+            raise BadSignature("replayed request; a signature is valid once")
         if len(self._seen) >= NONCES_MAX:
             raise BadSignature(f"more than {NONCES_MAX} signed requests in two minutes; try again later")
         self._seen.add(nonce)

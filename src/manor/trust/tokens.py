@@ -1,7 +1,7 @@
-"""Bearer tokens: which person or program may do what. `/etc/manor/tokens.yaml` holds only hashes.
+"""Bearer tokens and role-based access control. `/etc/manor/tokens.yaml` stores only scrypt hashes.
 
-A token reads `NAME.SECRET`: the name finds the entry, so a wrong token costs at most one scrypt, however many entries
-there are. A token that passed is remembered by a keyed hash until it expires or the file is read anew.
+A token is `NAME.SECRET`. The name selects the entry, so a wrong token does not cost one scrypt per line of the file.
+Verified tokens are cached under a keyed hash until they expire or the file is reloaded.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ Role: TypeAlias = Literal["viewer", "operator", "deployer", "admin"]
 
 PERMISSIONS: Final[Mapping[str, frozenset[str]]] = {
     "viewer": frozenset("v"),  # read
-    "operator": frozenset("vo"),  # act on what runs
+    "operator": frozenset("vo"),  # scale, restart, roll back
     "deployer": frozenset("vod"),  # the same, and deliver images and releases
-    "admin": frozenset("voda"),  # everything people may
+    "admin": frozenset("voda"),  # every user permission
     "node": frozenset("vc"),  # a request signed with the cluster key; no token has this role
 }
 
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32
-SCRYPT_N: Final = 2**14  # 16 MiB and some 40 ms: the secret is random, so this is only the second line
+SCRYPT_N: Final = 2**14  # 16 MiB and some 40 ms: the secret is random, so this is only defence in depth
 SCRYPT_N_MAX: Final = 2**17  # a hash in the file must not take more than 128 MiB
 SCRYPT_R: Final = 8
 TOKENS_FILE_BYTES_MAX: Final = 1024 * 1024
 TOKEN_CHARACTERS_MAX: Final = 256
-REMEMBERED_MAX: Final = 10_000  # good tokens only, so no stranger can fill it
+REMEMBERED_MAX: Final = 10_000  # valid tokens only, so an attacker cannot fill the cache
 
 _HASH: Final = re.compile(r"scrypt:(\d{1,7}):([0-9a-f]{32}):([0-9a-f]{64})")
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who asks."""
+    """An authenticated caller."""
 
     name: str
     role: str  # of PERMISSIONS
@@ -69,19 +69,19 @@ class TokenEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     name: Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9_@-]{0,62}", "letters, digits, `_`, `-`, `@`, at most 63")]
     role: Role
     hash: Annotated[str, Pattern(_HASH.pattern, "`scrypt:N:SALT:HASH` as `verwalter-ctl token create` prints it")]
-    expires: str | None = None  # a day or a moment; from then on, UTC, the token is not good
+    expires: str | None = None  # a date or timestamp, by default in UTC
     roles_allowed: tuple[str, ...] = ("*",)
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
-        if self.expires is not None and _moment(self.expires) is None:
-            yield ("expires",), f"`{self.expires}` is no day; `2027-01-01` or `2027-01-01T12:00:00Z` would be right"
+        if self.expires is not None and _parse_time(self.expires) is None:
+            yield ("expires",), f"`{self.expires}` is not a date; use `2027-01-01` or `2027-01-01T12:00:00Z`"
         match = _HASH.fullmatch(self.hash)
         if match is not None and not _usable_cost(int(match[1])):
-            yield ("hash",), f"scrypt cost {match[1]}; a power of two from 2 to {SCRYPT_N_MAX} would be right"
+            yield ("hash",), f"scrypt cost {match[1]}; expected a power of two from 2 to {SCRYPT_N_MAX}"
 
 
 class Tokens:
-    """The tokens of one file. Reading the file again means making a new one of these."""
+    """The tokens of one file. To reload the file, create a new instance."""
 
     def __init__(self, entries: Iterable[TokenEntry]) -> None:
         self._entries: dict[str, list[TokenEntry]] = {}
@@ -100,24 +100,24 @@ class Tokens:
             raise TokensFileError(str(error)) from error
 
     def authenticate(self, token: str, *, now: float | None = None) -> Identity | None:
-        """Whose token it is, or None. May take the time of one scrypt: from an event loop call it in a thread."""
+        """Return the token's identity, or None. May run scrypt, so call it off the event loop."""
         known = self.remembered(token, now=now)
         if known is not None or len(token) > TOKEN_CHARACTERS_MAX:
             return known
         at = time.time() if now is None else now
         for entry in self._entries.get(token.partition(".")[0], ()):
-            if _is_good_at(entry, at) and _matches(token, entry.hash):
+            if _is_valid_at(entry, at) and _matches(token, entry.hash):
                 if len(self._passed) < REMEMBERED_MAX:
                     self._passed[self._memory(token)] = entry
                 return _identity(entry)
         return None
 
     def remembered(self, token: str, *, now: float | None = None) -> Identity | None:
-        """As `authenticate`, but only for a token that passed before: never slow."""
+        """Like `authenticate`, but consults only the cache and never blocks."""
         if len(token) > TOKEN_CHARACTERS_MAX:
             return None
         entry = self._passed.get(self._memory(token))
-        if entry is None or not _is_good_at(entry, time.time() if now is None else now):
+        if entry is None or not _is_valid_at(entry, time.time() if now is None else now):
             return None
         return _identity(entry)
 
@@ -148,15 +148,15 @@ def _identity(entry: TokenEntry) -> Identity:
     return Identity(entry.name, entry.role, entry.roles_allowed)
 
 
-def _is_good_at(entry: TokenEntry, now: float) -> bool:
+def _is_valid_at(entry: TokenEntry, now: float) -> bool:
     if entry.expires is None:
         return True
-    moment = _moment(entry.expires)
+    moment = _parse_time(entry.expires)
     return moment is not None and now < moment
 
 
-def _moment(text: str) -> float | None:
-    """Seconds since 1970 of a day or a moment; what names no zone is UTC."""
+def _parse_time(text: str) -> float | None:
+    """Parse an ISO date or timestamp, by default in UTC, to Unix time."""
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:

@@ -1,0 +1,137 @@
+"""Every route of both agents against every kind of caller. Routes are read from the running agents."""
+
+import contextlib
+import re
+import socket
+import subprocess
+import sys
+import time
+from functools import partial
+
+import pytest
+
+from manor.http.client import Client, NoConnection
+from manor.kernel.namespaces import in_network_namespace
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.trust.keys import ClusterKeys
+from manor.trust.requests import sign
+from manor.trust.tokens import make_token
+from tests.cantal.agent_runner import own_network_namespace, wait_until
+
+pytestmark = pytest.mark.system
+
+LOOPBACK, EXTERNAL, NODE_ID, KEY = "127.0.0.1", "10.99.0.1", "1" * 32, "ab" * 32
+PORTS = {"cantal": CANTAL_PORT, "verwalter": VERWALTER_PORT}
+PURPOSES = {"cantal": "peer", "verwalter": "node-report"}
+ROLES = {"viewer": "v", "operator": "vo", "deployer": "vod", "admin": "voda"}
+# A new route that needs no credentials, or that a viewer may POST to, must be added here deliberately.
+PUBLIC = {"/v1/health", "/v1/whoami", "/v1/login", "/v1/logout"}
+READ_ONLY_POSTS = ("/api/v1/", "/cantal/", "/v1/node/query")
+
+
+class Agents:
+    """cantal and verwalter with a cluster key and tokens, in a network namespace with a non-loopback address."""
+
+    def __init__(self, directory, namespace):
+        self.directory, self.namespace = directory, namespace
+        made = {role: make_token(role, role) for role in ROLES} | {"expired": make_token("old", "admin", ttl=-60)}
+        self.tokens = {name: token for name, (token, _) in made.items()}
+        for name, text in (("key", KEY), ("tokens", "".join(entry for _, entry in made.values()))):
+            (directory / name).touch(mode=0o600)
+            (directory / name).write_text(text)
+
+    def start(self, stack, agent, module, *flags):
+        (self.directory / agent).mkdir(exist_ok=True)
+        command = [sys.executable, "-m", "tests.http.probed_agent", self.directory / f"{agent}.routes", module, *flags]
+        command += ["--host", EXTERNAL, "--bind-localhost", "--override-machine-id", NODE_ID]
+        command += ["--config-dir", self.directory / agent]
+        stack.callback(stack.enter_context(subprocess.Popen(["nsenter", f"--net={self.namespace}", *command])).kill)
+
+    def routes(self, agent):
+        return [line.split() for line in (self.directory / f"{agent}.routes").read_text().splitlines()]
+
+    def status(self, agent, host, method, path, headers, body=None):
+        def dial(*address):
+            return in_network_namespace(self.namespace, partial(socket.create_connection, address))
+
+        with contextlib.suppress(NoConnection):
+            return Client(f"{host}:{PORTS[agent]}", dial=dial).ask(method, path, body, headers=headers).status
+
+    def bearer(self, name):
+        return {"Authorization": f"Bearer {self.tokens.get(name, 'unknown.token')}"}
+
+    def callers(self, agent, host, method, path):
+        """Yield each caller's name, headers and permissions; None for a caller who is not authenticated."""
+
+        def signed(key=KEY, purpose=PURPOSES[agent], to=NODE_ID, age_s=0, text=path):
+            keys, now = ClusterKeys.parse(key, "key").purpose(purpose), time.time() - age_s
+            return {"Authorization": sign(keys, method=method, path=text, body=b"", node_id="n", to=to, now=now)}
+
+        for role, permissions in ROLES.items():
+            yield role, self.bearer(role), permissions
+            cookie = {"Cookie": f"manor={self.tokens[role]}", "Origin": f"http://{host}:{PORTS[agent]}"}
+            yield f"{role} in a browser", cookie, permissions
+            user = f"user;{role};*"
+            yield f"node for {role}", {"Manor-For": user, **signed(text=f"{path}\n{user}")}, permissions
+        node = signed()
+        yield "node", node, "vc"
+        yield "replayed signature", node, None
+        yield "other cluster", signed(key="cd" * 32), None
+        yield "other purpose", signed(purpose="delivery"), None
+        yield "other recipient", signed(to="2" * 32), None
+        yield "stale signature", signed(age_s=600), None
+        yield "unsigned Manor-For", {"Manor-For": "user;admin;*", **signed()}, None
+        yield "expired token", self.bearer("expired"), None
+        yield "unknown token", self.bearer("unknown"), None
+        yield "anonymous", {}, "v" if (agent, host) == ("cantal", LOOPBACK) else None
+
+
+@pytest.fixture(scope="module")
+def agents(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("agents")
+    key, tokens = directory / "key", directory / "tokens"
+    (directory / "verwalter").mkdir()
+    (directory / "verwalter/verwalter.yaml").write_text(f"tls: {{require: false}}\nlithos: {{master: {directory}/no}}")
+    with own_network_namespace() as namespace, contextlib.ExitStack() as stack:
+        subprocess.run(["nsenter", f"--net={namespace}", "ip", "addr", "add", EXTERNAL, "dev", "lo"], check=True)
+        agents = Agents(directory, namespace)
+        secrets = ("--cluster-key-file", key, "--api-token-file", tokens)
+        agents.start(stack, "cantal", "manor.cantal.agent", "--cluster-name", "test", *secrets)
+        state = ("--storage-dir", directory / "var", "--log-dir", directory / "log")
+        agents.start(stack, "verwalter", "manor.verwalter.daemon", "--key-file", key, "--tokens-file", tokens, *state)
+        for agent in PORTS:
+            for role in ROLES:  # a token that has been verified is exempt from the lockout after wrong ones
+                request = partial(agents.status, agent, LOOPBACK, "GET", "/v1/status", agents.bearer(role))
+                wait_until(lambda request=request: request() == 200)
+        yield agents
+
+
+@pytest.mark.parametrize("host", [LOOPBACK, EXTERNAL])
+@pytest.mark.parametrize("agent", PORTS)
+def test_every_route_against_every_caller(agents, agent, host):
+    assert ["GET", "/v1/status", "v"] in agents.routes(agent)
+    for method, pattern, access in agents.routes(agent):
+        path = re.sub(r"\{.*?\}", "x", pattern)
+        for caller, headers, permissions in agents.callers(agent, host, method, path):
+            is_allowed = pattern in PUBLIC or set(access) & set(permissions or "")
+            expected = {200} if is_allowed else {403} if permissions and headers else {401, 429}
+            status = agents.status(agent, host, method, path, {"Probe": "1", **headers})
+            assert status in expected, f"{method} {pattern} by {caller}"
+
+
+@pytest.mark.parametrize("agent", PORTS)
+def test_neither_a_viewer_nor_a_foreign_web_page_changes_anything(agents, agent):
+    for method, pattern, _ in agents.routes(agent):
+        if method != "GET" and pattern not in PUBLIC and not pattern.startswith(READ_ONLY_POSTS):
+            for headers in (agents.bearer("viewer"), {**agents.bearer("admin"), "Origin": "http://other.example"}):
+                path = re.sub(r"\{.*?\}", "x", pattern)
+                assert agents.status(agent, LOOPBACK, method, path, {"Probe": "1", **headers}) == 403, pattern
+
+
+def test_the_proxy_to_cantal_grants_no_extra_rights(agents):
+    post = partial(agents.status, "verwalter", EXTERNAL, "POST")
+    join = partial(post, "/cantal/v1/join", body={"address": f"{EXTERNAL}:{CANTAL_PORT + 1}"})
+    assert post("/cantal/api/v1/query?query=1", agents.bearer("viewer")) == 200
+    assert join(agents.bearer("viewer")) == 403
+    assert join({"Cookie": f"manor={agents.tokens['admin']}", "Origin": "http://other.example"}) == 403
+    wait_until(lambda: join(agents.bearer("operator")) == 200)
