@@ -21,6 +21,7 @@ from tests.cantal.agent_runner import own_network_namespace, wait_until
 pytestmark = pytest.mark.system
 
 LOOPBACK, EXTERNAL, NODE_ID, KEY = "127.0.0.1", "10.99.0.1", "1" * 32, "ab" * 32
+NEIGHBOURS = {LOOPBACK: "127.0.0.2", EXTERNAL: "10.99.0.2"}
 PORTS = {"cantal": CANTAL_PORT, "verwalter": VERWALTER_PORT}
 PURPOSES = {"cantal": "peer", "verwalter": "node-report"}
 ROLES = {"viewer": "v", "operator": "vo", "deployer": "vod", "admin": "voda"}
@@ -50,9 +51,11 @@ class Agents:
     def routes(self, agent):
         return [line.split() for line in (self.directory / f"{agent}.routes").read_text().splitlines()]
 
-    def status(self, agent, host, method, path, headers, body=None):
+    def status(self, agent, host, method, path, headers, body=None, source=None):
         def dial(*address):
-            return in_network_namespace(self.namespace, partial(socket.create_connection, address))
+            return in_network_namespace(
+                self.namespace, partial(socket.create_connection, address, 60, (source or host, 0))
+            )
 
         with contextlib.suppress(NoConnection):
             return Client(f"{host}:{PORTS[agent]}", dial=dial).ask(method, path, body, headers=headers).status
@@ -93,16 +96,16 @@ def agents(tmp_path_factory):
     (directory / "verwalter").mkdir()
     (directory / "verwalter/verwalter.yaml").write_text(f"tls: {{require: false}}\nlithos: {{master: {directory}/no}}")
     with own_network_namespace() as namespace, contextlib.ExitStack() as stack:
-        subprocess.run(["nsenter", f"--net={namespace}", "ip", "addr", "add", EXTERNAL, "dev", "lo"], check=True)
+        subprocess.run(
+            ["nsenter", f"--net={namespace}", "ip", "addr", "add", f"{EXTERNAL}/24", "dev", "lo"], check=True
+        )
         agents = Agents(directory, namespace)
         secrets = ("--cluster-key-file", key, "--api-token-file", tokens)
         agents.start(stack, "cantal", "manor.cantal.agent", "--cluster-name", "test", *secrets)
         state = ("--storage-dir", directory / "var", "--log-dir", directory / "log")
         agents.start(stack, "verwalter", "manor.verwalter.daemon", "--key-file", key, "--tokens-file", tokens, *state)
         for agent in PORTS:
-            for role in ROLES:  # a token that has been verified is exempt from the lockout after wrong ones
-                request = partial(agents.status, agent, LOOPBACK, "GET", "/v1/status", agents.bearer(role))
-                wait_until(lambda request=request: request() == 200)
+            wait_until(lambda agent=agent: agents.status(agent, LOOPBACK, "GET", "/v1/health", {}) == 200)
         yield agents
 
 
@@ -115,7 +118,8 @@ def test_every_route_against_every_caller(agents, agent, host):
         for caller, headers, permissions in agents.callers(agent, host, method, path):
             is_allowed = pattern in PUBLIC or set(access) & set(permissions or "")
             expected = {200} if is_allowed else {403} if permissions and headers else {401, 429}
-            status = agents.status(agent, host, method, path, {"Probe": "1", **headers})
+            source = NEIGHBOURS[host] if caller.endswith("token") else host  # wrong tokens lock their address out
+            status = agents.status(agent, host, method, path, {"Probe": "1", **headers}, source=source)
             assert status in expected, f"{method} {pattern} by {caller}"
 
 
