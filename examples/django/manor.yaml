@@ -1,5 +1,5 @@
 # `manor deploy` builds these images, delivers them and rolls them out.
-cluster: default               # a name that `manor setup` keeps, or USER@HOST of any node
+cluster: default               # a cluster saved by `manor setup`, or USER@HOST of any node
 
 roles:                         # as in nodes/verwalter/scheduler/v1/roles.yaml
   database: { image: deploy-database }

@@ -1,4 +1,4 @@
-# What a release of the site consists of. Without such a file each file in the image's /config is a daemon or command of its name.
+# The daemons and commands of a release. Without this file, each file in the image's /config defines one.
 daemons:
   web: { config: /config/web.yaml }
 commands:

@@ -64,7 +64,7 @@ commands:
       echo 'host all all 172.23.0.0/24 trust' >> /data/pg_hba.conf
       echo 'CREATE DATABASE guestbook' | postgres --single -D /data postgres
   with-postgres: !Supervise
-    description: The same with the database of production
+    description: Development server with PostgreSQL
     children:
       database: !Command
         container: postgres

@@ -1,4 +1,4 @@
-"""The guest book's page, and a small answer that tells which worker gave it."""
+"""The guest book page, and /whoami, which names the worker that served the request."""
 
 import os
 import socket
@@ -33,8 +33,7 @@ def served_by():
 
 
 def count_visit():
-    """One more visit. All visitors wait for the same row, so it must not be held until the disk has it: a crash of the
-    database may forget the last visits, never an entry."""
+    """Count a visit. Every request locks this row, so commit asynchronously; a crash may lose the last counts."""
     with transaction.atomic():
         if connection.vendor == "postgresql":
             with connection.cursor() as cursor:

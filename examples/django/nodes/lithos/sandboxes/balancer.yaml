@@ -1,5 +1,5 @@
 image-dir: /var/lib/lithos/containers/balancer
-used-images-list: /var/lib/verwalter/used-images/balancer.txt   # all others go away after a while
+used-images-list: /var/lib/verwalter/used-images/balancer.txt   # other images are garbage-collected
 allow-users: [33]
 allow-groups: [33]
 readonly-paths:

@@ -1,5 +1,5 @@
 image-dir: /var/lib/lithos/containers/database
-used-images-list: /var/lib/verwalter/used-images/database.txt   # all others go away after a while
+used-images-list: /var/lib/verwalter/used-images/database.txt   # other images are garbage-collected
 allow-users: [5432]
 allow-groups: [5432]
 allow-tcp-ports: [5432]

@@ -17,14 +17,14 @@ roles:
   site:
     title: Guest book
     update:
-      steps: [{ run: migrate }]            # the database first, then the workers
-      up-timeout: 45s                      # not ready by then: the former version comes back
+      steps: [{ run: migrate }]            # migrate before replacing the workers
+      up-timeout: 45s                      # roll back if not ready by then
     daemons:
       web:
         instances:
           autoscale:
             metric: 'sum(rate(http_requests_total{sandbox="site"}[6s]))'
-            target: 15                     # requests a second that one instance takes
+            target: 15                     # requests per second per instance
             min: 4
             max: 12
             decline-delay: 2m
@@ -35,7 +35,7 @@ roles:
 
   balancer:
     title: nginx
-    template: balancer/v1                  # nginx needs a file that says who serves the site
+    template: balancer/v1                  # renders nginx.conf from the ready instances
     daemons:
       nginx:
         instances: { per-node: 1 }
