@@ -134,6 +134,16 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "demo.main:finish_undisturbed": "ignore_signals",
+    "demo.main:only_one": "exclusive_lock",
+    "demo.main:bring_the_site": "deploy_site",
+    "demo.main:forget_images": "prune_images",
+    "demo.proxy:Front": "DemoProxy",
+    "demo.proxy:read_book": "serve_documentation",
+    "demo.wait:TookTooLong": "WaitTimeout",
+    "demo.boot:GIVEN_UP": "DROPPED_CAPABILITIES",
+    "demo.playground:BOOK": "DOCUMENTATION",
+    "demo.base_image:BaseFailed": "BaseImageFailed",
     "cli.clusters:COMMAND_TIMEOUT_S": "cli.remote:COMMAND_TIMEOUT_S",
     "cli.clusters:LAST_WORDS_MAX": "cli.remote:ERROR_CHARACTERS_MAX",
     "cli.clusters:as_root": "cli.remote:as_root",

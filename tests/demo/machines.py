@@ -1,4 +1,4 @@
-"""Clusters of bare machines for tests: the base is made once for all of them, everything else is taken away."""
+"""Clusters of fresh demo nodes for tests. Only the base image is kept afterwards."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def label() -> str:
 
 @contextlib.contextmanager
 def machines(count: int, directory: Path | None = None, kept: Mapping[str, Path] = {}) -> Iterator[Cluster]:
-    """That many, running and reachable. `kept`: as for `Cluster.create`."""
+    """Yield a cluster of `count` booted nodes. `kept`: as for `Cluster.create`."""
     place = directory or Path(f"/var/lib/manor-test-cluster-{os.getpid()}")
     base = base_tree(CACHE, lambda line: None)
     cluster = Cluster.create(place, label=label(), count=count, kept=kept)

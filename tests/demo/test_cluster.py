@@ -1,4 +1,4 @@
-"""Bare machines on one bridge: they boot, reach each other, are cut off, lose their power, and leave nothing behind."""
+"""Demo nodes: boot, isolation, power failure, network partition and cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The visitor and the steady load, against a small server of this test."""
+"""The demo's load generator and polling helper."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from manor.demo import load_generator
 from manor.demo.load_generator import SiteFailed, SteadyLoad
-from manor.demo.wait import TookTooLong, wait_until
+from manor.demo.wait import WaitTimeout, wait_until
 
 
 class Book(BaseHTTPRequestHandler):
@@ -96,5 +96,5 @@ def test_waiting_ends_with_the_last_reason() -> None:
     def never() -> bool:
         raise SiteFailed("status 502")
 
-    with pytest.raises(TookTooLong, match="the site: not within 0 s; the last try said: status 502"):
+    with pytest.raises(WaitTimeout, match="the site: not within 0 s; last error: status 502"):
         wait_until("the site", never, within_s=0.2)

@@ -1,4 +1,4 @@
-"""What stands before the demo's nodes: it asks one that knows, and serves the book and nothing around it."""
+"""The demo's reverse proxy: failover, request bodies and the documentation route."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Nodes:
 def test_pages_stay_with_a_node_that_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = Nodes(node1=503, node2=200, node3=200)
     monkeypatch.setattr(
-        proxy.Front, "_session", lambda _, node, port: SimpleNamespace(request=lambda *a, **k: nodes.answer(node))
+        proxy.DemoProxy, "_session", lambda _, node, port: SimpleNamespace(request=lambda *a, **k: nodes.answer(node))
     )
     port = free_port()
 
@@ -48,7 +48,7 @@ def test_pages_stay_with_a_node_that_knows(monkeypatch: pytest.MonkeyPatch) -> N
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/status", timeout=60) as answer:
             return str(answer.read().decode())
 
-    with proxy.Front(nodes, nodes, "127.0.0.1", port, free_port()):  # type: ignore[arg-type]
+    with proxy.DemoProxy(nodes, nodes, "127.0.0.1", port, free_port()):  # type: ignore[arg-type]
         assert ask() == "node2", "node1 has just started"
         nodes.status["node1"] = 200
         assert ask() == "node2"
@@ -61,8 +61,17 @@ def test_the_book_is_read_and_nothing_beside_it(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "book/index.html").write_text("In one screen")
     (tmp_path / "book/_static/book.css").write_text("p {}")
     (tmp_path / "secret").write_text("x")
-    monkeypatch.setattr(proxy, "BOOK", tmp_path / "book")
-    first, style = proxy.read_book(""), proxy.read_book("_static/book.css")
+    monkeypatch.setattr(proxy, "DOCUMENTATION", tmp_path / "book")
+    first, style = proxy.serve_documentation(""), proxy.serve_documentation("_static/book.css")
     assert (first.text, first.content_type) == ("In one screen", "text/html")
     assert (style.text, style.content_type) == ("p {}", "text/css")
-    assert [proxy.read_book(name).status for name in ("../secret", "/etc/hostname", "nothing")] == [404] * 3
+    assert [proxy.serve_documentation(name).status for name in ("../secret", "/etc/hostname", "nothing")] == [404] * 3
+
+
+def test_a_large_request_body_is_forwarded_whole(monkeypatch):
+    nodes, sizes, port = Nodes(node1=200), [], free_port()
+    session = SimpleNamespace(request=lambda *_, data, **__: sizes.append(len(data)) or nodes.answer("node1"))
+    monkeypatch.setattr(proxy.DemoProxy, "_session", lambda *_: session)
+    with proxy.DemoProxy(nodes, nodes, "127.0.0.1", port, free_port()):
+        urllib.request.urlopen(f"http://127.0.0.1:{port}/", bytes(3_000_000), timeout=60).close()
+    assert sizes == [3_000_000]

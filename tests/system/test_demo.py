@@ -1,4 +1,4 @@
-"""The main job, as a new user runs it: a site on three nodes by all four tools, used, changed, broken, taken down."""
+"""`manor demo` end to end: deployment, faults and cleanup."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.main import DIRECTORY, forget_images
+from manor.demo.main import DIRECTORY, prune_images
 from manor.demo.wait import wait_until
 from manor.kernel import cgroups, mounts, netlink
 
@@ -21,7 +21,7 @@ MANOR = str(Path(sys.executable).with_name("manor"))
 
 
 def what_is_left() -> list[str]:
-    """Links, mounts, control groups and processes of a demo on this machine."""
+    """Links, mounts, cgroups and processes of a demo on this machine."""
     found = [f"link {name}" for name in netlink.link_names() if name.startswith((f"mnr-{LABEL}", f"{LABEL}-"))]
     found += [f"mount {mount.target}" for mount in mounts.read_mounts() if mount.target.startswith(str(DIRECTORY))]
     for hierarchy in cgroups.layout().hierarchies:
@@ -46,7 +46,7 @@ def test_the_tutorials_job_from_building_to_broken_networks() -> None:
     for figure in (
         "nothing has changed",
         "`manor logs -f`",
-        "killed: nginx asks it no more",
+        "killed: removed from nginx",
         "connected again: one leader",
     ):
         assert figure in demo.stdout
@@ -67,10 +67,10 @@ def test_a_demo_that_was_killed_is_taken_away_by_clean() -> None:
         assert len(what_is_left()) > 10
         demo.send_signal(signal.SIGKILL)
     clean = subprocess.run([MANOR, "demo", "--clean"], capture_output=True, text=True, timeout=300)
-    assert (clean.returncode, clean.stdout) == (0, "taken away\n")
+    assert (clean.returncode, clean.stdout) == (0, "removed\n")
     assert what_is_left() == []
     again = subprocess.run([MANOR, "demo", "--clean"], capture_output=True, text=True, timeout=300)
-    assert (again.returncode, again.stdout) == (0, "nothing was left\n")
+    assert (again.returncode, again.stdout) == (0, "nothing to remove\n")
 
 
 def test_of_former_runs_only_what_deliveries_share_is_kept(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_of_former_runs_only_what_deliveries_share_is_kept(tmp_path: Path) -> No
     for path in (".objects/shared", "deploy.1/bin/sh", ".staging/half"):
         (place / path).parent.mkdir(parents=True, exist_ok=True)
         (place / path).touch()
-    forget_images(tmp_path / "images", before=0)
+    prune_images(tmp_path / "images", before=0)
     wait_until("all else is gone", lambda: not (tmp_path / "gone").exists(), within_s=60)
     assert sorted(path.relative_to(place).as_posix() for path in place.rglob("*")) == [".objects", ".objects/shared"]
 

@@ -1,4 +1,4 @@
-"""Several nodes on one machine, made of namespaces: the demo and the system tests.
+"""A multi-node cluster on one machine, built from Linux namespaces, for `manor demo` and the system tests.
 
-A node runs the very daemons a real machine would run. Read `node.py` first.
+Nodes run the same package and daemons as real machines. Start with `main.py`, then `node.py`.
 """

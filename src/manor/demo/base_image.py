@@ -1,4 +1,4 @@
-"""The disk every node begins with: a bare Debian with systemd and sshd, made once, and nothing of manor on it."""
+"""The base image of demo nodes: a minimal Debian with systemd and sshd, built once by mmdebstrap."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.vagga.steps.packages import host_apt_options
 
-# That of this machine, since the package that was built here has to run there.
+# This machine's release: nodes have no package mirror and get missing dependencies through the local apt.
 RELEASE: Final = platform.freedesktop_os_release().get("VERSION_CODENAME", "bookworm")
 PACKAGES: Final = (
     "systemd", "systemd-sysv", "dbus", "libpam-systemd", "openssh-server", "iproute2", "iputils-ping", "procps",
@@ -25,7 +25,7 @@ LEFT_OUT: Final = ("/usr/share/doc/*", "/usr/share/man/*", "/usr/share/locale/*"
 BUILD_TIMEOUT_S: Final = 900.0
 LINE_CHARACTERS_MAX: Final = 200
 
-# Units that would change the host, whose kernel a node shares, and those that only slow a start down.
+# Units that would change the host, whose kernel a node shares, and those that only slow down booting.
 MASKED: Final = """
     systemd-sysctl.service systemd-modules-load.service systemd-udevd.service systemd-udevd-control.socket
     systemd-udevd-kernel.socket systemd-udev-trigger.service systemd-timesyncd.service systemd-pstore.service
@@ -36,19 +36,19 @@ MASKED: Final = """
 """.split()  # noqa: SIM905 (thirty names read better as words)
 
 
-class BaseFailed(ManorError):
-    """cannot make the nodes' Debian: E: Unable to locate package ..."""
+class BaseImageFailed(ManorError):
+    """mmdebstrap failed."""
 
 
 def base_tree(cache: Path, report: Callable[[str], None]) -> Path:
-    """The directory to copy, made if it is missing; others who want it wait meanwhile."""
+    """Return the cached base image, building it under a lock if it is missing."""
     recipe = repr((RELEASE, PACKAGES, LEFT_OUT, MASKED))
     final = cache / f"base-{blake2b(recipe.encode(), digest_size=6).hexdigest()}"
     cache.mkdir(parents=True, exist_ok=True)
     with open(cache / "base.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not final.exists():
-            report(f"making a Debian {RELEASE} for the nodes, once")
+            report(f"building the nodes' base image ({RELEASE}); it will be cached")
             for stale in cache.glob("base-*"):
                 remove_tree(stale)
             unfinished = cache / "base-.unfinished"
@@ -75,11 +75,11 @@ def _bootstrap(target: Path, report: Callable[[str], None]) -> None:
             report(last)
         if running.wait(BUILD_TIMEOUT_S) != 0:
             remove_tree(target)
-            raise BaseFailed(f"cannot make the nodes' Debian: {last}")
+            raise BaseImageFailed(f"cannot build the nodes' base image: {last}")
 
 
 def _prepare(root: Path) -> None:
-    """What a machine has of its own is made for each node; what reaches the host is masked."""
+    """Remove per-machine identity, and mask the units that would affect the host."""
     for key in (root / "etc/ssh").glob("ssh_host_*"):
         key.unlink()
     for file in ("etc/machine-id", "etc/hostname", "etc/resolv.conf"):

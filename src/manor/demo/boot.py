@@ -1,7 +1,7 @@
-"""How a node starts: `python -m manor.demo.boot SPEC` prints {"pid": N}, and goes on when its input ends.
+"""Boot a node: `python -m manor.demo.boot SPEC` prints {"pid": N}, and continues when its input is closed.
 
-A process of its own, since it moves into the node's control group and namespaces. Its child waits until the network is
-plugged in, makes the node's mounts, and becomes systemd.
+This is a separate process because it enters the node's cgroup and namespaces. Its child waits for the network to be
+configured, sets up the mounts and executes systemd.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PSEUDO: Final = mounts.MS_NOSUID | mounts.MS_NODEV | mounts.MS_NOEXEC
 NODES: Final = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0)}
 LINKS: Final = {"fd": "/proc/self/fd", "stdin": "fd/0", "stdout": "fd/1", "stderr": "fd/2", "ptmx": "pts/ptmx"}
 # capabilities(7): SYS_MODULE, SYS_RAWIO, SYS_TIME, SYSLOG, WAKE_ALARM
-GIVEN_UP: Final = (16, 17, 25, 34, 35)
+DROPPED_CAPABILITIES: Final = (16, 17, 25, 34, 35)
 _PR_CAPBSET_DROP: Final = 24
 
 
@@ -48,7 +48,7 @@ def main() -> int:
         child = os.fork()
         if child == 0:
             os.close(ready)
-            sys.stdin.buffer.read()  # ends when the network is plugged in
+            sys.stdin.buffer.read()  # returns when the network is configured
             become_systemd(spec, hierarchies, started)
         os.close(started)
         print(json.dumps({"pid": child}), flush=True)
@@ -61,7 +61,7 @@ def main() -> int:
 
 
 def become_systemd(spec: NodeSpec, hierarchies: cgroups.Layout, told: int) -> None:
-    """Never returns: the process becomes the node's init, or says why not and ends."""
+    """Execute the node's init, or write the error to the descriptor `told` and exit. Never returns."""
     try:
         os.setsid()
         make_file_system(spec, hierarchies)
@@ -69,7 +69,7 @@ def become_systemd(spec: NodeSpec, hierarchies: cgroups.Layout, told: int) -> No
         nothing = os.open("/dev/null", os.O_RDWR)
         for stream in range(3):
             os.dup2(nothing, stream)
-        for number in GIVEN_UP:
+        for number in DROPPED_CAPABILITIES:
             ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, number, 0, 0, 0)
         os.set_inheritable(told, False)
         os.closerange(3, told)
@@ -116,7 +116,7 @@ def make_devices(dev: Path) -> None:
 
 
 def mount_hierarchies(hierarchies: cgroups.Layout, target: Path) -> None:
-    """The host's cgroup hierarchies again, each showing only the node's own subtree."""
+    """Mount the host's cgroup hierarchies, each showing only the node's subtree."""
     if hierarchies.kind is cgroups.Kind.V2:
         mounts.mount("cgroup2", target, "cgroup2", PSEUDO)
         return
@@ -130,7 +130,7 @@ def mount_hierarchies(hierarchies: cgroups.Layout, target: Path) -> None:
 
 
 def cover_proc(root: Path) -> None:
-    """The kernel's settings cannot be changed, but for those of the node's own network; and each start is a boot."""
+    """Make sysctls read-only except those of the node's network, and give each boot its own boot id."""
     own = root / "run/manor"
     own.mkdir(mode=0o700)
     (own / "proc").mkdir()

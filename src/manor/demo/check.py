@@ -1,4 +1,4 @@
-"""`manor demo --check`: use the cluster, change it, break things around it, and measure what its users would notice."""
+"""`manor demo --check`: an end-to-end test of deployment, rollback, upgrade, failover and autoscaling under load."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from manor.demo.wait import wait_until
 LOAD_RATE = 20.0  # requests a second, all balancers together
 LOAD_SECONDS_MAX = 600.0
 WORKERS_SCALED = 6
-WORKERS_AT_REST = 4  # the least that the roles file wants
+WORKERS_AT_REST = 4  # the minimum in roles.yaml
 WITHIN_S = 180.0
 HALF_A_VISIT = """\
 import time
@@ -35,14 +35,14 @@ with transaction.atomic():
 
 
 class CheckFailed(ManorError):
-    """rolling update: 3 of 512 requests failed; the first: ..."""
+    """The cluster did not behave as expected."""
 
 
 @dataclass(slots=True)
 class Figures:
-    """What was measured, in the order of measuring; the table at the end."""
+    """Measurements, in order, for the final table."""
 
-    report: Callable[[str], None]  # told of each as it comes
+    report: Callable[[str], None]  # called for each new row
     rows: list[tuple[str, str]] = field(default_factory=list)
 
     def add(self, what: str, value: str) -> None:
@@ -50,12 +50,12 @@ class Figures:
         self.report(f"{what}: {value}")
 
     def seconds(self, what: str, value: float, wanted: float | None = None) -> None:
-        """wanted: what an idle machine like this should not exceed."""
+        """Record a duration. `wanted` is the target on an idle machine; it is shown, not enforced."""
         self.add(what, f"{value:.1f} s" + ("" if wanted is None else f" (wanted: {wanted:g} s)"))
 
 
 class Check:
-    """The steps in their order. Each leaves the cluster whole for the next."""
+    """The test steps. Each leaves the cluster healthy for the next."""
 
     def __init__(
         self, book: GuestBook, playground: Playground, figures: Figures, report: Callable[[str], None]
@@ -92,13 +92,13 @@ class Check:
         self.report(f"an entry signed through {first} is read through {last}")
 
     def elect_a_first_leader(self) -> None:
-        """All of them stop and start at once, as after a power cut; the site goes on meanwhile."""
+        """Restart verwalter on all nodes at once, and time the leader election."""
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda name: self.cluster.run(name, "systemctl", "stop", "verwalter"), self.cluster.names))
             began = time.monotonic()
             list(pool.map(lambda name: self.cluster.run(name, "systemctl", "start", "verwalter"), self.cluster.names))
         self.wait("a first leader", self.book.leader)
-        self.figures.seconds("every verwalter started anew: one leads", time.monotonic() - began, 3.5)
+        self.figures.seconds("every verwalter restarted: leader elected", time.monotonic() - began, 3.5)
 
     def scale_up(self) -> None:
         began = time.monotonic()
@@ -138,7 +138,7 @@ class Check:
         self.wait("the old ones have left", lambda: len(self.workers()) == WORKERS_SCALED)
 
     def follow_the_logs(self) -> None:
-        """Every instance is told to say something."""
+        """Make every worker log a line, by SIGHUP, and find them all in `manor logs -f`."""
         wanted = self.workers()
         with self.book.following("site") as lines:
             began = time.monotonic()
@@ -158,7 +158,7 @@ class Check:
         return {name: pid for name, pid in self.pids().items() if " site/" in name}
 
     def use_a_shell(self) -> None:
-        """A command of the image, at a terminal; and one that the image does not have."""
+        """Run an interactive command, and check that an undeclared one is refused."""
         began = time.monotonic()
         self.book.talk(
             ["run", "site", "manage", "shell"], ">>> ", "print(6 * 7, 'is the answer')\n", "42 is the answer"
@@ -180,7 +180,7 @@ class Check:
             took_s, tally = self.under_load(self.fail_to_deploy)
         finally:
             self.book.change("2")
-        self.figures.seconds("a broken release: noticed and turned back", took_s)
+        self.figures.seconds("a broken release: detected and rolled back", took_s)
         self.tell_load("the broken release", tally)
         self.expect_release("2")
 
@@ -189,13 +189,13 @@ class Check:
             self.book.deploy("site")
         except StepFailed as error:
             if "this release is broken on purpose" not in str(error):
-                raise CheckFailed(f"a broken release: its own last words are missing: {error}") from error
-            self.report("refused, with the last words of the broken release")
+                raise CheckFailed(f"a broken release: its log lines are missing: {error}") from error
+            self.report("rolled back, with the last log lines of the broken release")
             return
-        raise CheckFailed("a broken release: `manor deploy` took it for good")
+        raise CheckFailed("a broken release: `manor deploy` reported success")
 
     def scale_on_load(self) -> None:
-        """Visitors come to a site at rest. The roles file says how many requests a second one worker takes."""
+        """Raise the load until autoscaling adds workers."""
         self.scale(WORKERS_AT_REST)
         self.wait("the site at rest", lambda: len(self.workers()) == WORKERS_AT_REST == len(self.book.ready("site")))
         self.scale("auto")
@@ -208,14 +208,14 @@ class Check:
             self.figures.seconds("load step until more workers are ready", time.monotonic() - began, 8)
 
     def upgrade_the_package(self) -> None:
-        """The same package once more, as an upgrade installs it: no container may notice."""
+        """Reinstall the package under load; no container may restart."""
         before = self.pids()
         took_s, tally = self.under_load(self.install_again)
         self.figures.seconds("package upgraded on all nodes, one after the other", took_s)
         self.tell_load("the upgrade", tally)
         after = self.pids()
         if changed := [name for name, pid in before.items() if after.get(name) != pid]:
-            raise CheckFailed(f"the upgrade: {', '.join(changed)} did not go on")
+            raise CheckFailed(f"the upgrade: {', '.join(changed)} restarted")
 
     def install_again(self) -> None:
         package = find_packages()[0].path
@@ -240,17 +240,18 @@ class Check:
     def leader_other_than(self, old: str, asked: list[str]) -> str:
         leader = self.book.leader(asked)
         if leader == old:
-            raise NotYet(f"{old} is still taken for the leader")
+            raise NotYet(f"{old} is still considered the leader")
         return leader
 
     def kill_a_node(self, victim: str) -> None:
         survivors = [name for name in self.cluster.names if name != victim]
+        self.wait(f"{victim} is in the load balancer", lambda: self.balances(victim, on=survivors[0]))
         began = time.monotonic()
         self.cluster.kill_node(victim)
         for what, condition in {
-            "cantal says so": lambda: not any(self.book.sees(victim, on=name) for name in survivors),
+            "cantal detects it": lambda: not any(self.book.sees(victim, on=name) for name in survivors),
             "a survivor leads": lambda: self.leader_other_than(victim, survivors),
-            "nginx asks it no more": lambda: not any(self.balances(victim, on=name) for name in survivors),
+            "removed from nginx": lambda: not any(self.balances(victim, on=name) for name in survivors),
             "its workers run elsewhere": lambda: self.book.is_whole("site", survivors),
             "the site answers on all survivors": lambda: self.book.site_answers(survivors),
         }.items():
@@ -259,7 +260,10 @@ class Check:
             self.figures.seconds(f"{victim} killed: {what}", time.monotonic() - began, limit)
 
     def balances(self, victim: str, *, on: str) -> bool:
-        return f"server {victim}:" in self.cluster.file(on, "/etc/guestbook/balancer/nginx.conf").read_text()
+        return (
+            f"server {self.cluster.address(victim)}:"
+            in self.cluster.file(on, "/etc/guestbook/balancer/nginx.conf").read_text()
+        )
 
     def bring_it_back(self, victim: str) -> None:
         began = time.monotonic()
@@ -278,7 +282,7 @@ class Check:
             self.wait(f"{victim} is seen cut off", lambda: not any(self.book.sees(victim, on=name) for name in others))
             self.wait("a leader among the others", lambda: self.leader_other_than(victim, others))
             self.wait("the site answers there", lambda: self.book.site_answers(others))
-            self.figures.seconds(f"{victim} cut off: noticed, site answers elsewhere", time.monotonic() - began)
+            self.figures.seconds(f"{victim} partitioned: detected, site answers elsewhere", time.monotonic() - began)
         finally:
             self.cluster.heal(victim)
         began = time.monotonic()
@@ -286,7 +290,7 @@ class Check:
         self.figures.seconds(f"{victim} connected again: one leader, site answers there", time.monotonic() - began)
 
     def half_a_visit(self, victim: str) -> subprocess.Popen[str]:
-        """The database waits for the other half, and all other visitors for the same row. It ends with the network."""
+        """Open a transaction on a node that locks the row every request needs, and leave it open."""
         command = shlex.join(["lithos_cmd", "site", "manage", "shell", "-v0", "-c", HALF_A_VISIT])
         visit = subprocess.Popen(
             [*self.cluster.ssh, victim, command], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
@@ -329,7 +333,7 @@ class Check:
             raise CheckFailed(f"{during}: {tally.failed} of {tally.requests} requests failed; the first: {first}")
 
     def expect_release(self, version: str) -> None:
-        """On every node; a worker that leaves may finish what it has."""
+        """Wait until every node serves this version."""
 
         def only_this() -> bool:
             versions = {

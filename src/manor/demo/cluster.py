@@ -1,8 +1,7 @@
-"""Several nodes on one bridge of this machine.
+"""Create, break and remove a set of nodes on one network bridge.
 
-A `Cluster` is a directory (disks of the nodes, `cluster.json`, a key and a configuration for `ssh`) and whatever runs.
-Every change is recorded before it is made, so that `take_down` from another process, after a `kill -9` of the first,
-leaves nothing behind.
+A `Cluster` is a directory with the nodes' disks, `cluster.json` and an ssh key and config. Every resource is recorded
+before it is created, so another process can clean up after a `kill -9`.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ NETWORKS = (
 )  # fmt: skip
 NETWORKS_LOCK = "/run/lock/manor-networks"
 
-# Commands share a connection to each node: one of its own costs 0.15 s of processor time.
+# Commands share a connection to each node: a new one costs 0.15 s of CPU time.
 SSH_CONFIG = """\
 Host *
     User root
@@ -60,11 +59,11 @@ Host *
 
 
 class CommandFailed(ManorError):
-    """node1: lithos_switch site new.yaml: exit status 1: /etc/lithos/..."""
+    """A command on a node failed or timed out."""
 
 
 class Cluster:
-    """A running (or half taken down) cluster. Methods block; several nodes may be started and killed at once."""
+    """A demo cluster. Methods block; several threads may start and kill nodes at once."""
 
     def __init__(self, directory: Path, record: ClusterRecord) -> None:
         self.directory = directory
@@ -83,18 +82,18 @@ class Cluster:
         """
         if not 1 <= count <= NODES_MAX:
             raise ManorError(f"a cluster on one machine has 1 to {NODES_MAX} nodes, not {count}")
-        with open(NETWORKS_LOCK, "w") as lock:  # two made at the same moment would choose the same
+        with open(NETWORKS_LOCK, "w") as lock:  # concurrent clusters must not choose the same network
             fcntl.flock(lock, fcntl.LOCK_EX)
             record = plan_nodes(directory, label, count, kept, ipaddress.IPv4Network(free_network()))
             write_record(directory, record)
-            # With an address of its own, which does not change when a node comes or goes: neighbours remember it.
+            # A fixed MAC address: by default it changes with the bridge's ports, leaving ARP caches stale.
             netlink.create_bridge(record.bridge, record.host_address, mac=mac_for(record.host_address))
         cluster = cls(directory, record)
         cluster._make_keys()
         return cluster
 
     def _make_keys(self) -> None:
-        """How `ssh` reaches the nodes: `ssh -F DIRECTORY/ssh_config node1`."""
+        """Write the key and config for `ssh -F DIRECTORY/ssh_config node1`."""
         (self.directory / "key").unlink(missing_ok=True)
         key = self.directory / "key"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "manor", "-f", str(key)], check=True)
@@ -120,7 +119,7 @@ class Cluster:
         return self.spec(name).address.partition("/")[0]
 
     def make_disk(self, name: str, base: Path) -> None:
-        """A new machine: nothing but Debian, and our key for root."""
+        """Create a node's disk from the base image, and trust its host key."""
         spec = self.spec(name)
         node.make_disk(spec, base, hosts=self.hosts_file(), authorized_key=(self.directory / "key.pub").read_text())
         host_key = (spec.disk / "etc/ssh/ssh_host_ed25519_key.pub").read_text()
@@ -135,7 +134,7 @@ class Cluster:
         return running
 
     def _note(self, name: str, running: Running | None) -> None:
-        """One after the other: an older record must not replace a newer one."""
+        """Record a node's state, under a lock so that an older record cannot replace a newer one."""
         with self._recording:
             others = {other: known for other, known in self.record.running.items() if other != name}
             self.record.running = others if running is None else {**others, name: running}
@@ -147,7 +146,7 @@ class Cluster:
         return "\n".join(lines) + "\n"
 
     def kill_node(self, name: str) -> None:
-        """Take a node's power away. Its disk stays, and nobody is told: no connection to it is closed."""
+        """Simulate a power failure. The disk stays, and peers see no connection close."""
         running = self.record.running.get(name)
         if running is not None:
             with contextlib.suppress(OSError):
@@ -161,12 +160,12 @@ class Cluster:
             cgroups.remove(self.spec(name).cgroup)
 
     def cut(self, name: str) -> None:
-        """Unplug a node from the bridge: packets in both directions are lost without a sign."""
+        """Partition a node from the network: packets are dropped silently in both directions."""
         netlink.set_master(self.spec(name).host_link, None)
         self._hang_up(name)
 
     def _hang_up(self, name: str) -> None:
-        """Else whoever wants something of the node waits until the shared connection is found dead."""
+        """Close the shared ssh connection, on which later commands would hang."""
         if (self.directory / f"ssh-{self.address(name)}").exists():
             subprocess.run([*self.ssh, "-O", "exit", name], capture_output=True)
 
@@ -174,7 +173,7 @@ class Cluster:
         netlink.set_master(self.spec(name).host_link, self.record.bridge)
 
     def file(self, name: str, path: str) -> Path:
-        """A file of a running node, as this process reaches it."""
+        """Return the host path of a file in a running node."""
         return Path(f"/proc/{self.record.running[name].pid}/root") / path.lstrip("/")
 
     @property
@@ -183,7 +182,7 @@ class Cluster:
         return ["ssh", "-F", str(self.directory / "ssh_config")]
 
     def connect(self, name: str, port: int, *, timeout_s: float = CONNECT_TIMEOUT_S) -> socket.socket:
-        """A connection to the node's own loopback, as a program in it would make. Raises OSError."""
+        """Connect to a port on the node's loopback interface. Raises OSError."""
         running = self.record.running.get(name)
         if running is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "the node is off")
@@ -194,7 +193,7 @@ class Cluster:
         return namespaces.in_network_namespace(f"/proc/{running.pid}/ns/net", inside)
 
     def agent(self, name: str, port: int, token: str | None, *, answer_within_s: float = 10.0) -> Client:
-        """verwalter or cantal of a node."""
+        """Return an HTTP client for verwalter or cantal on a node."""
         dial = partial(self._dial, name)
         return Client(f"127.0.0.1:{port}", token=token, answer_within_s=answer_within_s, dial=dial)
 
@@ -207,20 +206,18 @@ class Cluster:
         Raises:
             CommandFailed: on a status other than 0, with the last line of its standard error.
         """
-        done = subprocess.run(
-            [*self.ssh, name, shlex.join(command)],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=timeout_s,
-        )
+        words = [*self.ssh, name, shlex.join(command)]
+        try:
+            done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s)
+        except subprocess.TimeoutExpired as error:
+            raise CommandFailed(f"{name}: {words[-1]}: timed out after {timeout_s:.0f} s") from error
         if done.returncode != 0:
             said = (done.stderr or done.stdout).strip().splitlines() or ["no message"]
             raise CommandFailed(f"{name}: {shlex.join(command)}: exit status {done.returncode}: {said[-1]}")
         return done.stdout
 
     def take_down(self) -> None:
-        """End every node and remove bridge, links, cgroups and disks. What is gone already is fine."""
+        """Kill every node and remove the bridge, links, cgroups and disks. Idempotent."""
         if self.record.boot_id == process.boot_id():
             for name in self.names:
                 self.kill_node(name)
@@ -230,13 +227,13 @@ class Cluster:
         with contextlib.suppress(OSError):
             cgroups.remove(self.record.cgroup)
         remove_tree(self.directory / "nodes")
-        # The record last: while it is there, somebody can try again.
+        # The record goes last, so that an interrupted cleanup can be repeated.
         for file in ("key", "key.pub", "known_hosts", "ssh_config", record.FILE):
             (self.directory / file).unlink(missing_ok=True)
 
 
 def clean(directory: Path) -> bool:
-    """Take away what a killed process left. Returns whether there was anything."""
+    """Remove the cluster in a directory, and return whether there was one."""
     try:
         cluster = Cluster.open(directory)
     except NoCluster:
@@ -273,7 +270,7 @@ def plan_nodes(
 
 
 def mac_for(address: str) -> str:
-    """Of an IPv4 address, with or without its prefix length."""
+    """Derive a MAC address from an IPv4 address, with or without prefix length."""
     return "02:4d:" + ":".join(f"{part:02x}" for part in ipaddress.IPv4Interface(address).packed)
 
 

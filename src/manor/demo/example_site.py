@@ -1,7 +1,4 @@
-"""The tutorial's site on a cluster of this machine, brought there as people do it: `manor setup`, `manor deploy`.
-
-Every method is one step, waits until it has worked, and raises ManorError where it has not.
-"""
+"""Deploy and inspect the Django example on a demo cluster, with the commands that a user would run."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ from manor.demo.cluster import Cluster
 from manor.http.client import Client
 from manor.kernel.files import remove_tree
 from manor.packaging import deb
-from manor.packaging.sources import SHARE
+from manor.packaging.sources import GENERATED, SHARE, walk
 
 EXAMPLE: Final = SHARE / "examples/django"
 COMMANDS: Final = Path(sys.executable).parent
@@ -41,11 +38,11 @@ Report = Callable[[str], None]
 
 
 class StepFailed(ManorError):
-    """manor setup: exit status 1: ..."""
+    """A command or scheduler action failed."""
 
 
 class NotYet(ManorError):
-    """What is waited for is not so yet; the text says what there is instead."""
+    """An awaited condition does not hold yet; the message describes the current state."""
 
 
 class GuestBook:
@@ -55,13 +52,13 @@ class GuestBook:
         self.cluster = cluster
         self.project = project
         self.report = report
-        self.kept = project.with_name("keys")  # of the sandboxes, so that a second run has nothing to build
+        self.kept = project.with_name("keys")  # cached sandbox keys and secrets
         self._running: set[subprocess.Popen[str]] = set()
 
-    # --- what a person does -------------------------------------------------------------------------------------
+    # --- user actions ----- -------------------------------------------------------------------------------------
 
     def copy_project(self) -> None:
-        """A working copy of the example, so that nothing is written into the checkout; layers are kept between runs."""
+        """Refresh the working copy of the example, keeping its build cache."""
         self.project.mkdir(parents=True, exist_ok=True)
         for entry in sorted(EXAMPLE.iterdir()):
             target = self.project / entry.name
@@ -74,7 +71,7 @@ class GuestBook:
         (self.project / "manor.yaml").write_text(f"cluster: {NAME}\n" + re.sub(r"(?m)^cluster:.*\n", "", text))
 
     def change(self, version: str) -> None:
-        """What a developer does between two releases. `broken` never becomes ready."""
+        """Edit the site's version. The version `broken` crashes at startup."""
         program = f'"""The release of the site."""\n\nVERSION = "{version}"\n'
         if version == "broken":
             program += 'raise RuntimeError("this release is broken on purpose")\n'
@@ -89,7 +86,7 @@ class GuestBook:
         self.manor("setup", *hosts, "--cluster", NAME, "--etc", str(self.project / "nodes"))
 
     def write_secrets(self) -> None:
-        """Encrypted for the sandboxes' keys that `manor setup` has made; both are kept between runs."""
+        """Encrypt the secrets for the sandbox keys. Both are cached, so that a second run rebuilds no image."""
         keys = home() / "clusters" / NAME / "keys"
         kept = {path.name: path.read_bytes() for path in self.kept.glob("*.key")}
         complete = all((self.kept / part).is_dir() for part in SECRETS)
@@ -117,7 +114,7 @@ class GuestBook:
                 running.terminate()
 
     def talk(self, words: Sequence[str], prompt: str, text: str, answer: str) -> None:
-        """At a terminal in which a manor command runs, answer its prompt; until it answers. Raises StepFailed."""
+        """Run a manor command on a terminal, type `text` at `prompt` and wait for `answer`. Raises StepFailed."""
         ours, theirs = pty.openpty()
         said, typed = "", False
         with open(ours, "r+b", buffering=0) as terminal, subprocess.Popen(
@@ -147,7 +144,7 @@ class GuestBook:
         return build_environment() | {SSH_VARIABLE: " ".join(self.cluster.ssh)}
 
     def run(self, words: Sequence[str], directory: Path | None = None) -> str:
-        """A command on this computer; each of its lines as it comes, since a first build takes minutes."""
+        """Run a local command, report its output line by line, and return it. Raises StepFailed."""
         with subprocess.Popen(
             words,
             cwd=directory,
@@ -176,7 +173,7 @@ class GuestBook:
         for running in tuple(self._running):
             running.terminate()
 
-    # --- looking at it ------------------------------------------------------------------------------------------
+    # --- inspection -- ------------------------------------------------------------------------------------------
 
     @property
     def token(self) -> str | None:
@@ -193,11 +190,11 @@ class GuestBook:
         return [name for name in self.cluster.names if self.cluster.is_alive(name)]
 
     def leader(self, among: Sequence[str] | None = None) -> str:
-        """The node that all asked ones agree is the leader."""
+        """Return the leader that all the given nodes agree on."""
         return self.election(among)[0]
 
     def election(self, among: Sequence[str] | None = None) -> tuple[str, int]:
-        """The leader, and the epoch that began with its election: the same node may win the next one."""
+        """Return the agreed leader and its epoch, which tells a re-election of the same node apart."""
         found = set()
         for name in among or self.living():
             status = self.verwalter(name).get("/v1/status")
@@ -211,11 +208,11 @@ class GuestBook:
     def elected_after(self, old: tuple[str, int], among: Sequence[str]) -> str:
         new = self.election(among)
         if new == old:
-            raise NotYet(f"{old[0]} is still taken for the leader")
+            raise NotYet(f"{old[0]} is still considered the leader")
         return new[0]
 
     def act(self, **action: object) -> None:
-        """An action of the scheduler; any node takes it. Raises StepFailed when it is refused."""
+        """Send an action to the scheduler. Raises StepFailed if it is refused."""
         agent = self.cluster.agent(self.living()[0], VERWALTER_PORT, self.token, answer_within_s=ACTION_TIMEOUT_S)
         answer = act(agent, **action)
         if not answer.get("ok"):
@@ -226,14 +223,14 @@ class GuestBook:
         return found
 
     def instances(self, nodes: Sequence[str] | None = None) -> Iterator[tuple[str, Mapping[str, Any]]]:
-        """What lithos says runs: node, entry of status.json."""
+        """Yield (node, instance) from each node's lithos status.json."""
         for name in nodes or self.living():
             document = json.loads(self.cluster.file(name, "/run/lithos/status.json").read_bytes())
             for instance in document["instances"]:
                 yield name, instance
 
     def is_whole(self, role: str, nodes: Sequence[str] | None = None) -> bool:
-        """Does as much of it run as the scheduler wants just now, on these nodes alone?"""
+        """Check that these nodes have as many ready instances of a role as the scheduler wants."""
         wanted = self.role(role).get("wanted") or 0
         return 0 < wanted <= len(self.ready(role, nodes))
 
@@ -245,7 +242,7 @@ class GuestBook:
         ]
 
     def sees(self, other: str, on: str) -> bool:
-        """Does cantal of a node say that another is there?"""
+        """Check that cantal on node `on` considers `other` available."""
         peers = self.cantal(on).get("/v1/peers")["peers"]
         return any(peer["available"] for peer in peers if peer["hostname"] == other)
 
@@ -255,18 +252,28 @@ class GuestBook:
         return True
 
 
+def copy_example(directory: Path) -> None:
+    """Copy the example project into a new or empty directory."""
+    if directory.exists() and any(directory.iterdir()):
+        raise ManorError(f"{directory}: not empty; choose a new directory")
+    for path in walk(EXAMPLE, GENERATED):
+        target = directory / path.relative_to(EXAMPLE)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, target)
+
+
 def build_package() -> None:
     """Build the package that `manor setup` installs, unless it is up to date."""
     deb.build_package()
 
 
 def forget() -> None:
-    """What `manor setup` keeps of the demo's cluster."""
+    """Delete the saved keys and hosts of the demo cluster."""
     remove_tree(home() / "clusters" / NAME)
 
 
 def build_environment() -> dict[str, str]:
-    """Where the environment names a bundle of certificates (TLS is intercepted there), images are built with it."""
+    """Return the environment for commands. Image builds get SSL_CERT_FILE, for networks that intercept TLS."""
     environment = dict(os.environ)
     if bundle := environment.get("SSL_CERT_FILE"):
         environment.setdefault("VAGGA_SETTINGS", json.dumps({"ca-bundle": bundle}))

@@ -1,7 +1,4 @@
-"""The guest book as a visitor sees it: read, sign, and visit it steadily while something happens to it.
-
-The load generator is bounded in rate, number and time, and ends by itself.
-"""
+"""An HTTP client for the example site, and a load generator that is bounded in rate and duration."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ _TOKEN = re.compile(r'name="csrfmiddlewaretoken" value="([^"]+)"')
 
 
 class SiteFailed(ManorError):
-    """http://10.77.0.1:8000/: status 502"""
+    """A request to the site failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +81,7 @@ def sign_book(host: str, name: str, text: str) -> None:
 
 
 def who_answers(host: str) -> dict[str, str | int]:
-    """What the worker that serves the request says of itself: node, instance, worker, version, visits."""
+    """Request /whoami: the node, instance, worker and version that served it, and the visit count."""
     answer = ask(host, "/whoami")
     if answer.status != 200:
         raise SiteFailed(f"http://{host}:{BALANCER_PORT}/whoami: status {answer.status}")
@@ -94,7 +91,7 @@ def who_answers(host: str) -> dict[str, str | int]:
 
 @dataclass(slots=True)
 class Tally:
-    """What a load saw. Read it after `SteadyLoad.stop`."""
+    """The results of a load run. Read them after `SteadyLoad.stop`."""
 
     requests: int = 0
     failed: int = 0
@@ -105,10 +102,10 @@ class Tally:
 
 
 class SteadyLoad:
-    """Visitors who ask the given nodes in turn, `rate` requests a second together, until stopped or `seconds_max`.
+    """Send `rate` requests per second, round-robin over the hosts, until stopped or for `seconds_max`.
 
     Args:
-        alive: which of the hosts to ask just now; all, if it is not given.
+        alive: returns the hosts to use at the moment (default: all).
     """
 
     def __init__(
@@ -139,7 +136,7 @@ class SteadyLoad:
         return self.tally
 
     def recent(self) -> dict[str, float | None]:
-        """Of the last seconds: requests and failures a second, and the median of their time in ms."""
+        """Return recent successes and failures per second, and the median latency in ms."""
         since = time.monotonic() - RECENT_S
         with self._lock:
             seen = [(took, failed) for at, took, failed in self._recent if at > since]

@@ -1,4 +1,4 @@
-"""`manor demo`: a whole cluster on this machine with the tutorial's site on it. Start reading here."""
+"""`manor demo`: run a cluster on this machine and deploy the tutorial's Django site to it."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from types import FrameType
 from typing import IO, TypeVar
 
 from manor.config.errors import ManorError
+from manor.config.programs import require_programs
 from manor.delivery.receiver import OBJECTS
 from manor.demo import example_site
 from manor.demo.base_image import base_tree
@@ -28,8 +29,7 @@ from manor.demo.wait import wait_until
 from manor.kernel.files import remove_tree
 
 DIRECTORY = Path("/var/lib/manor-demo")
-# Kept between runs, so that the second starts in seconds: the nodes' Debian, what vagga has built, and the images that
-# were delivered to the nodes.
+# Cached between runs: the base image, vagga's build cache and the image objects on the nodes.
 CACHE = Path("/var/cache/manor-demo")
 PROJECT = CACHE / "guestbook"
 IMAGES = "/var/lib/lithos/containers"
@@ -45,29 +45,41 @@ T = TypeVar("T")
 
 
 class Stopped(Exception):
-    """Somebody asked the demo to end."""
+    """A signal asked the demo to stop."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
-    if os.geteuid() != 0:
-        # Namespaces of whole machines need root; sudo asks the person, who sees what for.
-        os.execvp("sudo", ["sudo", "--", sys.executable, "-m", "manor.demo.main", *(argv or sys.argv[2:])])
+    try:
+        if options.copy_example is not None:
+            example_site.copy_example(options.copy_example)
+            return 0
+        if not options.clean:
+            require_programs("age", "bwrap", "mmdebstrap", "rsync", "ssh")
+        if os.geteuid() != 0:
+            require_programs("sudo")
+            print("manor demo: using sudo, because the nodes' namespaces need root", file=sys.stderr)
+            # No root-owned bytecode in the user's installation, which could then not be upgraded or removed.
+            python = ["env", f"PYTHONPYCACHEPREFIX={CACHE}/bytecode", sys.executable]
+            os.execvp("sudo", ["sudo", "--", *python, "-m", "manor.demo.main", *(argv or sys.argv[2:])])
+    except (ManorError, OSError) as error:
+        print(f"manor demo: {error}", file=sys.stderr)
+        return 1
     say = Progress()
     figures = Figures(say)
     try:
-        with only_one(DIRECTORY):
-            finish_undisturbed()
+        with exclusive_lock(DIRECTORY):
+            ignore_signals()
             found = clean(DIRECTORY)
             example_site.forget()
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, stop)
             if options.clean:
-                print("taken away" if found else "nothing was left")
+                print("removed" if found else "nothing to remove")
                 return 0
             return run(options, figures, say)
     except Stopped:
-        print("\nmanor demo: stopped, nothing is left behind")
+        print("\nmanor demo: stopped")
         return 0 if not options.check else 1
     except (ManorError, OSError) as error:
         show_figures(figures)
@@ -77,13 +89,21 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="manor demo", description="Several nodes on this machine, with a site on them."
+        prog="manor demo", description="Run a cluster on this machine and deploy a Django site to it. Needs root."
     )
-    parser.add_argument("--nodes", type=int, default=3, metavar="N", help=f"1 to {NODES_MAX}, default 3")
-    parser.add_argument("--listen", default="127.0.0.1", metavar="ADDRESS", help="of the pages and the site")
-    parser.add_argument("--check", action="store_true", help="use it, break it, measure, end with 0 or 1")
-    parser.add_argument("--keep", action="store_true", help="leave the cluster running at the end; --clean ends it")
-    parser.add_argument("--clean", action="store_true", help="take away what a killed or kept demo left, and end")
+    parser.add_argument(
+        "--nodes", type=int, default=3, metavar="N", help=f"number of nodes, 1 to {NODES_MAX} (default: 3)"
+    )
+    parser.add_argument(
+        "--listen",
+        default="127.0.0.1",
+        metavar="ADDRESS",
+        help="address of the site and the web UI, which needs no login here (default: %(default)s)",
+    )
+    parser.add_argument("--check", action="store_true", help="test deployment and failover, print timings and exit")
+    parser.add_argument("--keep", action="store_true", help="leave the cluster running on exit")
+    parser.add_argument("--clean", action="store_true", help="remove the cluster of a killed or kept demo and exit")
+    parser.add_argument("--copy-example", metavar="DIR", type=Path, help="only copy the Django project to DIR")
     options = parser.parse_args(argv)
     if not 1 <= options.nodes <= NODES_MAX:
         parser.error(f"argument --nodes: {options.nodes} is not within 1 to {NODES_MAX}")
@@ -91,50 +111,50 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def stop(_number: int, _frame: FrameType | None) -> None:
-    finish_undisturbed()
+    ignore_signals()
     raise Stopped
 
 
-def finish_undisturbed() -> None:
-    """Taking down is not to be interrupted by impatience; `--clean` is for those who use KILL."""
+def ignore_signals() -> None:
+    """Ignore further signals, so that cleanup completes."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
 
 
 @contextlib.contextmanager
-def only_one(directory: Path) -> Iterator[None]:
-    """One demo at a time on a machine; the lock vanishes with the process."""
+def exclusive_lock(directory: Path) -> Iterator[None]:
+    """Hold the lock that allows one demo per machine."""
     directory.mkdir(parents=True, exist_ok=True)
     lock: IO[str]
     with open(directory / "lock", "w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise ManorError("another `manor demo` runs on this machine; end it first") from None
+            raise ManorError("another `manor demo` is running on this machine; stop it first") from None
         yield
 
 
 def run(options: argparse.Namespace, figures: Figures, say: Progress) -> int:
     phase = Phases(figures, say)
-    base = phase("a Debian for the nodes", lambda: base_tree(CACHE, say.detail))
+    base = phase("preparing the base image", lambda: base_tree(CACHE, say.detail))
     cluster = Cluster.create(DIRECTORY, label="demo", count=options.nodes, kept=KEPT)
     book = GuestBook(cluster, PROJECT, say.detail)
     try:
-        phase(f"starting {options.nodes} bare machines", lambda: start_machines(cluster, base))
-        bring_the_site(book, phase)
+        phase(f"starting {options.nodes} nodes", lambda: start_machines(cluster, base))
+        deploy_site(book, phase)
         figures.seconds("from nothing to a site that answers on every node", phase.total_s)
-        from manor.demo.proxy import Front
+        from manor.demo.proxy import DemoProxy
 
         site_url = f"http://{options.listen}:{SITE_PORT}/"
         playground = Playground(book, site_url)
-        with Front(book, playground, options.listen, PAGES_PORT, SITE_PORT):
+        with DemoProxy(book, playground, options.listen, PAGES_PORT, SITE_PORT):
             if options.check:
-                say("checking: use it, change it, break it")
+                say("running the checks")
                 Check(book, playground, figures, say).run()
                 show_figures(figures)
                 return 0
             pages_url = f"http://{options.listen}:{PAGES_PORT}/"
-            print(f"\n  the cluster    {pages_url}\n  the site       {site_url}\n", flush=True)
+            print(f"\n  the web UI     {pages_url}\n  the site       {site_url}\n", flush=True)
             if options.keep:
                 return 0
             from manor.demo.screen import show_until_stopped
@@ -144,17 +164,17 @@ def run(options: argparse.Namespace, figures: Figures, say: Progress) -> int:
                 show_until_stopped(book)
             finally:
                 playground.stop_load()
-                book.stop_commands()  # of a button that was pressed last
+                book.stop_commands()  # started from the playground
         return 0
     except (ManorError, OSError) as error:
         say(f"failed: {error}")
         raise
     finally:
-        finish_undisturbed()
-        if options.keep:  # after a failure too: whoever keeps it wants to look
-            print(f"The cluster goes on; `manor status --cluster {NAME}` asks it, `manor demo --clean` ends it.")
+        ignore_signals()
+        if options.keep:  # also after a failure, for debugging
+            print(f"The cluster is running: see `manor status --cluster {NAME}`; `manor demo --clean` removes it.")
         else:
-            say("taking everything down")
+            say("removing the cluster")
             take_down(cluster)
 
 
@@ -164,7 +184,7 @@ def take_down(cluster: Cluster) -> None:
 
 
 class Phases:
-    """Runs one after the other, saying what and measuring how long."""
+    """Announces, runs and times each phase."""
 
     def __init__(self, figures: Figures, say: Callable[[str], None]) -> None:
         self._figures = figures
@@ -184,22 +204,22 @@ class Phases:
 
 
 def start_machines(cluster: Cluster, base: Path) -> None:
-    """As they come from a provider: Debian, sshd, our key."""
+    """Boot nodes as a hosting provider delivers them: Debian, sshd and an authorized key."""
     for name in cluster.names:
         cluster.make_disk(name, base)
     with ThreadPoolExecutor() as pool:
         list(pool.map(cluster.start_node, cluster.names))
 
 
-def bring_the_site(book: GuestBook, phase: Phases) -> None:
-    """The tutorial, word by word."""
-    forget_images(KEPT[IMAGES], before=time.time() - KEPT_S)
+def deploy_site(book: GuestBook, phase: Phases) -> None:
+    """Follow the tutorial: set up the nodes, create the secrets, deploy."""
+    prune_images(KEPT[IMAGES], before=time.time() - KEPT_S)
     book.copy_project()
     book.change("1")
     nodes = book.cluster.names
-    phase("the package", example_site.build_package)
+    phase("building the package", example_site.build_package)
     phase("manor setup", lambda: book.setup(*nodes))
-    for name in nodes:  # what was kept may be of another run's user
+    for name in nodes:  # cached objects may have another run's user id
         book.cluster.run(name, "chown", "--recursive", "verwalter:", IMAGES)
     book.write_secrets()
     phase("manor deploy", book.deploy)
@@ -209,10 +229,10 @@ def bring_the_site(book: GuestBook, phase: Phases) -> None:
     )
 
 
-def forget_images(images: Path, *, before: float) -> None:
-    """Of former runs only what deliveries share is kept, and of that nothing old; NODE/SANDBOX/.objects/OBJECT.
+def prune_images(images: Path, *, before: float) -> None:
+    """Delete the images of earlier runs, keeping recent content-addressed objects (NODE/SANDBOX/.objects).
 
-    A hundred thousand files take their time to vanish: they do while nobody else wants the processor.
+    There may be 100,000 files, so a low-priority background thread deletes them.
     """
     gone = images.with_name("gone")
     gone.mkdir(parents=True, exist_ok=True)
@@ -232,7 +252,7 @@ def forget_images(images: Path, *, before: float) -> None:
 
 
 class Progress:
-    """One line a phase; on a terminal the newest detail is shown below it and overwritten."""
+    """Prints one line per phase. On a terminal, each detail line overwrites the previous one."""
 
     def __init__(self) -> None:
         self._terminal = sys.stdout.isatty()

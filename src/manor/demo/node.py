@@ -1,15 +1,11 @@
-"""A node: a bare Debian machine in all but hardware, made of namespaces, with a disk that outlives them.
+"""A demo node: a Debian system in its own namespaces, with a directory as its persistent disk.
 
-Theory of operation. systemd is process 1 of the node and starts its sshd; whoever wants something of the node goes that
-way, as on any machine. Killing process 1 ends everything in it at once, which is how a machine loses power; `poweroff`
-inside does it gently. The disk is a directory, copied from a base.
+systemd is PID 1 and starts sshd, through which the node is managed like any machine. Killing PID 1 simulates a power
+failure.
 
-The kernel is the host's. So the node has devices of its own (systemd makes links in `/dev`), sees `/sys` and most of
-`/proc/sys` read-only, and process 1 lacks the rights to set clocks, load modules or touch hardware. This guards against
-accidents, not against root. Two things would not work without care. A process in a user namespace may mount a `proc`
-only where another one is fully visible, and the covers over `/proc/sys` hide parts: a second, uncovered one lies where
-only root looks. And every control group hierarchy is mounted anew, showing the node's own part only; otherwise two
-nodes' containers of one name would share a group.
+The kernel is shared with the host. So the node has a private `/dev`, `/sys` and most of `/proc/sys` are read-only, and
+PID 1 lacks the capabilities to set clocks, load modules or access hardware. This prevents accidents; it is not a
+security boundary. docs/internals/demo.md explains the second `proc` mount and the cgroup mounts.
 """
 
 from __future__ import annotations
@@ -32,18 +28,18 @@ DEATH_TIMEOUT_S = 120.0
 
 
 class NodeFailed(ManorError):
-    """node1 did not start: mount of /usr: invalid argument"""
+    """A node could not be started or killed."""
 
 
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a node is, before and after it runs."""
+    """The static configuration of a node."""
 
     name: str
     address: str  # IPv4 with its prefix length
-    mac: str  # always the same: neighbours remember it for longer than a start takes
+    mac: str  # fixed, because ARP cache entries outlive a reboot
     directory: str  # absolute; `disk` in it is the node's root
     cgroup: str  # absolute, below the root of every hierarchy
-    host_link: str  # the outer end of its network link
+    host_link: str  # the host's end of the veth pair
     kept: dict[str, str] = {}  # directory in the node -> directory of the host, which outlives the cluster
 
     @property
@@ -52,14 +48,14 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Running(msgspec.Struct, frozen=True):
-    """Identifies the PID 1 of a node that was started, safe against reuse of the number."""
+    """A node's init process. The start time guards against PID reuse."""
 
     pid: int  # on the host
     start_time: int  # clock ticks since boot, field 22 of /proc/PID/stat
 
 
 def make_disk(spec: NodeSpec, base: Path, *, hosts: str, authorized_key: str) -> None:
-    """Copy the base and give the machine what is its own: name, id, host key, and who may come in as root."""
+    """Copy the base image and add the node's host name, machine id, host key and root's authorized key."""
     disk = spec.disk
     disk.parent.mkdir(parents=True, exist_ok=True)
     subprocess.run(["cp", "-a", "--reflink=auto", str(base), str(disk)], check=True)
@@ -100,14 +96,14 @@ def boot(spec: NodeSpec, bridge: str) -> Running:
 
 def is_alive(running: Running) -> bool:
     try:
-        # A zombie is dead: its parent, the machine's init, may take a moment to collect it.
+        # A zombie is dead: its parent, the machine's init, may take a moment to reap it.
         return process.start_time(running.pid) == running.start_time and process.state(running.pid) not in "ZX"
     except OSError:
         return False
 
 
 def kill(running: Running) -> None:
-    """Take the power away: every process of the node dies without warning. Returns when they are gone."""
+    """Simulate a power failure: kill every process of the node, and wait until they are gone."""
     if not is_alive(running):
         return
     pidfd = pidfds.open_pidfd(running.pid)

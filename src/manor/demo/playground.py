@@ -1,7 +1,6 @@
-"""The playground's buttons: what one can do to the demo's cluster, and what happened then, with the time it took.
+"""The playground's actions: change the load, deploy releases and inject faults into the demo cluster.
 
-A button runs in a thread and waits for what its text promises; each thing that comes true is an event. One that changes
-the same things waits for none: it says why it is not possible now.
+Each action runs in a thread and emits a timed event for every effect it observes. Conflicting actions are refused.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ from manor.packaging.sources import SHARE
 EVENTS_MAX: Final = 2_000
 EVENTS_AT_ONCE: Final = 200
 WITHIN_S: Final = 240.0
-BOOK: Final = SHARE / "docs/_build"  # optional: `make demo` builds it
-LOAD_START: Final = 20.0  # requests a second
+DOCUMENTATION: Final = SHARE / "docs/_build"  # optional: `make demo` builds it
+LOAD_START: Final = 20.0  # requests per second
 LOAD_MAX: Final = 320.0
 LOAD_HOURS: Final = 24 * 3600.0
 
 
 class NotPossible(ManorError):
-    """node2 is being started; wait until it is back"""
+    """The action is not possible in the cluster's current state."""
 
 
 @dataclass(slots=True)
 class Button:
-    """One thing to do. `now` words it with the names of now, and says what forbids it."""
+    """One action. `now` returns its current description, and the reason why it is disabled or None."""
 
     name: str
     group: str
@@ -50,7 +49,7 @@ class Button:
 
 @dataclass(slots=True)
 class Steps:
-    """What a button tells while it works."""
+    """Emits the progress events of a running action."""
 
     tell: Callable[[str, str, float | None, str], int]
     action: str
@@ -79,13 +78,13 @@ class Playground:
         self._load: SteadyLoad | None = None
         self.buttons = {button.name: button for button in self._all_buttons()}
 
-    # --- what the page asks -------------------------------------------------------------------------------------
+    # --- API of the web UI  -------------------------------------------------------------------------------------
 
     def state(self) -> Mapping[str, Any]:
         return {
             "now": _now_ms(),
             "site": self._site_url,
-            "book": (BOOK / "index.html").exists(),
+            "book": (DOCUMENTATION / "index.html").exists(),
             "nodes": [
                 {"name": name, "state": self._state_of(name), "side": int(name == self._cut)}
                 for name in self._cluster.names
@@ -99,11 +98,11 @@ class Playground:
             return [event for event in self._events if event["number"] > number][:EVENTS_AT_ONCE]
 
     def press(self, name: str) -> int:
-        """Begin; the number of the first event. Raises KeyError, NotPossible."""
+        """Start an action and return the number of its first event. Raises KeyError, NotPossible."""
         button = self.buttons[name]
         text, why_not = button.now()
         if button.running:
-            why_not = "it is under way"
+            why_not = "already running"
         if why_not is not None:
             raise NotPossible(why_not)
         first = self._tell(name, text, 0.0, "running")
@@ -115,7 +114,7 @@ class Playground:
         steps = Steps(self._tell, button.name)
         try:
             button.work(steps)
-        except Exception as error:  # whatever it was: who has pressed waits for the end
+        except Exception as error:  # the UI waits for a final event
             self._tell(button.name, str(error) or repr(error), time.monotonic() - steps.began, "failed")
             if not isinstance(error, ManorError | OSError):
                 raise
@@ -164,7 +163,7 @@ class Playground:
             load.stop()
 
     def reachable(self) -> list[str]:
-        """The living nodes on this side of a cut."""
+        """Return the running nodes that are not partitioned."""
         return [name for name in self._book.living() if name != self._cut]
 
     def _living_addresses(self) -> list[str]:
@@ -179,7 +178,7 @@ class Playground:
     def _change_load(self, factor: float, steps: Steps) -> None:
         assert self._load is not None
         self._load.rate = min(LOAD_MAX, max(1.0, self._load.rate * factor))
-        steps(f"{self._load.rate:.0f} requests a second")
+        steps(f"{self._load.rate:.0f} requests per second")
 
     # --- buttons ------------------------------------------------------------------------------------------------
 
@@ -194,18 +193,21 @@ class Playground:
             Button("kill-worker", "Break", "Kill a worker", self._about_worker, self._kill_worker),
             Button("kill-leader", "Break", "Kill the leader's verwalter", self._about_leader, self._kill_leader),
             Button("kill-node", "Break", "Kill a node", self._about_node, self._kill_node),
-            Button("cut", "Break", "Cut the network", self._about_cut, self._cut_network),
-            Button("start-node", "Mend", "Start the node again", self._about_start, self._start_node),
-            Button("heal", "Mend", "Mend the network", self._about_heal, self._heal),
+            Button("cut", "Break", "Partition the network", self._about_cut, self._cut_network),
+            Button("start-node", "Repair", "Start the node again", self._about_start, self._start_node),
+            Button("heal", "Repair", "Heal the partition", self._about_heal, self._heal),
         ]
 
     def _about_load(self, factor: float) -> tuple[str, str | None]:
         rate = self._load.rate * factor if self._load is not None else 0.0
-        return f"{rate:.0f} requests a second from the load generator", None if 1 <= rate <= LOAD_MAX else "no further"
+        return (
+            f"{rate:.0f} requests per second from the load generator",
+            None if 1 <= rate <= LOAD_MAX else "at the limit",
+        )
 
     def _about_ship(self) -> tuple[str, str | None]:
         text = f"release {self._release + 1} is built, delivered, and replaces the workers one by one"
-        return text, "another release is on its way" if self.buttons["ship-broken"].running else None
+        return text, "another release is being deployed" if self.buttons["ship-broken"].running else None
 
     def _ship(self, steps: Steps) -> None:
         self._release += 1
@@ -220,27 +222,27 @@ class Playground:
         return versions == {str(self._release)}
 
     def _about_broken(self) -> tuple[str, str | None]:
-        text = "a release whose workers never become ready; the cluster turns it back by itself"
-        return text, "another release is on its way" if self.buttons["ship"].running else None
+        text = "a release whose workers never become ready; it is rolled back automatically"
+        return text, "another release is being deployed" if self.buttons["ship"].running else None
 
     def _ship_broken(self, steps: Steps) -> None:
         self._book.change("broken")
         try:
             self._book.deploy("site")
         except ManorError as error:
-            steps(f"turned back: {error}")
+            steps(f"rolled back: {error}")
         finally:
             self._book.change(str(self._release))
         steps.wait(f"release {self._release} answers on every node", self._answers_everywhere)
 
     def _about_worker(self) -> tuple[str, str | None]:
-        return "one process of the site gets KILL; lithos starts it again", None
+        return "one process of the site is killed; lithos restarts it", None
 
     def _kill_worker(self, steps: Steps) -> None:
         def kill_one() -> tuple[str, Mapping[str, Any]] | None:
             for node, one in self._book.instances():
                 if one["name"].startswith("site/") and one["state"] == "ready":
-                    self._cluster.run(node, "kill", "-KILL", str(one["pid"]))  # fails if it has just left by itself
+                    self._cluster.run(node, "kill", "-KILL", str(one["pid"]))  # fails if it has just exited
                     return node, one
             return None
 
@@ -248,7 +250,7 @@ class Playground:
         steps(f"{victim['name']} on {node} is dead")
 
         def is_replaced() -> bool:
-            """By lithos; or it was about to leave, and the others are enough."""
+            """lithos has restarted it, or it was being scaled down anyway."""
             left = any(one["pid"] == victim["pid"] for _, one in self._book.instances([node]))
             return not left and self._book.is_whole("site")
 
@@ -258,8 +260,8 @@ class Playground:
         try:
             leader = self._book.leader()
         except ManorError:
-            return "another node takes over", "nobody leads just now"
-        return f"verwalter on {leader} gets KILL; another node leads", None
+            return "another node takes over", "there is no leader"
+        return f"verwalter on {leader} is killed; a new leader is elected", None
 
     def _kill_leader(self, steps: Steps) -> None:
         old = self._book.election()
@@ -275,7 +277,7 @@ class Playground:
         return f"{victim} loses its power; its workers start elsewhere", None
 
     def _victim(self) -> str | None:
-        """Never that with the database, and only while a majority stays."""
+        """Choose a node to break: never the database's, and only one at a time."""
         if len(self._book.living()) < len(self._cluster.names) or self._cut is not None:
             return None
         return next((name for name in reversed(self._cluster.names) if name != DATABASE_NODE), None)
@@ -286,7 +288,9 @@ class Playground:
         self._cluster.kill_node(victim)
         steps(f"{victim} is off")
         others = self._book.living()
-        steps.wait("the others have noticed", lambda: not any(self._book.sees(victim, on=name) for name in others))
+        steps.wait(
+            "the others have detected the failure", lambda: not any(self._book.sees(victim, on=name) for name in others)
+        )
         steps.wait("its workers run elsewhere", lambda: self._book.is_whole("site", others))
 
     def _about_start(self) -> tuple[str, str | None]:
@@ -300,15 +304,15 @@ class Playground:
             self._cluster.start_node(name)
             steps(f"{name} has booted")
             others = [other for other in self._book.living() if other != name]
-            steps.wait("all know it again", lambda: all(self._book.sees(name, on=other) for other in others))
+            steps.wait("it has rejoined the cluster", lambda: all(self._book.sees(name, on=other) for other in others))
             steps.wait("it serves the site", lambda: self._book.site_answers([name]))
         finally:
             self._starting = None
 
     def _about_cut(self) -> tuple[str, str | None]:
         victim = self._victim()
-        text = f"{victim or 'a node'} is unplugged: no packet comes through, and nobody is told"
-        return text, None if victim is not None else "something is broken already; mend it first"
+        text = f"{victim or 'a node'} is unplugged: its packets are dropped silently"
+        return text, None if victim is not None else "something is broken already; repair it first"
 
     def _cut_network(self, steps: Steps) -> None:
         victim = self._victim()
@@ -317,12 +321,14 @@ class Playground:
         self._cut = victim
         self._cluster.cut(victim)
         steps(f"{victim} is cut off")
-        steps.wait("the others have noticed", lambda: not any(self._book.sees(victim, on=name) for name in others))
+        steps.wait(
+            "the others have detected the failure", lambda: not any(self._book.sees(victim, on=name) for name in others)
+        )
         steps.wait("the site goes on without it", lambda: self._book.site_answers(others))
 
     def _about_heal(self) -> tuple[str, str | None]:
         text = f"{self._cut or 'the node'} is plugged in again"
-        return text, None if self._cut is not None else "the network is whole"
+        return text, None if self._cut is not None else "there is no partition"
 
     def _heal(self, steps: Steps) -> None:
         assert self._cut is not None

@@ -1,8 +1,7 @@
-"""What stands before the demo's nodes: one address for the pages, with the playground, and one for the site.
+"""The demo's reverse proxy: one port for the web UI and playground, one for the site.
 
-Both hand each request to a node that lives, and to another one when that does not answer. Visitors of the site are
-spread over the nodes; the pages stay with one, since two nodes never know the same at the same moment. Their requests
-get the token of this machine's administrator: whoever can open the address on loopback has started the demo.
+Both fail over to another node. Site requests are balanced round-robin; the web UI sticks to one node, for a consistent
+view. Web UI requests get the admin token, so anyone who can reach that port controls the demo cluster.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ from aiohttp import web
 from manor.cli.clusters import VERWALTER_PORT
 from manor.demo.example_site import GuestBook
 from manor.demo.load_generator import BALANCER_PORT
-from manor.demo.playground import BOOK, NotPossible, Playground
+from manor.demo.playground import DOCUMENTATION, NotPossible, Playground
 from manor.kernel import namespaces
 
 CONNECT_WITHIN_S: Final = 1.5
 ANSWER_WITHIN_S: Final = 60.0
 BODY_BYTES_MAX: Final = 16 << 20
-LEFT_OUT: Final = frozenset(  # headers that are about one connection, or that the library writes anew
+LEFT_OUT: Final = frozenset(  # hop-by-hop headers, and those that aiohttp sets
     {"connection", "keep-alive", "transfer-encoding", "content-length", "content-encoding", "te", "trailer", "upgrade"}
 )
 
 
-class Front:
-    """Both servers, in a thread with an event loop of its own."""
+class DemoProxy:
+    """Runs both servers in a background thread."""
 
     def __init__(self, book: GuestBook, playground: Playground, host: str, pages_port: int, site_port: int) -> None:
         self._book = book
@@ -43,14 +42,14 @@ class Front:
         self._host = host
         self._ports = {pages_port: self._pages, site_port: self._site}
         self._turn = itertools.count()
-        self._answers = ""  # the node that answers the pages
+        self._ui_node = ""  # the node that serves the web UI
         self._sessions: dict[tuple[int, int], aiohttp.ClientSession] = {}  # by pid of the node, and port
         self._started = threading.Event()
         self._failure: OSError | None = None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="front", daemon=True)
 
-    def __enter__(self) -> Front:
+    def __enter__(self) -> DemoProxy:
         self._thread.start()
         self._started.wait()
         if self._failure is not None:
@@ -90,20 +89,20 @@ class Front:
     # --- the two services ---------------------------------------------------------------------------------------
 
     async def _site(self, request: web.BaseRequest) -> web.StreamResponse:
-        return await self._hand_on(request, BALANCER_PORT, {"X-Forwarded-For": request.remote or ""})
+        return await self._forward(request, BALANCER_PORT, {"X-Forwarded-For": request.remote or ""})
 
     async def _pages(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.path.startswith("/playground/"):
             return await self._play(request)
         if request.path.startswith("/book/"):
-            return read_book(request.path.removeprefix("/book/"))
+            return serve_documentation(request.path.removeprefix("/book/"))
         origin = request.headers.get("Origin")
         if origin is not None and origin != f"http://{request.host}":
             return web.json_response(
-                {"error": "a page of another host may not do this", "code": "forbidden"}, status=403
+                {"error": "cross-origin requests are not allowed", "code": "forbidden"}, status=403
             )
         token = self._book.token
-        return await self._hand_on(request, VERWALTER_PORT, {"Authorization": f"Bearer {token}"} if token else {})
+        return await self._forward(request, VERWALTER_PORT, {"Authorization": f"Bearer {token}"} if token else {})
 
     async def _play(self, request: web.BaseRequest) -> web.StreamResponse:
         loop = asyncio.get_running_loop()
@@ -115,9 +114,9 @@ class Front:
             return _answer({"events": self._playground.events_after(int(after) if after.isdecimal() else 0)})
         if request.method == "POST" and name.startswith("actions/"):
             if request.headers.get("Origin") not in (None, f"http://{request.host}"):
-                return _answer({"error": "a page of another host may not do this"}, 403)
+                return _answer({"error": "cross-origin requests are not allowed"}, 403)
             if request.content_type != "application/json":
-                return _answer({"error": "`Content-Type: application/json` would be right"}, 415)
+                return _answer({"error": "expected `Content-Type: application/json`"}, 415)
             try:
                 return _answer({"event": self._playground.press(name.removeprefix("actions/"))}, 202)
             except KeyError:
@@ -126,13 +125,13 @@ class Front:
                 return _answer({"error": str(refusal)}, 409)
         return _answer({"error": "no such path"}, 404)
 
-    # --- to a node that lives -----------------------------------------------------------------------------------
+    # --- forwarding ---------------------------------------------------------------------------------------------
 
-    async def _hand_on(self, request: web.BaseRequest, port: int, more: Mapping[str, str]) -> web.StreamResponse:
-        body = await request.content.read(BODY_BYTES_MAX) if request.body_exists else None
+    async def _forward(self, request: web.BaseRequest, port: int, more: Mapping[str, str]) -> web.StreamResponse:
+        body = await request.clone(client_max_size=BODY_BYTES_MAX).read() if request.body_exists else None
         headers = {name: value for name, value in request.headers.items() if name.lower() not in LEFT_OUT}
-        is_question = request.method in ("GET", "HEAD")
-        refusal, last = None, "no node lives"
+        is_safe = request.method in ("GET", "HEAD")
+        refusal, last = None, "all nodes are down"
         for node in self._in_order(port):
             try:
                 async with self._session(node, port).request(
@@ -150,22 +149,22 @@ class Front:
                             response.headers[name] = value
                         else:
                             response.headers.add(name, value)
-                    if answer.status == 503 and is_question:
-                        refusal = response  # it has just started, say; another may know
+                    if answer.status == 503 and is_safe:
+                        refusal = response  # perhaps still starting: try the next node
                         continue
                     if port != BALANCER_PORT:
-                        self._answers = node
+                        self._ui_node = node
                     return response
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 last = f"{node}: {error or type(error).__name__}"
-                if not is_question and not isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError):
-                    break  # it may have been done already
+                if not is_safe and not isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError):
+                    break  # the request may have taken effect
         return refusal or _answer({"error": f"no node answers ({last})", "code": "unavailable"}, 502)
 
     def _in_order(self, port: int) -> list[str]:
         nodes = self._playground.reachable()
         if port != BALANCER_PORT:
-            return sorted(nodes, key=lambda name: name != self._answers)
+            return sorted(nodes, key=lambda name: name != self._ui_node)
         first = next(self._turn) % max(1, len(nodes))
         return nodes[first:] + nodes[:first]
 
@@ -173,10 +172,10 @@ class Front:
         return f"http://{self._book.cluster.address(node)}:{BALANCER_PORT}{request.raw_path}"
 
     def _session(self, node: str, port: int) -> aiohttp.ClientSession:
-        """One a node and port; verwalter is asked at its own loopback, where tokens need no certificates."""
+        """Return the session for a node and port. verwalter is reached on its loopback, where tokens need no TLS."""
         running = self._book.cluster.record.running.get(node)
         if running is None:
-            raise ConnectionRefusedError(errno.ECONNREFUSED, "it has just lost its power")
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "the node is off")
         pid = running.pid
         session = self._sessions.get((pid, port))
         if session is None:
@@ -191,17 +190,17 @@ class Front:
         return session
 
 
-def read_book(name: str) -> web.Response:
-    """A page, or what belongs to one."""
-    path = (BOOK / name).resolve()
+def serve_documentation(name: str) -> web.Response:
+    """Serve a file of the built documentation."""
+    path = (DOCUMENTATION / name).resolve()
     path = path / "index.html" if path.is_dir() else path
-    if not path.is_relative_to(BOOK) or not path.is_file():
-        return _answer({"error": "the book has no such page"}, 404)
+    if not path.is_relative_to(DOCUMENTATION) or not path.is_file():
+        return _answer({"error": "no such documentation page"}, 404)
     return web.Response(body=path.read_bytes(), content_type=mimetypes.guess_type(path)[0] or "text/plain")
 
 
 def _sockets_in(pid: int) -> Callable[[Any], Any]:
-    """Sockets belong to the network in which they are made, whoever uses them."""
+    """Return a factory for sockets in a process's network namespace."""
 
     def make(address: Any) -> socket.socket:
         family, kind, protocol = address[:3]

@@ -1,4 +1,4 @@
-"""The demo's live picture: one line a node, redrawn until somebody stops it."""
+"""The demo's terminal dashboard: one row per node, refreshed until interrupted."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def show_until_stopped(book: GuestBook) -> None:
 
 
 def picture(book: GuestBook) -> Table:
-    table = Table(title="manor demo (Ctrl-C takes everything down)", title_justify="left")
+    table = Table(title="manor demo (Ctrl-C stops and removes the cluster)", title_justify="left")
     for heading in ("node", "site", "verwalter", "peers", "running"):
         table.add_column(heading)
     for name in book.cluster.names:

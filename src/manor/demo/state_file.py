@@ -1,4 +1,4 @@
-"""What a cluster on this machine consists of, in a file, so that another process can enter it or take it away."""
+"""cluster.json: the resources of a demo cluster, recorded so that another process can use or remove them."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ FILE = "cluster.json"
 
 
 class NoCluster(ManorError):
-    """/var/lib/manor-demo: no cluster is here; `manor demo` makes one"""
+    """The directory has no valid cluster.json."""
 
 
 class ClusterRecord(msgspec.Struct, kw_only=True):
-    """Rewritten before anything it names is made, so that nothing can be left without a trace."""
+    """Written before the resources it names are created, so that none can leak."""
 
     bridge: str
     host_address: str  # with its prefix length

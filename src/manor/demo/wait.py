@@ -1,4 +1,4 @@
-"""Wait on a condition with a deadline; never a sleep for luck."""
+"""Poll for a condition with a deadline."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ POLL_S = 0.1
 T = TypeVar("T")
 
 
-class TookTooLong(ManorError):
-    """a new leader: not within 30 s; the last try said: no leader"""
+class WaitTimeout(ManorError):
+    """The deadline passed."""
 
 
 def wait_until(what: str, condition: Callable[[], T | bool | None], *, within_s: float) -> tuple[T, float]:
-    """Poll until the condition gives something true; errors it expects (ManorError, OSError) count as not yet.
+    """Poll until the condition returns neither None nor False. Expected errors count as not yet true.
 
     Returns:
-        what the condition gave, and the seconds it took.
+        the condition's result, and the seconds it took.
     """
     began = time.monotonic()
     last = "nothing"
@@ -33,5 +33,5 @@ def wait_until(what: str, condition: Callable[[], T | bool | None], *, within_s:
         if result is not None and result is not False:
             return result, took_s  # type: ignore[return-value]
         if took_s > within_s:
-            raise TookTooLong(f"{what}: not within {within_s:.0f} s; the last try said: {last}")
+            raise WaitTimeout(f"{what}: not within {within_s:.0f} s; last error: {last}")
         time.sleep(POLL_S)

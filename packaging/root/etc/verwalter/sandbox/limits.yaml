@@ -1,3 +1,3 @@
-# What templates may do on this machine. It belongs to root, so that who delivers templates cannot widen it.
+# What templates may do on this machine. It belongs to root, so that a deployment cannot widen it.
 allow-commands: [lithos_switch]
 allow-paths: []
