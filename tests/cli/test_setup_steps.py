@@ -11,6 +11,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import yaml
+from pyrage import x25519
 
 from manor.cli import clusters, membership, on_node, packages, preflight, setup
 from manor.cli.clusters import Cluster, ClusterFile, Host
@@ -296,3 +298,48 @@ def test_a_dry_run_removes_no_node(tmp_path, monkeypatch, capsys):
     assert setup.main(["--remove", "a", "--dry-run"]) == 0
     assert capsys.readouterr().out == "a: would be drained and removed\n"
     assert Cluster.open("default").file == cluster.file
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("", {}),
+        ("--- # empty", {}),
+        ("\ufeff# mine\r\nnode-dead: 20s", {"node-dead": "20s"}),
+        ("---\n  lithos:\n    a: b\n...\n", {"lithos": {"a": "b"}}),
+        ("{}", {}),
+        ('{"candidate": false}', {"candidate": False}),
+        ("roles-from-releases: false\n", {"roles-from-releases": False}),
+    ],
+)
+def test_the_default_sandbox_is_added_to_the_administrators_settings_once(etc, text, expected):
+    key = x25519.Identity.generate()
+    files = {"verwalter/verwalter.yaml": (text.encode(), False), "lithos/master.yaml": (b"", False)}
+    for _ in range(2):
+        result = on_node.Result()
+        on_node.replace_etc(wanted(etc=files, delete=True, default_sandbox_key=str(key)), result)
+    assert result.changed == []
+    assert yaml.safe_load((etc / "verwalter/verwalter.yaml").read_bytes()) == {"roles-from-releases": True} | expected
+    assert (etc / "lithos/default-sandbox.pub").read_text() == f"{key.to_public()}\n"
+    (etc / "lithos/default-sandbox.yaml").write_text("memory-limit: 1Gi\n")
+    on_node.replace_etc(wanted(default_sandbox_key=str(key)), result)
+    assert result.changed == []
+
+
+@pytest.mark.parametrize(
+    ("saved", "machine", "flags", "expected"),
+    [
+        (False, {}, [], True),
+        (False, {}, ["--no-default-sandbox"], False),
+        (False, {"package": "0.9"}, [], False),
+        (False, {"key": "12345678"}, [], False),
+        (True, {}, [], False),
+        (True, {"package": "0.9"}, ["--default-sandbox"], True),
+    ],
+)
+def test_only_a_new_cluster_gets_the_default_sandbox_unasked(monkeypatch, tmp_path, saved, machine, flags, expected):
+    monkeypatch.setattr(setup, "connect_all", lambda _: [])
+    monkeypatch.setattr(setup, "gather_facts", lambda *_: facts("a", **machine))
+    cluster = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address=""),) * saved))
+    setup.setup(cluster, setup._parser().parse_args(["a", "--dry-run", "--allow-downgrade", *flags]), LinesDisplay())
+    assert cluster.file.default_sandbox is expected

@@ -60,6 +60,7 @@ class ClusterFile(msgspec.Struct, kw_only=True):
     hosts: tuple[Host, ...] = ()
     ssh: str = "ssh"
     etc: str | None = None  # the directory of `--etc`, absolute
+    default_sandbox: bool = False  # whether setup writes it to the nodes
 
 
 @dataclass(frozen=True, slots=True)

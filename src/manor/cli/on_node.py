@@ -19,8 +19,10 @@ from typing import Final
 
 import msgspec
 
+from manor.cli.default_sandbox import default_sandbox_files
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.sources import SHARE, walk
 
 ETC: Final = Path("/etc")
@@ -40,6 +42,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     keys: dict[str, str]
     delete: bool
     check_only: bool  # validate the files and change nothing
+    default_sandbox_key: str | None = None  # set to enable the default sandbox
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -48,12 +51,14 @@ class Result(msgspec.Struct, kw_only=True):
     problems: list[str] = []
     left_alone: list[str] = []
     changed: list[str] = []
+    knows_default_sandbox: bool = True  # absent from the first release's result
 
 
 def main() -> int:
     wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
     told = Result()
     try:
+        wanted = with_default_sandbox_key(wanted)
         if wanted.check_only:
             told.problems = check(wanted)
         else:
@@ -66,12 +71,19 @@ def main() -> int:
     return 0
 
 
+def with_default_sandbox_key(wanted: Request) -> Request:
+    """Add that key to those to install. Keys are never replaced, so an existing one determines the public key."""
+    if wanted.default_sandbox_key is None:
+        return wanted
+    key = Path(DEFAULT_SANDBOX_KEY).read_text() if Path(DEFAULT_SANDBOX_KEY).exists() else wanted.default_sandbox_key
+    return msgspec.structs.replace(wanted, keys=wanted.keys | {DEFAULT_SANDBOX_KEY: key}, default_sandbox_key=key)
+
+
 def apply(wanted: Request, told: Result) -> None:
     if not (ETC / "manor/cluster.key").exists():  # `manor setup --remove` disables the units
         subprocess.run(["systemctl", "enable", "--quiet", *DAEMONS], stdout=subprocess.DEVNULL)
     configure(wanted, told)
-    if wanted.etc is not None:
-        replace_etc(wanted, told)
+    replace_etc(wanted, told)
     try:
         reload_daemons(told.changed)
     except subprocess.CalledProcessError as error:
@@ -83,7 +95,7 @@ def apply(wanted: Request, told: Result) -> None:
 
 def check(wanted: Request) -> list[str]:
     """Make the changes in a copy of /etc, and return the problems that lithos and verwalter find there."""
-    if wanted.etc is None:
+    if wanted.etc is None and wanted.default_sandbox_key is None:
         return []
     problems: list[str] = []
     with tempfile.TemporaryDirectory(prefix="manor-etc-") as name:
@@ -132,16 +144,22 @@ def configure(wanted: Request, told: Result) -> None:
 
 def replace_etc(wanted: Request, told: Result, root: Path | None = None) -> None:
     """Write the user's files below `root` (default: /etc) and, with `delete`, remove others of the same tools."""
-    assert wanted.etc is not None
-    root = root or ETC
-    for path, (content, executable) in wanted.etc.items():
+    root, files = root or ETC, dict(wanted.etc or {})
+    pruned = {path.partition("/")[0] for path in files if wanted.delete}
+
+    def read(path: str) -> bytes | None:
+        if path in files:
+            return files[path][0]
+        return (root / path).read_bytes() if path.partition("/")[0] not in pruned and (root / path).exists() else None
+
+    if wanted.default_sandbox_key is not None:
+        files |= {path: (text, False) for path, text in default_sandbox_files(wanted.default_sandbox_key, read).items()}
+    for path, (content, executable) in files.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         replace(root / path, content, told, mode=0o755 if executable else 0o644)
-    if not wanted.delete:
-        return
-    keep = {*wanted.etc, *packaged_paths(), *(os.path.relpath(key, ETC) for key in wanted.keys)}
+    keep = {*files, *packaged_paths(), *(os.path.relpath(key, ETC) for key in wanted.keys)}
     keep |= {str(parent) for path in keep for parent in Path(path).parents}  # they may be symbolic links
-    for tool in {path.partition("/")[0] for path in wanted.etc}:
+    for tool in pruned:
         for file in sorted((root / tool).rglob("*"), reverse=True):
             relative = file.relative_to(root)
             if str(relative) in keep or any(map(relative.is_relative_to, NEVER_DELETED)):

@@ -24,6 +24,7 @@ from manor.cli.preflight import Facts, SetupFailed, gather_facts, problems_of
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display, open_display
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.targets import MACHINES, Target
 
 ON_NODE: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_node"
@@ -66,6 +67,10 @@ def _parser() -> argparse.ArgumentParser:
         "--package", metavar="FILE", type=Path, action="append", default=[],
         help="install this package; repeat for each kind of machine (default: build them from this manor)",
     )  # fmt: skip
+    add(
+        "--default-sandbox", action=argparse.BooleanOptionalAction,
+        help="let deployers add projects, which run in a default sandbox (remembered; default: on for new clusters)",
+    )  # fmt: skip
     add("--allow-downgrade", action="store_true", help="install even on nodes that have a newer version")
     add("--cluster", metavar="NAME", default=DEFAULT, help="cluster to create or update (default: %(default)s)")
     add("--remove", metavar="HOST", action="append", default=[], help="drain a node and remove it from the cluster")
@@ -87,6 +92,10 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
     packages = choose_packages(facts, options)
     old = [one for one in facts if one.package and one.package != packages[one.login].version]
     new = [one for one in facts if not one.package]
+    if options.default_sandbox is not None:
+        cluster.file.default_sandbox = options.default_sandbox
+    elif not known:  # it widens what a deployer token can do, so existing nodes never get it unasked
+        cluster.file.default_sandbox = not old and not any(one.key for one in facts)
     if len(new) == len(facts) and cluster.file.etc is not None:  # no node can validate the files yet
         validate_locally(Path(cluster.file.etc) / "verwalter")
     if options.dry_run:
@@ -109,7 +118,7 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
     documents = {host.login: request_for(cluster, host, delete=options.delete) for host in hosts}
     validate_on_node(cluster, hosts[0], documents[hosts[0].login], display)
     configured = in_parallel(lambda host: configure(cluster, host, documents[host.login], display), hosts)
-    has_scheduler = any(path.startswith("verwalter/scheduler/") for path in etc)
+    has_scheduler = cluster.file.default_sandbox or any(path.startswith("verwalter/scheduler/") for path in etc)
     wait_until_joined(cluster, hosts, display, leader=has_scheduler)
 
     changed = bool(old or new or any(configured))
@@ -179,6 +188,7 @@ def request_for(cluster: Cluster, host: Host, *, delete: bool) -> dict[str, Any]
         "options": host.options,
         "etc": etc,
         "keys": sandbox_keys(cluster, etc or {}),
+        "default_sandbox_key": _default_sandbox_key(cluster) if cluster.file.default_sandbox else None,
         "delete": delete,
         "check_only": False,
     }
@@ -213,9 +223,15 @@ def sandbox_keys(cluster: Cluster, etc: Mapping[str, tuple[bytes, bool]]) -> dic
             if not isinstance(options, dict):
                 continue
             place = options.get("secrets-private-key") or options.get("secrets_private_key")
-            if isinstance(place, str):
+            if place == DEFAULT_SANDBOX_KEY:  # in a copy of the default sandbox
+                keys[place] = _default_sandbox_key(cluster)
+            elif isinstance(place, str):
                 keys[place] = cluster.secret(f"keys/{Path(path).stem}.key", _make_identity)
     return keys
+
+
+def _default_sandbox_key(cluster: Cluster) -> str:
+    return cluster.secret("keys/default-sandbox.key", _make_identity)
 
 
 def _make_identity() -> str:
@@ -235,9 +251,13 @@ def validate_locally(directory: Path) -> None:
 
 def validate_on_node(cluster: Cluster, host: Host, document: dict[str, Any], display: Display) -> None:
     """Validate the new files with lithos and verwalter on one node, before any is replaced."""
-    if document["etc"] is not None:
+    if document["etc"] is not None or cluster.file.default_sandbox:
         display.node(host.login, "checking the files for /etc")
-        run_on_node(cluster, host, document | {"check_only": True})
+        result = run_on_node(cluster, host, document | {"check_only": True})
+        if cluster.file.default_sandbox and not result.get("knows_default_sandbox"):
+            display.say("this package is too old for the default sandbox; after an upgrade, pass --default-sandbox")
+            cluster.file.default_sandbox = False
+            cluster.save()
 
 
 def configure(cluster: Cluster, host: Host, document: dict[str, Any], display: Display) -> bool:

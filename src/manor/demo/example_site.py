@@ -77,12 +77,16 @@ class GuestBook:
             program += 'raise RuntimeError("this release is broken on purpose")\n'
         (self.project / "mysite/version.py").write_text(program)
 
-    def setup(self, *hosts: str) -> None:
+    def restore_keys(self) -> None:
+        """Give a new cluster the cached sandbox keys."""
         keys = home() / "clusters" / NAME / "keys"
         if not keys.exists():
             keys.mkdir(mode=0o700, parents=True)
             for path in self.kept.glob("*.key"):
                 shutil.copy2(path, keys)
+
+    def setup(self, *hosts: str) -> None:
+        self.restore_keys()
         self.manor("setup", *hosts, "--cluster", NAME, "--etc", str(self.project / "nodes"))
 
     def write_secrets(self) -> None:
