@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-slow simulate lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-slow test-machines test-machines-quick simulate lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -20,6 +20,15 @@ test:
 test-slow:
 	@scripts/setup demo test slow
 	.venv/bin/python -m pytest -n 2 --dist worksteal -m slow $(ARGS)
+
+# The package on QEMU virtual machines. CI runs the quick subset.
+DEBIAN ?= 12 13
+test-machines:
+	@scripts/setup machines
+	MANOR_MACHINES="$(DEBIAN)" .venv/bin/python -m pytest -v --timeout 3600 tests/machines $(ARGS)
+
+test-machines-quick:
+	@$(MAKE) --no-print-directory test-machines DEBIAN=12 ARGS="-k test_quick"
 
 simulate: venv
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)

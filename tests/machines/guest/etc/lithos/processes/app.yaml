@@ -1,0 +1,1 @@
+idle: { image: app.1, config: /config/idle.yaml }

@@ -1,0 +1,2 @@
+allow-users: [1000]
+allow-groups: [0, 1000]
