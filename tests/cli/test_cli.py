@@ -321,8 +321,8 @@ def test_status_says_first_what_is_wrong() -> None:
     }  # fmt: skip
     assert list(status.describe(found)) == [
         "! b is dead",
-        "! site: 2 of web have no place; `verwalter-ctl explain site` says why",
-        "! site: v3 was turned back: 4 failures",
+        "! site: 2 of web cannot be placed",
+        "! site: v3 was rolled back: 4 failures",
         "",
         "NODE  STATE        LOAD  MEMORY  INSTANCES",
         "a     alive leads  0.5   25%     3",
@@ -348,11 +348,11 @@ def test_whoever_watches_or_follows_goes_on_with_another_node(
         asked.append(agent.url)
         if agent.url == "a" and "nodes" not in path:
             raise NoConnection("it is off")
-        if asked.count("b") > 3:
+        if asked.count("b") > 4:
             raise KeyboardInterrupt
         if "output" in path:
             return msgspec.convert({"lines": [{"at": 1, "instance": "site/web.0", "text": "hello"}], "next": ""}, into)
-        return {"c": {}}
+        return msgspec.convert({"at": 0, "problems": []} if "problems" in path else {"c": {}}, into)
 
     monkeypatch.setattr(Client, "get", get)
     monkeypatch.setattr(Client, "ask", lambda *_: (_ for _ in ()).throw(NoConnection("no cantal")))

@@ -94,6 +94,9 @@ def test_every_command_prints_what_the_text_shows(cluster: Cluster, tmp_path: Pa
         )  # fmt: skip
         print(f"$ {typed}\n{done.stdout}", flush=True)
         wanted = 127 if typed == "vagga" else 0  # it was told no command
+        problems = [line for line in done.stdout.splitlines() if line.startswith("! ")]
+        if problems and all(line.startswith(("! CPU", "! memory", "! disk space", "! inodes")) for line in problems):
+            wanted = 1  # the nodes share this machine, which may be busy or full
         if done.returncode != wanted:
             raise NotAsWritten(f"{typed}: exit status {done.returncode}: {done.stdout[-3000:]}")
         if missing := [line for line in shown if not is_shown(line, done.stdout)]:

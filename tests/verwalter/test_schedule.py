@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
-from manor.verwalter.api.queries import DOWNLOADS_MAX, Looking
+from manor.verwalter.api.queries import DOWNLOADS_MAX, QueryHandlers
 from manor.verwalter.election.scenario import Scenario
 from manor.verwalter.election.simulation import World
 from manor.verwalter.schedule import (
@@ -145,7 +145,7 @@ def test_who_finds_no_place_is_told_who_else_has_the_schedule() -> None:
     (leader,) = world.leaders()
     assert leader.node.transport.owned is not None
     parts: Any = None
-    looking, let_go = Looking(leader.node, parts, parts, parts), threading.Event()
+    looking, let_go = QueryHandlers(leader.node, parts, parts, parts), threading.Event()
     looking.schedule = lambda request: Response(data=let_go.wait(30))  # type: ignore[method-assign]
     asked = Request(
         method="GET", path="/v1/schedule", format=Format.JSON, parameters={}, headers={}, body=b"", remote="",

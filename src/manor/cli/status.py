@@ -1,4 +1,4 @@
-"""`manor status`: the cluster on one screen; what is wrong comes first."""
+"""`manor status`: print the cluster's problems, nodes and roles. Exits with 1 if there is a problem."""
 
 from __future__ import annotations
 
@@ -8,32 +8,40 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
-from urllib.parse import quote
+
+import msgspec
 
 from manor.cli.clusters import Cluster
 from manor.cli.project import choose_cluster
 from manor.config.errors import ManorError, visible
-from manor.http.client import Client, ClientError, NoConnection
+from manor.http.client import Client, NoConnection, Refused
+from manor.verwalter.ctl.tables import plain
+from manor.verwalter.health import usage
+from manor.verwalter.health.client import fetch_problems, fetch_usage, format_remedy
+from manor.verwalter.health.problems import find_problems
+from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.models import NodeInfo, Problem, RoleInfo, Status
 
 REFRESH_S: Final = 2.0
-QUERIES: Final = {  # what is asked of cantal, one value a node
-    "load": "node_load1",
-    "memory": "1 - node_memory_MemAvailable_bytes / node_memory_MemTotal_bytes",
-}
+QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="manor status", description="The cluster on one screen.")
-    parser.add_argument("--watch", action="store_true", help="again every 2 s, until Ctrl-C")
-    parser.add_argument("--json", action="store_true", help="one JSON document")
-    parser.add_argument("--cluster", metavar="NAME", help="(default: that of manor.yaml, else `default`)")
+    parser = argparse.ArgumentParser(
+        prog="manor status",
+        description="Show the cluster's problems, nodes and roles.",
+        epilog="Exit status: 0 healthy, 1 at least one problem, 2 usage, 3 no node reachable, 5 not authorised.",
+    )
+    parser.add_argument("--watch", action="store_true", help="refresh every 2 s until Ctrl-C")
+    parser.add_argument("--json", action="store_true", help="print one JSON document instead of tables")
+    parser.add_argument("--cluster", metavar="NAME", help="cluster to show (default: from manor.yaml, else `default`)")
     options = parser.parse_args(argv)
     try:
         cluster = choose_cluster(options.cluster)
         agent = cluster.any_agent()
         while True:
             try:
-                found = look(cluster, agent)
+                found = fetch_overview(cluster, agent)
             except NoConnection:
                 if not options.watch:
                     raise
@@ -42,10 +50,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             if options.json:
                 print(json.dumps(found), flush=True)
             else:
-                text = "\n".join(map(visible, describe(found)))  # reasons may be what a program said
+                text = "\n".join(map(visible, describe(found, options.cluster)))  # messages may quote a program
                 print(f"\x1b[H\x1b[J{text}" if options.watch and sys.stdout.isatty() else text, flush=True)
             if not options.watch:
-                return 1 if found["wrong"] else 0
+                return 1 if found["problems"] else 0
             time.sleep(REFRESH_S)
     except ManorError as error:
         print(f"manor status: {error}", file=sys.stderr)
@@ -54,79 +62,76 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
 
 
-def look(cluster: Cluster, agent: Client) -> dict[str, Any]:
-    """Everything that is shown, as plain data."""
-    status, nodes, roles = (agent.get(f"/v1/{path}") for path in ("status", "nodes", "roles"))
+def fetch_overview(cluster: Cluster, agent: Client) -> dict[str, Any]:
+    """Return the document that `--json` prints. Nodes and roles are passed on as the node sent them."""
+    status: Status = agent.get("/v1/status", Status)
+    try:
+        roles = agent.get("/v1/roles")
+    except Refused as error:
+        if error.status != 404:  # no schedule yet, which is among the problems
+            raise
+        roles = {}
+    problems = fetch_problems(agent).problems
     return {
         "cluster": cluster.name,
-        "leader": (status.get("leader") or {}).get("hostname"),
-        "nodes": nodes,
+        "leader": None if status.leader is None else status.leader.hostname,
+        "nodes": agent.get("/v1/nodes"),
         "roles": roles,
-        "measured": measured(agent),
-        "wrong": list(wrong(status, nodes, roles)),
+        "measured": fetch_load(agent),
+        "wrong": [one.message for one in problems],
+        "problems": msgspec.to_builtins(problems),
     }
 
 
-def measured(agent: Client) -> dict[str, dict[str, float]]:
-    """Query -> node -> value, as far as cantal answers."""
-    found: dict[str, dict[str, float]] = {}
-    for name, query in QUERIES.items():
-        try:
-            answer = agent.ask("GET", f"/cantal/api/v1/query?query={quote(query, safe='')}")
-            result = agent.decoded("GET", "/cantal/api/v1/query", answer)["data"]["result"]
-        except (ClientError, KeyError, TypeError):
-            continue
-        found[name] = {one["metric"].get("instance", ""): float(one["value"][1]) for one in result}
-    return found
+def fetch_load(agent: Client) -> dict[str, dict[str, float]]:
+    """Return query -> node -> value, for those of QUERIES that cantal responds to."""
+    readings = fetch_usage(agent, QUERIES).readings
+    return {name: {one.node: one.value for one in found} for name, found in readings.items()}
 
 
 def wrong(status: Mapping[str, Any], nodes: Mapping[str, Any], roles: Mapping[str, Any]) -> Iterator[str]:
-    if status.get("leader") is None:
-        yield "no node leads: nothing is decided"
-    for name, node in sorted(nodes.items()):
-        state = node.get("state", "alive")
-        if state != "alive":
-            yield f"{name} is {state}"
-    for name, role in sorted(roles.items()):
-        for daemon, count in (role.get("unplaced") or {}).items():
-            yield f"{name}: {count} of {daemon} have no place; `verwalter-ctl explain {name}` says why"
-        for version, text in (role.get("bad_versions") or {}).items():
-            yield f"{name}: version {version} cannot be used: {text}"
-        newest = next(iter(role.get("versions") or []), None)
-        if newest in (role.get("failed_versions") or {}):
-            yield f"{name}: {newest} was turned back: {role['failed_versions'][newest]['reason']}"
-        for node, text in (role.get("failed") or {}).items():
-            yield f"{name} on {node}: {text}"
-    for domain, text in sorted((status.get("errors") or {}).items()):
-        yield f"{domain}: {text}"
+    """Yield the problems that these three responses show. Kept for existing callers: `fetch_problems` finds more."""
+    snapshot = Snapshot(
+        now=int(time.time() * 1000),
+        status=msgspec.convert(status, Status),
+        nodes=msgspec.convert(nodes, dict[str, NodeInfo]),
+        roles=msgspec.convert(roles, dict[str, RoleInfo]),
+        from_leader=True,
+        schedule={},
+    )
+    return (one.message for one in find_problems(snapshot) if one.kind != "data_missing")
 
 
-def describe(found: Mapping[str, Any]) -> Iterator[str]:
-    for line in found["wrong"]:
-        yield f"! {line}"
+def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Iterator[str]:
+    """Format the result of `fetch_overview`. Suggested commands repeat the user's `--cluster`."""
+    problems = {one.message: one for one in msgspec.convert(found.get("problems", []), list[Problem])}
+    for message in found["wrong"]:
+        yield f"! {message}"
+        if message in problems:
+            yield f"    {format_remedy(problems[message], cluster_option)}"
     if found["wrong"]:
         yield ""
-    rows = [("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES")]
-    for name, node in sorted(found["nodes"].items()):
+    nodes = msgspec.convert(found["nodes"], dict[str, NodeInfo])
+    # A follower that responds in the leader's place has no reports, and hears nothing from other followers.
+    from_follower = any(node.is_self and name != found["leader"] for name, node in nodes.items())
+    rows: list[Sequence[str]] = []
+    for name, node in sorted(nodes.items()):
         load, memory = (found["measured"].get(what, {}).get(name) for what in ("load", "memory"))
-        mode = (node.get("mode") or {}).get("mode", "active")
-        state = node.get("state", "alive") if mode == "active" else mode
-        mark = " leads" if name == found["leader"] else ""
+        state = node.mode.mode if node.state == "alive" and node.mode.mode != "active" else node.state
+        if from_follower and node.state in ("unmanaged", "suspect"):
+            state = "unknown"
+        is_counted = node.state != "dead" and (node.report is not None or node.instances)
         rows.append((
-            name, f"{state}{mark}", "-" if load is None else f"{load:.1f}",
-            "-" if memory is None else f"{memory:.0%}", str(node.get("instances", "-")),
+            name, f"{state} leads" if name == found["leader"] else state, "-" if load is None else f"{load:.1f}",
+            "-" if memory is None else f"{memory:.0%}", str(node.instances) if is_counted else "-",
         ))  # fmt: skip
-    yield from _aligned(rows)
+    yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
     yield ""
-    lines = [("ROLE", "VERSION", "READY", "UPDATE")]
-    for name, role in sorted(found["roles"].items()):
-        update = role.get("update")
-        text = f"{update.get('step') or ''} to {update.get('to')}".strip() if update else ""
-        lines.append((name, str(role.get("version") or "-"), f"{role.get('ready', 0)}/{role.get('wanted', 0)}", text))
-    yield from _aligned(lines)
-
-
-def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    for row in rows:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+    rows = []
+    for name, role in sorted(msgspec.convert(found["roles"], dict[str, RoleInfo]).items()):
+        update, text = role.update, ""
+        if update is not None:
+            is_forward = update.direction == "forward"
+            text = f"{update.step or ''} to {update.to}" if is_forward else f"rolling back to {update.from_}"
+        rows.append((name, role.version or "-", f"{'?' if from_follower else role.ready}/{role.wanted}", text))
+    yield from plain(("ROLE", "VERSION", "READY", "UPDATE"), rows).splitlines()

@@ -17,12 +17,15 @@ from manor.demo import load_generator
 from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
+from manor.verwalter.health.client import fetch_problems
+from manor.verwalter.models import Kind
 
 LOAD_RATE = 20.0  # requests a second, all balancers together
 LOAD_SECONDS_MAX = 600.0
 WORKERS_SCALED = 6
 WORKERS_AT_REST = 4  # the minimum in roles.yaml
 WITHIN_S = 180.0
+HOST_PROBLEMS = (Kind.CPU_HIGH, Kind.MEMORY_LOW, Kind.DISK_FULL)  # of the machine that all nodes share
 HALF_A_VISIT = """\
 import time
 from django.db import transaction
@@ -65,22 +68,31 @@ class Check:
         self.cluster = book.cluster
         self.report = report
         self.figures = figures
+        self._tolerated: set[str] = set(HOST_PROBLEMS)
 
     def run(self) -> None:
         self.sign_on_one_node_and_read_on_another()
+        self.expect_no_problems()
         self.elect_a_first_leader()
+        self.expect_no_problems()
         self.scale_up()
         self.ship_a_release()
         self.follow_the_logs()
         self.use_a_shell()
+        self.expect_no_problems()
         self.ship_a_broken_release()
+        self.expect_no_problems()
         self.upgrade_the_package()
+        self.expect_no_problems()
         self.kill_the_leaders_verwalter()
+        self.expect_no_problems()
         if len(self.cluster.names) >= 3:  # a survivor must still have a majority
             victim = next(name for name in reversed(self.cluster.names) if name != DATABASE_NODE)
             self.kill_a_node(victim)
             self.bring_it_back(victim)
+            self.expect_no_problems()
             self.cut_the_network()
+            self.expect_no_problems()
         self.scale_on_load()  # the last: from then on the number of workers changes by itself
 
     def sign_on_one_node_and_read_on_another(self) -> None:
@@ -182,6 +194,8 @@ class Check:
             self.book.change("2")
         self.figures.seconds("a broken release: detected and rolled back", took_s)
         self.tell_load("the broken release", tally)
+        self.expect_problem(Kind.UPDATE_ROLLED_BACK, about="site", on=DATABASE_NODE)
+        self._tolerated |= {Kind.UPDATE_ROLLED_BACK, Kind.JOB_FAILED}  # until the next release
         self.expect_release("2")
 
     def fail_to_deploy(self) -> None:
@@ -258,6 +272,7 @@ class Check:
             self.wait(f"after the death of {victim}: {what}", condition)
             limit = 8 if "nginx" in what else None
             self.figures.seconds(f"{victim} killed: {what}", time.monotonic() - began, limit)
+        self.expect_problem(Kind.NODE_DEAD, about=victim, on=survivors[0])
 
     def balances(self, victim: str, *, on: str) -> bool:
         return (
@@ -283,6 +298,7 @@ class Check:
             self.wait("a leader among the others", lambda: self.leader_other_than(victim, others))
             self.wait("the site answers there", lambda: self.book.site_answers(others))
             self.figures.seconds(f"{victim} partitioned: detected, site answers elsewhere", time.monotonic() - began)
+            self.expect_problem(Kind.NODE_SILENT, Kind.NODE_DEAD, about=victim, on=others[0])
         finally:
             self.cluster.heal(victim)
         began = time.monotonic()
@@ -309,10 +325,31 @@ class Check:
         self.wait("one leader for all", lambda: self.book.leader(names))
         self.wait("the site answers everywhere", lambda: self.book.site_answers(names))
 
-    # --- what the steps share -----------------------------------------------------------------------------------
+    # --- shared by the steps - -----------------------------------------------------------------------------------
 
     def wait(self, what: str, condition: Callable[[], Any]) -> Any:
         return wait_until(what, condition, within_s=WITHIN_S)[0]
+
+    def expect_problem(self, *kinds: Kind, about: str, on: str) -> None:
+        """Wait until the node `on` reports one of these kinds about a role or node."""
+
+        def message() -> str | None:
+            problems = fetch_problems(self.book.verwalter(on)).problems
+            return next(
+                (one.message for one in problems if one.kind in kinds and about in (one.role, *one.nodes)), None
+            )
+
+        self.report(f"reported: {self.wait(f'{kinds[0]} of {about} is reported', message)}")
+
+    def expect_no_problems(self) -> None:
+        def is_healthy() -> bool:
+            for name in self.cluster.names:
+                for one in fetch_problems(self.book.verwalter(name)).problems:
+                    if one.kind not in self._tolerated:
+                        raise NotYet(f"{name} reports: {one.message}")
+            return True
+
+        self.wait("no problems", is_healthy)
 
     def load(self, rate: float = LOAD_RATE) -> load_generator.SteadyLoad:
         hosts = [self.cluster.address(name) for name in self.cluster.names]

@@ -22,6 +22,7 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.service import Running, Service, start
 from manor.ports import CANTAL_PORT
+from manor.verwalter.health.usage import QUERIES as HEALTH_QUERIES
 
 PORT: Final = CANTAL_PORT
 ID_PREFIX: Final = "77985419c732412ea38b94db"
@@ -66,9 +67,9 @@ def service(peers: Sequence[FakePeer], state_file: Path | None = None) -> Servic
     def query(request: Request) -> dict[str, Any]:
         form = dict(parse_qsl(request.body.decode(errors="replace"))) | dict(request.query)
         states, text = read_states(state_file), form.get("query", "")
-        if text not in states:
+        if text not in states and text not in HEALTH_QUERIES.values():
             raise HttpProblem(400, f"no answer to `{text}` is in the state file")
-        answer = states[text]
+        answer = states.get(text, [])
         samples = answer if isinstance(answer, list) else [{"labels": {}, "value": answer}]
         now = time.time()
         result = [{"metric": one.get("labels", {}), "value": [now, str(one["value"])]} for one in samples]

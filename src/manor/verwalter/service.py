@@ -24,11 +24,14 @@ from manor.kernel.sd_notify import notify
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
 from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.routes import Parts, routes
 from manor.verwalter.daemon_metrics import OwnMetrics
+from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
+from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
@@ -97,6 +100,7 @@ class Daemon:
             self.service_map.want(envelope)
         self.deployer.want(envelope)
         self.delivered.want(envelope)
+        self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
 
     def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
         self.rounds.begin(parents)
@@ -164,6 +168,9 @@ class Daemon:
         self.counted = OwnMetrics()
         self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
         self.network.on_change.append(self.reporter.woken.set)
+        self.queries = QueryHandlers(self.node, self.rounds, self.deployer, self.storage)
+        self.health = HealthMonitor(self.node, self.rounds.reports, self.queries.status, options.cantal_url)
+        self.decisions = DecisionLog(options.storage_dir / "history", identity.hostname)
         self.service = self._make_service(session)
 
     def _make_service(self, session: aiohttp.ClientSession) -> Service:
@@ -187,7 +194,7 @@ class Daemon:
             session=session,
             cantal_url=self.options.cantal_url,
         )
-        service.add(*routes(parts), *self.delivered.routes(Forwarding(self.node, self.peers)))
+        service.add(*routes(parts, self.health), *self.delivered.routes(Forwarding(self.node, self.peers)))
         service.pages(single_page_application(APPLICATION))
         return service
 
@@ -243,6 +250,7 @@ class Daemon:
         yield "metrics", self.rounds.ask_metrics()
         yield "deployer", self.deployer.run()
         yield "service map", self.service_map.run()
+        yield "health", self.health.run()
         yield "reporter", self.reporter.run()
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()

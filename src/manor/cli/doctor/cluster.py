@@ -10,6 +10,7 @@ from typing import Final
 
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.doctor.problems import check_problems
 from manor.cli.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
@@ -91,4 +92,7 @@ def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Find
         yield Finding(f"{remote.login}: network", Verdict.LACKING, text)
 
 
-CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (check_hosts,)
+CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (
+    check_hosts,
+    check_problems,
+)

@@ -1,4 +1,5 @@
-"""The HTTP API: `routes.py` is the table of all paths, each other file holds the answers of one subject.
+"""verwalter's HTTP API: `routes.py` is the route table, and the other modules hold the handlers.
 
-Any node answers for all: what belongs to the leader or another node is handed on (`forwarding.py`).
+Any node serves any request, forwarding it to the leader or to a named node (`forwarding.py`). Response types are in
+`manor.verwalter.models`.
 """

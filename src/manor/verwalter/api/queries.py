@@ -1,9 +1,10 @@
-"""What a node knows: itself, the cluster, schedules, and why things are decided as they are."""
+"""Read-only handlers: status, nodes, roles, instances, schedules, and explanations of the scheduler's decisions."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -11,165 +12,141 @@ import msgspec
 from manor import VERSION
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
+from manor.verwalter import models
+from manor.verwalter.api.history import parse_count
 from manor.verwalter.election.leader_election import Electing
 from manor.verwalter.election.node import Node
-from manor.verwalter.render.deployer import Deployer, variables_of_node
-from manor.verwalter.schedule import Envelope, encode, patch_between
-from manor.verwalter.scheduler import explain as insight
+from manor.verwalter.render.deployer import Deployer
+from manor.verwalter.schedule import Envelope, encode, patch_between, texts
+from manor.verwalter.scheduler import explain
 from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed
+from manor.verwalter.scheduler.history import Round
 from manor.verwalter.scheduler.input import nodes_document, partition
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
+from manor.verwalter.views import ScheduleData, describe_nodes, describe_roles, list_instances
 
-DOWNLOADS_MAX: Final = 16  # of schedules at a time; others are sent to those who have it
+DOWNLOADS_MAX: Final = 16  # concurrent schedule downloads
 HOLDERS_NAMED: Final = 8
 
 
-class Looking:
+class QueryHandlers:
     def __init__(self, node: Node, rounds: Rounds, deployer: Deployer, storage: Storage) -> None:
         self._node, self._rounds, self._deployer, self._storage = node, rounds, deployer, storage
         self._downloads = 0
 
-    def status(self, _request: Request) -> dict[str, Any]:
+    def status(self, _request: Request | None = None) -> models.Status:
         node, deployer, transport = self._node, self._deployer, self._node.transport
         identity = node.identity
-        return {
-            "version": VERSION,
-            "id": identity.id,
-            "name": identity.name,
-            "hostname": identity.hostname,
-            "cluster": identity.cluster,
-            "leader": self._leader(),
-            "state": type(node.election.state).__name__,
-            "epoch": node.election.epoch,
-            "partition": partition(node),
-            "schedule_id": None if transport.stable is None else transport.stable.hash,
-            "schedule_status": transport.schedule_status,
-            "roles": deployer.number_of_roles,
-            "failed_roles": list(deployer.failed),
-            "orphaned_roles": list(deployer.orphaned),
-            "silent_members": node.membership.silent_long(node.outside.now(), node.outside.wall_ms()),
-            "scheduler": self._scheduler(),
-            "errors": node.errors.document(),
-        }
+        return models.Status(
+            version=VERSION,
+            id=identity.id,
+            name=identity.name,
+            hostname=identity.hostname,
+            cluster=identity.cluster,
+            leader=self._leader(),
+            state=type(node.election.state).__name__,
+            epoch=node.election.epoch,
+            partition=msgspec.convert(partition(node), models.Partition),
+            schedule_id=None if transport.stable is None else transport.stable.hash,
+            schedule_status=transport.schedule_status,
+            roles=deployer.number_of_roles,
+            failed_roles=list(deployer.failed),
+            orphaned_roles=list(deployer.orphaned),
+            silent_members=node.membership.silent_long(node.outside.now(), node.outside.wall_ms()),
+            scheduler=self._scheduler(),
+            errors=node.errors.document(),
+        )
 
-    def _leader(self) -> dict[str, Any] | None:
-        node, id = self._node, self._node.election.leader
+    def hostname_of(self, id: str) -> str:
+        return self._names(id)[1]
+
+    def _names(self, id: str) -> tuple[str, str]:
+        """Return a node's name and host name; of an unknown node, its id."""
+        known = self._node.identity if id == self._node.identity.id else self._node.membership.members.get(id)
+        return (id, id) if known is None else (known.name, known.hostname)
+
+    def _leader(self) -> models.Leader | None:
+        id = self._node.election.leader
         if id is None:
             return None
-        this, member = node.identity, node.membership.members.get(id)
-        name, hostname = (this.name, this.hostname) if id == this.id else (id, id)
-        if member is not None:
-            name, hostname = member.name, member.hostname
-        return {"id": id, "name": name, "hostname": hostname, "address": node.api_address(id)}
+        name, hostname = self._names(id)
+        return models.Leader(id=id, name=name, hostname=hostname, address=self._node.api_address(id))
 
-    def _scheduler(self) -> dict[str, Any]:
+    def _scheduler(self) -> models.SchedulerStatus:
         rounds, runner = self._rounds, self._rounds.runner
         loaded = runner.loaded if runner is not None else None
-        times = rounds.leadership.times if rounds.leadership is not None else None
-        return {
-            "engine": None if loaded is None else loaded.engine,
-            "directory": None if runner is None else runner.sources.directory,
-            "hash": None if runner is None else runner.hash,
-            "last_ms": round(rounds.last_ms, 3),
-            "rounds": rounds.rounds_run,
-            "failures_in_row": 0 if times is None else times.failures_in_row,
-            "warnings": [] if loaded is None else list(loaded.warnings),
-            "shadows": {
-                name: {"ok": one.error is None, "error": one.error, "last_ms": one.last_ms}
+        return models.SchedulerStatus(
+            engine=None if loaded is None else loaded.engine,
+            directory=None if runner is None else runner.sources.directory,
+            hash=None if runner is None else runner.hash,
+            last_ms=round(rounds.last_ms, 3),
+            rounds=rounds.rounds_run,
+            failures_in_row=0 if rounds.leadership is None else rounds.leadership.times.failures_in_row,
+            warnings=[] if loaded is None else list(loaded.warnings),
+            shadows={
+                name: models.ShadowStatus(ok=one.error is None, error=one.error, last_ms=one.last_ms)
                 for name, one in sorted(rounds.shadows.items())
             },
-        }
+        )
 
-    def election(self, _request: Request) -> dict[str, Any]:
+    def election(self, _request: Request) -> models.Election:
         machine, view, now = self._node.election, self._node.view(), time.monotonic()
         state = machine.state
-        return {
-            "state": type(state).__name__,
-            "epoch": machine.epoch,
-            "leader": machine.leader,
-            "votes": len(state.votes) if isinstance(state, Electing) else None,
-            "needed": view.needed,
-            "counted": 1 + len(view.counted),
-            "fresh": view.fresh,
-            "may_stand": machine.may_stand(now, view),
-            "counts": dict(sorted(machine.counts.items())),
-            "packets_dropped": dict(self._node.bad_packets),
-            "events": [
-                {
-                    "at": int(time.time() * 1000 + 1000 * (change.at - now)),
-                    "from": change.before,
-                    "to": change.after,
-                    "epoch": change.epoch,
-                    "reason": change.reason,
-                }
+        return models.Election(
+            state=type(state).__name__,
+            epoch=machine.epoch,
+            leader=machine.leader,
+            votes=len(state.votes) if isinstance(state, Electing) else None,
+            needed=view.needed,
+            counted=1 + len(view.counted),
+            fresh=view.fresh,
+            may_stand=machine.may_stand(now, view),
+            counts=dict(sorted(machine.counts.items())),
+            packets_dropped=dict(self._node.bad_packets),
+            events=[
+                models.ElectionEvent(
+                    at=int(time.time() * 1000 + 1000 * (change.at - now)),
+                    from_=change.before,
+                    to=change.after,
+                    epoch=change.epoch,
+                    reason=change.reason,
+                )
                 for change in machine.changes
             ],
-        }
+        )
 
-    def nodes(self, _request: Request) -> dict[str, Any]:
-        """As in the scheduler's input, with the modes that operators gave them."""
-        schedule = self._node.transport.last_known
-        state = (schedule.data.get("state") or {}) if schedule is not None else {}
-        modes = ((state.get("_cluster") or {}) if isinstance(state, dict) else {}).get("modes") or {}
-        found = nodes_document(self._node, self._rounds.reports)
-        for host, one in found.items():
-            mode = modes.get(host) or {}
-            one["mode"] = {
-                "mode": mode.get("mode", "active"),
-                "until": mode.get("until_ts"),
-                "drained": mode.get("drained", False),
-            }
-            report = one["report"] or {}
-            one["errors"] = report.get("errors", {})
-            one["instances"] = len(report.get("instances") or {})
-        return found
+    def nodes(self, _request: Request | None = None) -> dict[str, models.NodeInfo]:
+        return describe_nodes(nodes_document(self._node, self._rounds.reports), self._schedule_or_empty())
 
-    def roles(self, _request: Request) -> dict[str, Any]:
-        """Per role: where it is, in which versions, and what is wrong."""
-        schedule = self._known_schedule()
-        nodes, reports = schedule.data.get("nodes") or {}, nodes_document(self._node, self._rounds.reports)
-        found, counted = {}, insight.counted(schedule.data, reports)
-        for name in sorted({*(schedule.data.get("roles") or {}), *self._deployer.orphaned}):
-            part = (schedule.data.get("roles") or {}).get(name) or {}
-            here = [host for host, node in sorted(nodes.items()) if name in (node.get("roles") or {})]
-            deployed = {host: ((one["report"] or {}).get("roles") or {}).get(name) for host, one in reports.items()}
-            found[name] = {
-                "nodes": here,
-                "sandbox": part.get("sandbox"),
-                "version": part.get("version"),
-                "versions": part.get("versions") or [],
-                **counted.get(name, {"wanted": 0, "ready": 0}),
-                "title": (part.get("info") or {}).get("title"),
-                "failed_versions": part.get("failed_versions") or {},
-                "bad_versions": part.get("bad_versions") or {},
-                "failed": {host: one["error"] for host, one in deployed.items() if one is not None and not one["ok"]},
-                "orphaned": [
-                    h for h, one in reports.items() if name in ((one["report"] or {}).get("orphaned_roles") or [])
-                ],
-                "unplaced": part.get("unplaced") or {},
-                "update": part.get("update"),
-            }
-        return found
+    def roles(self, _request: Request) -> dict[str, models.RoleInfo]:
+        schedule, nodes = self._known_schedule().data, self.nodes()
+        return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)
+
+    async def instances(self, leader_nodes: Mapping[str, models.NodeInfo] | None) -> list[models.InstanceInfo]:
+        return list_instances(self._schedule_or_empty(), leader_nodes or self.nodes())
+
+    def _schedule_or_empty(self) -> ScheduleData:
+        envelope = self._node.transport.stable or self._node.transport.last_known
+        return {} if envelope is None else envelope.data
 
     def variables(self, _request: Request) -> dict[str, Any]:
-        """Role -> its variables on this node."""
-        schedule, identity = self._known_schedule(), self._node.identity
-        own = {"node": identity.hostname, "cluster": identity.cluster, "timestamp": schedule.timestamp}
-        roles = variables_of_node(schedule.data, identity.hostname)
-        return {role: {**variables, **own, "role": role} for role, variables in roles.items()}
+        """Return the variables that each role's templates get on this node."""
+        return self._deployer.template_variables(self._known_schedule())
 
     # Schedules.
 
     async def download(self, request: Request) -> Response:
-        """In a large cluster all followers come at once: those for whom there is no place are told who else has it."""
+        """Serve a schedule. All followers fetch at once, so those over the limit are referred to peers that have it."""
         if self._downloads >= DOWNLOADS_MAX:
             node, wanted = self._node, request.query.get("hash")
             having = [
                 id for id, said in node.heard.items() if said.schedule is not None and said.schedule.hash == wanted
             ]
             holders = " ".join(filter(None, map(node.api_address, having[:HOLDERS_NAMED])))
-            raise HttpProblem(503, f"{DOWNLOADS_MAX} others are served already", headers={"Manor-Holders": holders})
+            raise HttpProblem(
+                503, f"{DOWNLOADS_MAX} downloads are already in progress", headers={"Manor-Holders": holders}
+            )
         self._downloads += 1
         try:
             return await asyncio.to_thread(self.schedule, request)
@@ -177,7 +154,7 @@ class Looking:
             self._downloads -= 1
 
     def schedule(self, request: Request) -> Response:
-        """The last known one, or another one that is still at hand; as a patch for who has an older one."""
+        """Return the current schedule or the one with `hash`; as a patch if the client has the one in `from`."""
         transport, wanted = self._node.transport, request.query.get("hash")
         envelope = self._known_schedule() if wanted is None else transport.shelf.get(wanted)
         if envelope is None and wanted is not None:
@@ -192,15 +169,15 @@ class Looking:
             return Response(data=document, headers=headers)
         return Response(body=encode(envelope), content_type="application/json", headers=headers)
 
-    def schedules(self, _request: Request) -> list[dict[str, Any]]:
-        return [{"hash": hash, "timestamp": timestamp} for hash, timestamp in self._storage.kept()]
+    def schedules(self, _request: Request) -> list[models.StoredSchedule]:
+        return [models.StoredSchedule(hash=hash, timestamp=timestamp) for hash, timestamp in self._storage.kept()]
 
-    def diff(self, request: Request) -> dict[str, Any]:
+    def diff(self, request: Request) -> models.Diff:
         old, new = (self._find(request.query.get(key, default)) for key, default in (("from", "prev"), ("to", "now")))
-        return insight.difference(old, new)
+        return msgspec.convert(explain.difference(old, new), models.Diff)
 
     def _find(self, name: str) -> dict[str, Any]:
-        """The data of `now`, `prev`, `shadow:NAME`, or of the newest one whose hash begins so."""
+        """Look up `now`, `prev`, `shadow:NAME` or a hash prefix."""
         if name == "now":
             return self._known_schedule().data
         if name.startswith("shadow:"):
@@ -213,7 +190,7 @@ class Looking:
             name = kept[1][0]
         found = self._storage.kept_schedule(name) if name != "prev" else None
         if found is None:
-            raise HttpProblem(404, f"no schedule `{name}` is kept here")
+            raise HttpProblem(404, f"no schedule `{name}` is stored here")
         return found.data
 
     def _known_schedule(self) -> Envelope:
@@ -224,23 +201,26 @@ class Looking:
 
     # Decisions.
 
-    def history(self, request: Request) -> list[dict[str, Any]]:
-        return self._rounds.history.summaries(int(request.query.get("last", "200")))
+    def history(self, request: Request) -> list[models.RoundSummary]:
+        summaries = self._rounds.history.summaries(parse_count(request.query))
+        return [msgspec.convert({**one, "changes": texts(one["changes"])}, models.RoundSummary) for one in summaries]
 
-    def round(self, request: Request) -> dict[str, Any]:
+    def round(self, request: Request) -> Round:
         found = self._rounds.history.read(request.parameters["id"])
         if found is None:
-            raise HttpProblem(404, "no such round is kept here")
-        return found.document()
+            raise HttpProblem(404, "this round is not stored, or no longer")
+        return found
 
-    async def replay(self, request: Request) -> dict[str, Any]:
-        """The stored input through today's scheduler."""
+    async def replay(self, request: Request) -> models.Replay:
+        """Run a stored input through the current scheduler."""
         found, runner = self._rounds.history.read(request.parameters["id"]), self._rounds.runner
         if found is None or runner is None:
-            raise HttpProblem(404, "no such round is kept here" if found is None else "no scheduler is loaded here")
-        return await insight.replay(found, runner.run_later)
+            raise HttpProblem(
+                404, "this round is not stored, or no longer" if found is None else "no scheduler is loaded here"
+            )
+        return msgspec.convert(await explain.replay(found, runner.run_later), models.Replay)
 
-    async def plan(self, _request: Request) -> dict[str, Any]:
+    async def plan(self, _request: Request) -> models.Diff:
         """What the next round would change."""
         last, runner = self._rounds.history.last, self._rounds.runner
         if last is None or runner is None:
@@ -249,9 +229,9 @@ class Looking:
             result = await runner.run_later(last.input)
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             raise HttpProblem(500, str(error), code="scheduler") from error
-        return insight.planned(last, result, self._known_schedule().data)
+        return msgspec.convert(explain.planned(last, result, self._known_schedule().data), models.Diff)
 
-    async def explain(self, request: Request) -> dict[str, Any]:
+    async def explain(self, request: Request) -> models.Explanation:
         last, runner, role = self._rounds.history.last, self._rounds.runner, request.parameters["role"]
         if last is None or runner is None:
             raise HttpProblem(404, "no round has run yet")
@@ -263,13 +243,13 @@ class Looking:
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             raise HttpProblem(500, str(error), code="scheduler") from error
         nodes = nodes_document(self._node, self._rounds.reports)
-        return insight.explanation(role, data, nodes, result)
+        return msgspec.convert(explain.explanation(role, data, nodes, result), models.Explanation)
 
-    def shadow(self, request: Request) -> dict[str, Any]:
+    def shadow(self, request: Request) -> models.ShadowResult:
         shadow = self._rounds.shadows.get(request.parameters["name"])
         if shadow is None:
             raise HttpProblem(404, f"no such shadow; there are {', '.join(self._rounds.shadows) or 'none'}")
         found = {"schedule": shadow.schedule, "error": shadow.error, "last_ms": shadow.last_ms}
         if shadow.schedule is not None:
-            found["difference"] = insight.difference(self._known_schedule().data, shadow.schedule)
-        return found
+            found["difference"] = explain.difference(self._known_schedule().data, shadow.schedule)
+        return msgspec.convert(found, models.ShadowResult)

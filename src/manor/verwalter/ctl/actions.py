@@ -1,4 +1,4 @@
-"""Subcommands that change something: most are actions, which the scheduler answers in its next round."""
+"""Subcommands that change something. Most send an action, which the scheduler handles in its next round."""
 
 from __future__ import annotations
 
@@ -10,15 +10,16 @@ from typing import Any, Final
 
 from manor.config.errors import ManorError
 from manor.verwalter.ctl.session import BadUsage, Session, print_json
+from manor.verwalter.models import NodeInfo, RoleInfo
 
 Options = argparse.Namespace
 UPDATES: Final = {"start": "start_update", "force": "force_version", "pause": "pause", "resume": "resume",
-                  "revert": "revert", "proceed": "proceed"}  # fmt: skip
+                  "revert": "revert", "proceed": "proceed", "rollback": "rollback"}  # fmt: skip
 NODES: Final = ("drain", "maintenance", "active", "forget")
 
 
 class ActionRefused(ManorError):
-    """no update of `site` is running"""
+    """The scheduler or the node rejected the request."""
 
 
 def act(session: Session, document: dict[str, Any]) -> None:
@@ -33,16 +34,16 @@ def act(session: Session, document: dict[str, Any]) -> None:
 
 def update(session: Session, options: Options) -> None:
     if options.what not in UPDATES:
-        raise BadUsage(f"`update {options.role} {options.what}`: {', '.join(UPDATES)} would be right")
-    if (options.version is not None) != (options.what in ("start", "force")):
-        raise BadUsage("`start` and `force` need a version, the others have none")
+        raise BadUsage(f"`update {options.role} {options.what}`: expected one of {', '.join(UPDATES)}")
+    if options.what != "rollback" and (options.version is not None) != (options.what in ("start", "force")):
+        raise BadUsage("`start` and `force` need a version, `rollback` may have one, and the others take none")
     version = {} if options.version is None else {"version": options.version}
     act(session, {"role": options.role, "action": UPDATES[options.what], **version})
 
 
 def scale(session: Session, options: Options) -> None:
     if options.count != "auto" and not options.count.isdecimal():
-        raise BadUsage(f"`{options.count}`: a number or `auto` would be right")
+        raise BadUsage(f"`{options.count}`: expected a number or `auto`")
     count = "auto" if options.count == "auto" else int(options.count)
     act(session, {"role": options.role, "action": "scale", "daemon": options.daemon, "count": count})
 
@@ -53,7 +54,7 @@ def restart(session: Session, options: Options) -> None:
 
 def auto_update(session: Session, options: Options) -> None:
     if options.on not in ("on", "off"):
-        raise BadUsage(f"`{options.on}`: `on` or `off` would be right")
+        raise BadUsage(f"`{options.on}`: expected `on` or `off`")
     act(session, {"role": options.role, "action": "auto_update", "on": options.on == "on"})
 
 
@@ -64,7 +65,7 @@ def run(session: Session, options: Options) -> None:
 
 def node(session: Session, options: Options) -> None:
     if options.what not in NODES:
-        raise BadUsage(f"`node {options.name} {options.what}`: {', '.join(NODES)} would be right")
+        raise BadUsage(f"`node {options.name} {options.what}`: expected one of {', '.join(NODES)}")
     document: dict[str, Any] = {"role": "_cluster", "action": f"{options.what}_node", "node": options.name}
     for name in ("deadline", "until"):
         if getattr(options, name) is not None:
@@ -79,25 +80,26 @@ def action(session: Session, options: Options) -> None:
     except OSError as error:
         raise BadUsage(f"{error.filename}: {error.strerror}") from error
     except ValueError as error:
-        raise BadUsage(f"the action is no JSON: {error}") from error
+        raise BadUsage(f"the action is not valid JSON: {error}") from error
     act(session, document)
 
 
 def rerender(session: Session, options: Options) -> None:
-    """On one node, or on all that live and have them."""
-    roles = session.get("roles")
+    """Render roles again on one node, or on every live node that has them."""
+    roles = session.fetch("roles", dict[str, RoleInfo])
     if unknown := [name for name in options.roles if name not in roles]:
         raise ActionRefused(f"there is no role `{unknown[0]}`; there are {', '.join(roles) or 'none'}")
-    alive = [host for host, one in session.get("nodes").items() if one["state"] == "alive"]
+    alive = [host for host, one in session.fetch("nodes", dict[str, NodeInfo]).items() if one.state == "alive"]
     nodes = []
     for host in [options.node] if options.node else alive:
-        here = [name for name in options.roles or roles if host in roles[name]["nodes"]]
+        here = [name for name in options.roles or roles if host in roles[name].nodes]
         if here:
             session.post("render", {"roles": here}, host)
             nodes.append(host)
     if not nodes:
-        raise ActionRefused("no such role is on a node that lives")
-    print(f"the commands run now on {', '.join(nodes)}; `verwalter-ctl deployments` shows how it goes")
+        raise ActionRefused("no live node has such a role")
+    command = session.suggest("deployments", "--node", nodes[0])
+    print(f"rendering on {', '.join(nodes)}; `{command}` shows the result")
 
 
 def forget_role(session: Session, options: Options) -> None:
@@ -107,4 +109,4 @@ def forget_role(session: Session, options: Options) -> None:
 
 def resign(session: Session, _options: Options) -> None:
     session.post("resign", {})
-    print("it steps down and does not stand again for a minute")
+    print("the leader steps down and will not be a candidate for a minute")

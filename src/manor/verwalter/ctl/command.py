@@ -1,4 +1,4 @@
-"""Options and the table of subcommands. Start reading here."""
+"""Entry point of `verwalter-ctl`: global options and the table of subcommands."""
 
 from __future__ import annotations
 
@@ -24,6 +24,23 @@ WATCH_EVERY_S: Final = 2.0
 CLEAR: Final = "\x1b[H\x1b[2J"
 INTERRUPTED: Final = 130
 OFFLINE_MODULES: Final = ("offline", "credentials")
+ARGUMENTS: Final = {  # help of positional arguments
+    "args": "arguments for the command",
+    "command": "a command of the role",
+    "count": "number of instances, or `auto` for what roles.yaml declares",
+    "daemon": "a daemon of the role",
+    "directory": "directory to read",
+    "document": "the action as JSON, or @FILE",
+    "from": "a schedule: hash prefix, `prev`, `now` or `shadow:NAME`",
+    "id": "a round from `history list`, or `last`",
+    "name": "name of the node, token or shadow scheduler",
+    "on": "`on` or `off`",
+    "role": "name of a role",
+    "roles": "roles to render (default: all)",
+    "to": "schedule to compare with (default: `now`)",
+    "version": "a version of the role",
+    "what": "one of the operations above",
+}
 
 
 def main(
@@ -39,12 +56,13 @@ def main(
     """
     options = _parser(names=reach is not None).parse_args(_with_seconds(list(sys.argv[1:] if argv is None else argv)))
     try:
+        target = _target_options(options)
         if options.module in OFFLINE_MODULES:
             options.cluster_name = None
         elif default_cluster is not None and not (options.url or options.cluster_name):
             options.cluster_name = default_cluster(VERWALTER_PORT)
         options.url = options.url or URL
-        session = Session(_client(options, reach), options.json)
+        session = Session(_client(options, reach), options.json, target)
         function = getattr(import_module(f"manor.verwalter.ctl.{options.module}"), options.function)
         while True:
             if options.watch is not None and sys.stdout.isatty():
@@ -59,11 +77,17 @@ def main(
         for line in f"{error}{advice}".strip().splitlines():
             print(f"verwalter-ctl: {line}", file=sys.stderr)
         return exit_status(error)
-    except BrokenPipeError:  # whoever reads our output has seen enough
+    except BrokenPipeError:  # as in `| head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except KeyboardInterrupt:
         return INTERRUPTED
+
+
+def _target_options(options: argparse.Namespace) -> tuple[str, ...]:
+    flags = {"--url": "url", "--cluster": "cluster_name", "--token-file": "token_file", "--ca": "ca"}
+    given = {flag: getattr(options, name, None) for flag, name in flags.items()}
+    return tuple(word for flag, value in given.items() if value is not None for word in (flag, str(value)))
 
 
 def _client(options: argparse.Namespace, reach: Callable[[str], Client] | None) -> Client:
@@ -82,85 +106,97 @@ def _with_seconds(words: list[str]) -> list[str]:
 
 def _parser(*, names: bool) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="verwalter-ctl", description="Ask a verwalter, and tell it what to do.", allow_abbrev=False
+        prog="verwalter-ctl", description="Inspect and control a verwalter cluster.", allow_abbrev=False
     )
     add = parser.add_argument
-    whom = parser.add_mutually_exclusive_group()
-    whom.add_argument("--url", help=f"address of any node (default: the cluster of manor.yaml, else {URL})")
+    target = parser.add_mutually_exclusive_group()
+    target.add_argument("--url", help=f"address of any node (default: the cluster of manor.yaml, else {URL})")
     if names:
-        text = "a cluster that `manor setup` keeps, or USER@HOST of a node, by `ssh`"
-        whom.add_argument("--cluster", dest="cluster_name", metavar="NAME", help=text)
-    add("--token-file", type=Path, metavar="F", help="by default $VERWALTER_TOKEN, then ~/.config/manor/token")
-    add("--ca", type=Path, metavar="FILE", help="who signed the certificates of the nodes, for https")
-    add("--timeout", type=duration, default=30.0, metavar="DURATION", help="how long to wait for an answer; 30s")
-    add("--json", action="store_true", help="the documents instead of tables")
-    add("--watch", type=_seconds, metavar="SECONDS", help="print again and again (--watch or --watch=5)")
+        text = "connect over SSH to this cluster, or to the node USER@HOST"
+        target.add_argument("--cluster", dest="cluster_name", metavar="NAME", help=text)
+    add("--token-file", type=Path, metavar="F", help="API token (default: $VERWALTER_TOKEN, ~/.config/manor/token)")
+    add("--ca", type=Path, metavar="FILE", help="CA certificate to trust for https")
+    add("--timeout", type=duration, default=30.0, metavar="DURATION", help="request timeout (default: 30s)")
+    add("--json", action="store_true", help="print JSON instead of tables")
+    add("--watch", type=_seconds, metavar="SECONDS", help="repeat every 2 s, or as in --watch=5")
     add("--version", action="version", version=f"verwalter-ctl v{VERSION}")
     table = parser.add_subparsers(metavar="SUBCOMMAND", required=True)
 
     def sub(name: str, where: str, help: str, *positional: str, **options: dict[str, Any]) -> None:
-        """One row: `module.function`, then arguments: `NAME`, `[NAME]` and `[NAME…]`, and options by their names."""
+        """Add a subcommand, implemented in the module `where`. Positionals are `NAME`, `[NAME]` or `[NAME…]`."""
         module, _, function = where.partition(".")
         row = table.add_parser(name, help=help, description=help, allow_abbrev=False)
         row.set_defaults(module=module, function=function or name.replace("-", "_"))
         for word in positional:
             plain = word.strip("[]…").lower()
             count: dict[str, Any] = {"nargs": "*" if "…" in word else "?"} if word[0] == "[" else {}
-            row.add_argument(plain, metavar=plain.upper(), **count)
+            row.add_argument(plain, metavar=plain.upper(), help=ARGUMENTS[plain], **count)
         for option, about in options.items():
             row.add_argument(f"--{option.replace('_', '-')}" if len(option) > 1 else f"-{option}", **about)
-        if names and "cluster" not in options:  # there too, as `manor` and `cantal` have it
+        if names and "cluster" not in options:  # also after the subcommand, as in `manor` and `cantal`
             row.add_argument("--cluster", dest="cluster_name", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
 
-    node = {"metavar": "NODE", "help": "another node than the one asked"}
-    directory = {"type": Path, "metavar": "DIR", "help": "another scheduler than the one in force"}
-    sub("status", "queries", "a node in short: leader, schedule, roles, errors")
-    sub("nodes", "queries", "all nodes, with what they report")
-    sub("roles", "queries", "roles with their nodes, versions and troubles")
-    sub("election", "queries", "the state of the election and its last changes")
-    sub("failed", "queries", "what is wrong anywhere")
-    sub("plan", "queries", "what the next round would change", scheduler=directory)
-    sub("explain", "queries", "why each instance is where it is, or is not", "ROLE", node=node)
-    sub("schedule", "queries", "print the schedule; `list`, `diff [A [B]]`, `restore HASH`", "[WHAT]", "[FROM]", "[TO]",
-        role={"metavar": "R", "help": "only this role"}, node={"metavar": "N", "help": "only this node"})  # fmt: skip
-    sub("history", "queries", "rounds: `list`, `show ID`, `replay ID`", "WHAT", "[ID]", scheduler=directory)
-    sub("shadow", "queries", "schedulers that run beside: `list`, `diff NAME`", "WHAT", "[NAME]")
-    sub("deployments", "queries", "when what was rendered, and what it printed", "[ROLE]",
-        n={"type": int, "default": 20, "metavar": "LINES", "help": "how many; 20"},
-        f={"action": "store_true", "help": "follow"}, node=node)  # fmt: skip
-    sub("update", "actions", "`start VERSION`, `pause`, `resume`, `revert`, `proceed`, `force VERSION`", "ROLE", "WHAT",
-        "[VERSION]")  # fmt: skip
-    sub("scale", "actions", "set a number of instances, or `auto`", "ROLE", "DAEMON", "COUNT")
-    sub("restart", "actions", "roll out the present version anew", "ROLE")
-    sub("auto-update", "actions", "follow the newest version: `on` or `off`", "ROLE", "ON")
-    sub("run", "actions", "run a command of a role once", "ROLE", "COMMAND", "[ARGS…]", node=node)
-    sub("node", "actions", "`drain`, `maintenance`, `active` or `forget` a node", "NAME", "WHAT",
-        deadline={"type": duration, "metavar": "D", "help": "of draining; then everything leaves at once"},
-        until={"type": duration, "metavar": "D", "help": "how long the maintenance lasts"})  # fmt: skip
-    sub("action", "actions", "send any action: JSON or @FILE", "DOCUMENT")
-    sub("rerender", "actions", "run the commands of roles again", "[ROLES…]",
-        node={"metavar": "NODE", "help": "there only"})  # fmt: skip
-    sub("forget-role", "actions", "what the role left behind on a node is taken care of", "ROLE", node=node)
-    sub("resign", "actions", "have another node lead")
-    sub("validate", "offline", "check a configuration directory", "[DIRECTORY]")
-    sub("run-scheduler", "offline", "run a scheduler once, print its schedule and log", "DIRECTORY",
-        input={"type": Path, "required": True, "metavar": "FILE", "help": "as `history show` gives it"})  # fmt: skip
-    sub("simulate", "offline", "`election`, or `policy DIR --cluster FILE`", "WHAT", "[DIRECTORY]",
-        nodes={"type": int, "default": 5, "metavar": "N"}, seed={"type": int, "default": 1, "metavar": "S"},
-        minutes={"type": float, "default": 10.0, "metavar": "M", "help": "of virtual time; 10"},
-        scenario={"type": Path, "metavar": "FILE", "help": "what happens to an election"},
-        cluster={"type": Path, "metavar": "FILE", "help": "what happens to a policy"})  # fmt: skip
-    sub("token", "credentials", "`create NAME --role R`, `list`, `revoke NAME`", "WHAT", "[NAME]",
-        role={"choices": ("viewer", "operator", "deployer", "admin")},
-        ttl={"type": duration, "metavar": "D", "help": "how long it is good, such as 30d; for ever"},
-        roles_allowed={"action": "append", "default": [], "metavar": "PATTERN", "help": "of an operator"},
-        file={"type": Path, "metavar": "F", "help": "/etc/manor/tokens.yaml"})  # fmt: skip
-    sub("key", "credentials", "`generate`: a new cluster key", "WHAT",
-        file={"type": Path, "metavar": "F", "help": "append it there instead of printing it"})  # fmt: skip
-    sub("fake-cantal", "offline", "answer as cantal would, for tests",
-        peers={"nargs": "+", "default": [], "metavar": "NAME[@IP]"}, count={"type": int, "default": 0, "metavar": "N"},
-        port={"type": int, "default": CANTAL_PORT, "metavar": "N"},
-        state={"type": Path, "metavar": "FILE", "help": "names to states, queries to answers"})  # fmt: skip
+    def option(metavar: str, help: str, type: Callable[[str], Any] = str, **more: Any) -> dict[str, Any]:
+        return {"metavar": metavar, "help": help, "type": type, **more}
+
+    on_node = option("NODE", "act on this node")
+    only_node, only_role = option("NODE", "show only this node"), option("ROLE", "show only this role")
+    scheduler = option("DIR", "run this local scheduler instead of the active one", Path)
+    # fmt: off
+    sub("status", "queries", "show one node's leader, schedule, roles and errors")
+    sub("nodes", "queries", "list nodes with their states")
+    sub("roles", "queries", "list roles with their versions, nodes and problems")
+    sub("election", "queries", "show the state of the leader election and its recent changes")
+    sub("failed", "queries", "list the cluster's problems")
+    sub("plan", "queries", "show what the next round would change", scheduler=scheduler)
+    sub("explain", "queries", "show why instances are placed where they are, or not at all", "ROLE", node=only_node)
+    sub("schedule", "queries", "print the schedule, or `list`, `diff [FROM [TO]]`, `restore HASH`",
+        "[WHAT]", "[FROM]", "[TO]", role=only_role, node=only_node)
+    sub("history", "queries", "inspect scheduling rounds: `list`, `show ID`, `replay ID`", "WHAT", "[ID]",
+        scheduler=scheduler, role=only_role, node=only_node,
+        since=option("DURATION", "list only rounds newer than this, such as 2h", duration),
+        until=option("DURATION", "list only rounds older than this", duration))
+    sub("shadow", "queries", "inspect shadow schedulers: `list`, `diff NAME`", "WHAT", "[NAME]")
+    sub("deployments", "queries", "list a node's renderings; for a role, with the last output", "[ROLE]",
+        n=option("LINES", "number of entries (default: 20)", int, default=20),
+        f={"action": "store_true", "help": "keep printing new entries"},
+        node=option("NODE", "node to query (default: the one connected to)"))
+    sub("update", "actions",
+        "control a rollout: `start VERSION`, `pause`, `resume`, `proceed`, `revert`, `rollback`, `force VERSION`",
+        "ROLE", "WHAT", "[VERSION]")
+    sub("scale", "actions", "set the number of instances", "ROLE", "DAEMON", "COUNT")
+    sub("restart", "actions", "do a rolling restart of a role", "ROLE")
+    sub("auto-update", "actions", "set whether a role follows its newest version", "ROLE", "ON")
+    sub("run", "actions", "run a command of a role once, as a job", "ROLE", "COMMAND", "[ARGS…]", node=on_node)
+    sub("node", "actions", "change a node's mode: `drain`, `maintenance`, `active`, `forget`", "NAME", "WHAT",
+        deadline=option("DURATION", "with `drain`: stop the remaining instances after this time", duration),
+        until=option("DURATION", "with `maintenance`: activate the node after this time", duration))
+    sub("action", "actions", "send any action to the scheduler", "DOCUMENT")
+    sub("rerender", "actions", "render roles and run their commands again", "[ROLES…]", node=on_node)
+    sub("forget-role", "actions", "forget an orphaned role after cleaning up what it left", "ROLE", node=on_node)
+    sub("resign", "actions", "make the leader step down")
+    sub("validate", "offline", "check a configuration directory (default: /etc/verwalter)", "[DIRECTORY]")
+    sub("run-scheduler", "offline", "run a scheduler once and print its schedule and log", "DIRECTORY",
+        input=option("FILE", "the scheduler's input, as `history show` prints it", Path, required=True))
+    sub("simulate", "offline", "run a simulation: `election`, or `policy DIR --cluster FILE`", "WHAT", "[DIRECTORY]",
+        nodes=option("N", "number of nodes in an election (default: 5)", int, default=5),
+        seed=option("N", "random seed (default: 1)", int, default=1),
+        minutes=option("N", "simulated time (default: 10)", float, default=10.0),
+        scenario=option("FILE", "faults to inject into an election (default: random ones)", Path),
+        cluster=option("FILE", "nodes, releases and events to run a policy on", Path))
+    sub("token", "credentials", "manage API tokens: `create NAME --role R`, `list`, `revoke NAME`", "WHAT", "[NAME]",
+        role={"choices": ("viewer", "operator", "deployer", "admin"), "help": "permissions of the new token"},
+        ttl=option("DURATION", "expire after this time, such as 30d (default: never)", duration),
+        roles_allowed=option("PATTERN", "allow actions only on these roles; repeatable", action="append", default=[]),
+        file=option("FILE", "tokens file (default: /etc/manor/tokens.yaml)", Path))
+    sub("key", "credentials", "`generate` a cluster key", "WHAT",
+        file=option("FILE", "append the key to this file instead of printing it", Path))
+    sub("fake-cantal", "offline", "serve a fake cantal, for tests",
+        peers=option("NAME[@IP]", "peers to list", nargs="+", default=[]),
+        count=option("N", "without --peers: list n1 to nN", int, default=0),
+        port=option("N", "port to listen on (default: %(default)s)", int, default=CANTAL_PORT),
+        state=option("FILE", "YAML that maps peers to states and queries to results", Path))
+    # fmt: on
     return parser
 
 
@@ -183,5 +219,5 @@ def _seconds(text: str) -> float:
     except ValueError:
         seconds = 0.0
     if not 0.1 <= seconds <= 86_400:
-        raise argparse.ArgumentTypeError(f"`{text}`: seconds from 0.1 to 86400 would be right")
+        raise argparse.ArgumentTypeError(f"`{text}`: expected 0.1 to 86400 seconds")
     return seconds

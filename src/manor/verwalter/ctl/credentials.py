@@ -1,4 +1,4 @@
-"""`token` and `key`: the files of /etc/manor, which are the same on all nodes."""
+"""The `token` and `key` subcommands: manage API tokens and the cluster key in /etc/manor."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from manor.verwalter.ctl.session import BadUsage, Session, print_json
 from manor.verwalter.ctl.tables import joined, print_table
 
 FILE_BYTES_MAX: Final = 1024 * 1024
-SAME_EVERYWHERE: Final = "the same file belongs on every node"
+SAME_EVERYWHERE: Final = "copy this file to every node"
 Entries = Document[tuple[TokenEntry, ...]]
 
 
@@ -28,14 +28,14 @@ def token(session: Session, options: argparse.Namespace) -> None:
         return _list(file, session)
     creates = options.what == "create"
     if options.name is None or options.what not in ("create", "revoke") or creates != bool(options.role):
-        raise BadUsage("`token create NAME --role ROLE`, `token list` or `token revoke NAME` would be right")
+        raise BadUsage("expected `token create NAME --role ROLE`, `token list` or `token revoke NAME`")
     return _create(file, session, options) if creates else _revoke(file, options.name)
 
 
 def key(_session: Session, options: argparse.Namespace) -> None:
-    """A new last line of a file: every node accepts it before one uses it."""
+    """Generate a key. It is appended, so that during a rotation all nodes accept it before any signs with it."""
     if options.what != "generate":
-        raise BadUsage("`key generate` would be right")
+        raise BadUsage("expected `key generate`")
     if options.file is None:
         print(generate_key())
         return
@@ -50,9 +50,7 @@ def _create(file: Path, session: Session, arguments: argparse.Namespace) -> None
     token, entry = make_token(arguments.name, arguments.role, arguments.ttl, roles_allowed=allowed)
     together = "".join([text, "" if not text or text.endswith("\n") else "\n", entry])
     if len(_parse(together, str(file)).value) != (len(_parse(text, str(file)).value) if text.strip() else 0) + 1:
-        raise BadUsage(
-            f"{file}:1:1: is no list with an entry a line, nothing can be added; write `- {{name: …}}` lines"
-        )
+        raise BadUsage(f"{file}:1:1: cannot append to this list; write it as `- {{name: …}}` lines")
     _write(file, together)
     if session.json:
         print_json({"name": arguments.name, "role": arguments.role, "token": token})
@@ -77,17 +75,17 @@ def _revoke(file: Path, name: str) -> None:
     text = _read(file)
     before = _parse(text, str(file))
     if all(one.name != name for one in before.value):
-        raise BadUsage(f"{file}: no token of `{name}`; there are {joined(sorted({one.name for one in before.value}))}")
+        raise BadUsage(f"{file}: no token named `{name}`; known: {joined(sorted({one.name for one in before.value}))}")
     remaining = without(text, before, name)
     kept = tuple(one for one in before.value if one.name != name)
     if (_parse(remaining, str(file)).value if remaining.strip() else ()) != kept:
-        raise BadUsage(f"{file}:1:1: has not an entry a line, nothing is removed; take `{name}` out by hand")
+        raise BadUsage(f"{file}:1:1: entries share a line, so nothing was removed; delete `{name}` by hand")
     _write(file, remaining)
     print(f"removed from {file}; {SAME_EVERYWHERE}", file=sys.stderr)
 
 
 def without(text: str, entries: Entries, name: str) -> str:
-    """The text without the lines of a name's entries; an entry reaches down to the next one."""
+    """Remove the entries of `name` from the text, keeping all other lines as they are."""
     lines = text.splitlines(keepends=True)
     starts = [entries.at(number).line - 1 for number in range(len(entries.value))]
     ends = [*starts[1:], len(lines)]
@@ -109,7 +107,7 @@ def _parse(text: str, file: str) -> Entries:
 
 
 def _write(file: Path, text: str) -> None:
-    """Whole or not at all, and never readable by others."""
+    """Write atomically, readable by the owner only."""
     try:
         write_whole(file, text.encode(), mode=0o600, durable=True)
     except OSError as error:

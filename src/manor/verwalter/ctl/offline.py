@@ -1,4 +1,4 @@
-"""Subcommands that need no daemon: checks, a scheduler run by hand, elections and policies in made-up clusters."""
+"""Subcommands that need no daemon: validate a configuration, run a scheduler once, simulate elections and policies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def validate(session: Session, options: Options) -> None:
 
 
 def run_scheduler(session: Session, options: Options) -> None:
-    """In a process with limits, as the daemon does. `--input` may also be a whole round."""
+    """Run a scheduler in a resource-limited process, as the daemon does. `--input` may be a whole round."""
     from manor.verwalter.schedule import hash_of, take_apart
     from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, read_sources
     from manor.verwalter.scheduler.runner import Runner
@@ -42,9 +42,9 @@ def run_scheduler(session: Session, options: Options) -> None:
     except OSError as error:
         raise BadUsage(f"{options.input}: {error.strerror}") from error
     except ValueError as error:
-        raise BadUsage(f"{options.input}: no JSON: {error}") from error
+        raise BadUsage(f"{options.input}: invalid JSON: {error}") from error
     if not isinstance(document, dict):
-        raise BadUsage(f"{options.input}: an object, as `history show ID` gives it, would be right")
+        raise BadUsage(f"{options.input}: expected an object, as `history show ID` prints it")
 
     async def run() -> None:
         runner = Runner(read_sources(Path(options.directory)), Settings().scheduler)
@@ -71,15 +71,15 @@ def run_scheduler(session: Session, options: Options) -> None:
 
 def simulate(session: Session, options: Options) -> None:
     if not 1 <= options.nodes <= NODES_MAX or not 0 < options.minutes <= MINUTES_MAX:
-        raise BadUsage(f"--nodes from 1 to {NODES_MAX} and --minutes up to {MINUTES_MAX} would be right")
-    logging.disable()  # thousands of lines about nodes that do not exist
+        raise BadUsage(f"--nodes must be 1 to {NODES_MAX}, and --minutes at most {MINUTES_MAX}")
+    logging.disable()  # the simulated nodes would log thousands of lines
     try:
         if options.what == "election":
             _simulate_election(session, options)
         elif options.what == "policy" and options.directory is not None and options.cluster is not None:
             _simulate_policy(session, options)
         else:
-            raise BadUsage("`simulate election` or `simulate policy DIR --cluster FILE` would be right")
+            raise BadUsage("expected `simulate election` or `simulate policy DIR --cluster FILE`")
     finally:
         logging.disable(logging.NOTSET)
 
@@ -109,7 +109,7 @@ def _simulate_election(session: Session, options: Options) -> None:
 
 
 def _simulate_policy(session: Session, options: Options) -> None:
-    """What changed when; at the end the longest time below the wanted count."""
+    """Print each change with its time, then the longest time that each daemon was below its wanted count."""
     from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, load, read_sources
     from manor.verwalter.scheduler.simulation import Play, read_cluster
 

@@ -1,4 +1,4 @@
-"""Subcommands that show what a cluster knows: each asks one or two paths of section `GET` and prints a table."""
+"""Read-only subcommands: each fetches a response of the API and prints it as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -14,119 +14,114 @@ from typing import Any, Final
 import msgspec
 
 from manor.http.client import Refused
+from manor.verwalter import models
 from manor.verwalter.ctl.session import BadUsage, ProblemsFound, Session, print_json
 from manor.verwalter.ctl.tables import ago, joined, print_pairs, print_table, short
+from manor.verwalter.health.client import fetch_problems
+from manor.verwalter.schedule import Difference
 
 FOLLOW_EVERY_S: Final = 1.0
 Options = argparse.Namespace
 
 
 def status(session: Session, _options: Options) -> None:
-    found = session.get("status")
     if session.json:
-        return print_json(found)
-    leader, scheduler, partition = found["leader"], found["scheduler"], found["partition"]
-    engine = f"{scheduler['engine']}, {scheduler['last_ms']:.0f} ms a round" if scheduler["engine"] else "none loaded"
-    print_pairs(
+        return print_json(session.get("status"))
+    found = session.fetch("status", models.Status)
+    leader, scheduler, partition = found.leader, found.scheduler, found.partition
+    engine = f"{scheduler.engine}, {scheduler.last_ms:.0f} ms a round" if scheduler.engine else "none loaded"
+    return print_pairs(
         [
-            ("node", f"{found['hostname']} ({short(found['id'])}), verwalter {found['version']}"),
-            ("leader", f"{leader['hostname']} at {leader['address']}" if leader else "none"),
-            ("state", f"{found['state']}, epoch {found['epoch']}"),
-            ("nodes", f"{partition['responsive']} of {partition['total']} respond"),
-            ("schedule", f"{short(found['schedule_id'])}, {found['schedule_status']}"),
+            ("node", f"{found.hostname} ({short(found.id)}), verwalter {found.version}"),
+            ("leader", f"{leader.hostname} at {leader.address}" if leader else "none"),
+            ("state", f"{found.state}, epoch {found.epoch}"),
+            ("nodes", f"{partition.responsive} of {partition.total} respond"),
+            ("schedule", f"{short(found.schedule_id)}, {found.schedule_status}"),
             ("scheduler", engine),
-            ("roles", f"{found['roles']}, failed: {joined(found['failed_roles'])}"),
-            ("orphaned", joined(found["orphaned_roles"])),
-            *((f"error: {domain}", text) for domain, text in found["errors"].items()),
+            ("roles", f"{found.roles}, failed: {joined(found.failed_roles)}"),
+            ("orphaned", joined(found.orphaned_roles)),
+            *((f"error: {domain}", text) for domain, text in found.errors.items()),
         ]
     )
-    return None
 
 
 def nodes(session: Session, _options: Options) -> None:
-    found = session.get("nodes")
     if session.json:
-        return print_json(found)
+        return print_json(session.get("nodes"))
     rows = []
-    for host, node in found.items():
-        report = node["report"] or {}
-        running = sum(one["state"] == "ready" for one in (report.get("instances") or {}).values())
-        mode = node["mode"]["mode"] + (", drained" if node["mode"]["drained"] else "")
-        errors = joined([f"{domain}: {text}" for domain, text in node["errors"].items()])
-        rows.append((host, node["state"], mode, node["address"] or "-", str(running), ago(report.get("at")), errors))
+    for host, node in session.fetch("nodes", dict[str, models.NodeInfo]).items():
+        ready = reported = "-"
+        if node.report is not None:
+            ready = str(sum(one.state == "ready" for one in (node.report.instances or {}).values()))
+            reported = ago(node.report.at)
+        mode = node.mode.mode + (", drained" if node.mode.drained else "")
+        errors = joined([f"{domain}: {text}" for domain, text in node.errors.items()])
+        rows.append((host, node.state, mode, node.address or "-", ready, reported, errors))
     return print_table(("NODE", "STATE", "MODE", "ADDRESS", "READY", "REPORT", "ERRORS"), rows)
 
 
 def roles(session: Session, _options: Options) -> None:
-    found = session.get("roles")
     if session.json:
-        return print_json(found)
-    rows = []
-    for name, role in found.items():
-        update = role["update"]
-        text = f"{update['from']} to {update['to']}, {update['step']}" if update else "-"
-        troubles = [f"{host}: {error}" for host, error in role["failed"].items()]
-        troubles += [f"{count} of {daemon} have no place" for daemon, count in role["unplaced"].items()]
-        troubles += [f"version {version} cannot be used: {text}" for version, text in role["bad_versions"].items()]
-        troubles += [f"orphaned on {host}" for host in role["orphaned"]]
-        ready = f"{role['ready']}/{role['wanted']}"
-        rows.append((name, role["version"] or "-", ready, joined(role["nodes"]), text, joined(troubles)))
-    return print_table(("ROLE", "VERSION", "READY", "NODES", "UPDATE", "TROUBLES"), rows)
+        return print_json(session.get("roles"))
+    rows, problems = [], fetch_problems(session.client).problems
+    for name, role in session.fetch("roles", dict[str, models.RoleInfo]).items():
+        update = f"{role.update.from_} to {role.update.to}, {role.update.step}" if role.update else "-"
+        hosts = joined([*role.nodes, *(f"orphaned on {host}" for host in role.orphaned)])
+        messages = "; ".join(one.message.removeprefix(f"{name}: ") for one in problems if one.role == name)
+        rows.append((name, role.version or "-", f"{role.ready}/{role.wanted}", hosts, update, messages or "-"))
+    return print_table(("ROLE", "VERSION", "READY", "NODES", "UPDATE", "PROBLEMS"), rows)
 
 
 def election(session: Session, _options: Options) -> None:
-    found = session.get("election")
     if session.json:
-        return print_json(found)
+        return print_json(session.get("election"))
+    found = session.fetch("election", models.Election)
     print_pairs(
         [
-            ("state", f"{found['state']}, epoch {found['epoch']}"),
-            ("votes needed", f"{found['needed']} of {found['counted']}"),
-            ("may stand", "yes" if found["may_stand"] else "no"),
-            ("happened", joined([f"{name} {count}" for name, count in found["counts"].items()])),
+            ("state", f"{found.state}, epoch {found.epoch}"),
+            ("votes needed", f"{found.needed} of {found.counted}"),
+            ("eligible", "yes" if found.may_stand else "no"),
+            ("events", joined([f"{name} {count}" for name, count in found.counts.items()])),
         ]
     )
-    rows = [(ago(one["at"]), one["from"], one["to"], str(one["epoch"]), one["reason"]) for one in found["events"]]
+    rows = [(ago(one.at), one.from_, one.to, str(one.epoch), one.reason) for one in found.events]
     return print_table(("AGO", "FROM", "TO", "EPOCH", "REASON"), rows)
 
 
 def failed(session: Session, _options: Options) -> None:
-    """Everything that is wrong, of all nodes."""
-    asked = session.get("status")
-    errors = {host: node["errors"] for host, node in session.get("nodes").items()} | {
-        asked["hostname"]: asked["errors"]
-    }
-    rows = [(host, "", domain, text) for host, found in errors.items() for domain, text in found.items()]
-    for name, role in session.get("roles").items():
-        rows += [(host, name, "rendering", error) for host, error in role["failed"].items()]
+    """Print a row per problem; for errors of verwalter and of rendering, a row per node, named by its domain."""
+    rows = []
+    for one in fetch_problems(session.client).problems:
+        kind = {"verwalter_error": one.subject, "render_failed": "rendering"}.get(one.kind) or one.kind
+        for node, error in (one.errors or {one.node or "": one.message}).items():
+            rows.append((node, one.role or "", kind, error))
     if session.json:
         return print_json([dict(zip(("node", "role", "kind", "error"), row, strict=True)) for row in rows])
     return print_table(("NODE", "ROLE", "KIND", "ERROR"), rows)
 
 
 def explain(session: Session, options: Options) -> None:
-    found = session.get(f"explain/{options.role}")
+    found = session.fetch(f"explain/{options.role}", models.Explanation)
     if options.node is not None:
-        found["instances"] = [one for one in found["instances"] if one["node"] == options.node]
+        found.instances = [one for one in found.instances if one.node == options.node]
     if session.json:
         return print_json(found)
-    for daemon, one in found["daemons"].items():
-        versions = joined([f"{count} of {version}" for version, count in one["versions"].items()])
-        print(f"{daemon}: {one['wanted']} wanted, {one['why']}; {versions}")
-    if found["update"]:
-        print(f"update: {found['update']}")
-    for version, problem in found["bad_versions"].items():
+    for name, daemon in found.daemons.items():
+        versions = joined([f"{count} of {version}" for version, count in daemon.versions.items()])
+        print(f"{name}: {daemon.wanted} wanted, {daemon.why}; {versions}")
+    if found.update:
+        print(f"update: {found.update}")
+    for version, problem in found.bad_versions.items():
         print(f"version {version} cannot be used: {problem}")
     rows = [
-        (one["name"], one["node"], one["why"], one["state"] or "-", ago(one["since"]), str(one["restarts"]),
-         one["error"] or "-")
-        for one in found["instances"]
-    ]  # fmt: skip
+        (one.name, one.node, one.why, one.state or "-", ago(one.since), str(one.restarts), one.error or "-")
+        for one in found.instances
+    ]
     print_table(("INSTANCE", "NODE", "WHY THERE", "STATE", "SINCE", "RESTARTS", "ERROR"), rows)
-    for one in found["missing"]:
-        print(f"\n{one['count']} of {one['daemon']} have no place:")
-        print_table(("NODE", "WHY NOT"), list(one["nodes"].items()))
-    return print("\n".join(found["log"])) if found["log"] else None
+    for missing in found.missing:
+        print(f"\n{missing.count} of {missing.daemon} cannot be placed:")
+        print_table(("NODE", "WHY NOT"), list(missing.nodes.items()))
+    return print("\n".join(found.log)) if found.log else None
 
 
 # Schedules.
@@ -150,40 +145,36 @@ def schedule(session: Session, options: Options) -> None:
                 }
             print_json(found if data is found["data"] else data)
         case "list":
-            kept = session.get("schedules")
+            kept = session.fetch("schedules", list[models.StoredSchedule])
             if session.json:
                 return print_json(kept)
-            print_table(("HASH", "AGO"), [(short(one["hash"]), ago(one["timestamp"])) for one in kept])
+            print_table(("HASH", "AGO"), [(short(one.hash), ago(one.timestamp)) for one in kept])
         case "diff":
             show_difference(session, session.get("diff", **{"from": options.__dict__["from"], "to": options.to}))
         case "restore":
             hash = options.__dict__["from"]
             if hash is None:
-                raise BadUsage("`schedule restore HASH` would be right; `schedule list` shows what there is")
+                raise BadUsage("expected `schedule restore HASH`; `schedule list` shows the hashes")
             found = session.post("restore", {"hash": hash})
             print(f"the next round starts from {short(found['hash'])}")
         case other:
-            raise BadUsage(f"`schedule {other}`: nothing, `list`, `diff` or `restore` would be right")
+            raise BadUsage(f"`schedule {other}`: expected `list`, `diff`, `restore` or no argument")
     return None
 
 
 def show_difference(session: Session, found: Mapping[str, Any]) -> None:
     if session.json:
         return print_json(found)
-    for line in found["summary"]:
-        print(line)
-    if found["summary"]:
-        print()
-    marks = {"add": "+", "remove": "-", "change": "~"}
-    for one in found["changes"]:
-        old, new = (json.dumps(one[key], ensure_ascii=False, sort_keys=True) for key in ("old", "new"))
-        text = {"add": new, "remove": old}.get(one["op"], f"{old} -> {new}")
-        print(f"{marks[one['op']]} {one['path']}: {text}")
-    return None if found["changes"] else print("no difference")
+    diff = msgspec.convert(found, models.Diff)
+    if diff.summary:
+        print(*diff.summary, "", sep="\n")
+    for one in diff.changes:
+        print(Difference(one.path, one.op, one.old, one.new))
+    return None if diff.changes else print("no difference")
 
 
 def plan(session: Session, options: Options) -> None:
-    """With `--scheduler` it runs here, on the newest input."""
+    """Show what the next round would change. `--scheduler` runs a local scheduler on the newest input instead."""
     if options.scheduler is None:
         return show_difference(session, session.get("plan"))
     from manor.verwalter.scheduler import explain as insight
@@ -195,17 +186,9 @@ def plan(session: Session, options: Options) -> None:
 
 def history(session: Session, options: Options) -> None:
     if options.what == "list":
-        found = session.get("history")
-        if session.json:
-            return print_json(found)
-        rows = [
-            (one["id"], ago(one["at"]), one["reason"], f"{one['took_ms']:.0f} ms",
-             one["error"] or "; ".join(one["changes"] or ()) or "-")
-            for one in found
-        ]  # fmt: skip
-        return print_table(("ID", "AGO", "REASON", "TOOK", "WHAT"), rows)
+        return _list_history(session, options)
     if options.id is None or options.what not in ("show", "replay"):
-        raise BadUsage("`history list`, `history show ID` or `history replay ID` would be right")
+        raise BadUsage("expected `history list`, `history show ID` or `history replay ID`")
     if options.what == "show":
         return print_json(session.get(f"history/{options.id}"))
     if options.scheduler is None:
@@ -219,7 +202,33 @@ def history(session: Session, options: Options) -> None:
         return print_json(found) if session.json else print("same")
     if found["difference"] is not None:
         show_difference(session, found["difference"])
-    raise ProblemsFound(found["error"] or "the result is another one")
+    raise ProblemsFound(found["error"] or "the result differs")
+
+
+def _list_history(session: Session, options: Options) -> None:
+    given = vars(options)
+    filters = {"role": given.get("role"), "host": given.get("node")}
+    filters |= {key: int(1000 * (time.time() - given[key])) for key in ("since", "until") if given.get(key)}
+    try:
+        found = session.fetch("decisions", models.Decisions, idle=1, **filters)
+    except Refused as error:
+        if error.status != 404:
+            raise
+        if any(filters.values()):
+            raise BadUsage("this node is too old to search its history; upgrade it, or leave out the filters") from None
+        found = models.Decisions(decisions=session.fetch("history", list[models.Decision]))
+    if found.unreachable:
+        print(f"verwalter-ctl: could not search the history on {joined(found.unreachable)}", file=sys.stderr)
+    if found.truncated:
+        print("verwalter-ctl: older rounds were left out; `--until` shows them", file=sys.stderr)
+    if session.json:
+        return print_json(found.decisions)
+    rows = [
+        (one.id, ago(one.at), one.reason or "-", f"{one.took_ms:.0f} ms" if one.has_details else "-",
+         one.error or "; ".join(one.changes) or "-")
+        for one in found.decisions
+    ]  # fmt: skip
+    return print_table(("ID", "AGO", "REASON", "TOOK", "WHAT"), rows)
 
 
 def _round(session: Session, id: str) -> Any:
@@ -231,7 +240,7 @@ def _round(session: Session, id: str) -> Any:
 
 
 async def _run_here(directory: Path, input: Any) -> Any:
-    """As the daemon does, in a process with limits."""
+    """Run a scheduler in a resource-limited process, as the daemon does."""
     from manor.verwalter.scheduler.engines import read_sources
     from manor.verwalter.scheduler.runner import Runner
     from manor.verwalter.settings import Settings
@@ -246,15 +255,15 @@ async def _run_here(directory: Path, input: Any) -> Any:
 
 def shadow(session: Session, options: Options) -> None:
     if options.what == "list":
-        leader = session.get("status")["leader"]  # only there they run
-        node = None if leader is None else leader["hostname"]
-        shadows = session.get("status", node=node)["scheduler"]["shadows"]
+        leader = session.fetch("status", models.Status).leader  # shadows run only there
+        node = None if leader is None else leader.hostname
+        shadows = session.fetch("status", models.Status, node=node).scheduler.shadows
         if session.json:
             return print_json(shadows)
-        rows = [(name, one["error"] or "ok", f"{one['last_ms']:.0f} ms") for name, one in shadows.items()]
+        rows = [(name, one.error or "ok", f"{one.last_ms:.0f} ms") for name, one in shadows.items()]
         return print_table(("SHADOW", "STATE", "TOOK"), rows)
     if options.what != "diff" or options.name is None:
-        raise BadUsage("`shadow list` or `shadow diff NAME` would be right")
+        raise BadUsage("expected `shadow list` or `shadow diff NAME`")
     found = session.get(f"shadow/{options.name}")
     if "difference" not in found:
         raise ProblemsFound(found["error"] or f"`{options.name}` has not run yet")
@@ -262,21 +271,23 @@ def shadow(session: Session, options: Options) -> None:
 
 
 def deployments(session: Session, options: Options) -> None:
-    """The list; with a role also what the newest one printed. `-f` goes on."""
+    """List renderings; for a role, also print the output of the newest one."""
     seen: set[str] = set()
     while True:
-        found = session.get("logs/deployments", role=options.role, node=options.node)[-options.n :]
-        new = [one for one in found if one["id"] not in seen]
-        seen.update(one["id"] for one in new)
+        found = session.fetch("logs/deployments", list[models.Deployment], role=options.role, node=options.node)[
+            -options.n :
+        ]
+        new = [one for one in found if one.id not in seen]
+        seen.update(one.id for one in new)
         if session.json:
             for one in new:
-                print(json.dumps(one))
+                print(json.dumps(msgspec.to_builtins(one)))
         elif new:
-            rows = [(ago(one["at"]), one["role"], one["result"], f"{one['took_ms']:.0f} ms", one["error"] or "-")
+            rows = [(ago(one.at), one.role, one.result, f"{one.took_ms:.0f} ms", one.error or "-")
                     for one in new]  # fmt: skip
             print_table(("AGO", "ROLE", "RESULT", "TOOK", "ERROR"), rows)
             if options.role is not None:
-                _print_log(session, new[-1]["id"], options.node)
+                _print_log(session, new[-1].id, options.node)
         if not options.f:
             return
         sys.stdout.flush()
@@ -289,7 +300,7 @@ def _print_log(session: Session, id: str, node: str | None) -> None:
     try:
         session.client.check("GET", path, answer)
     except Refused as error:
-        if error.status != 404:  # nothing was printed: the texts were the same
+        if error.status != 404:  # no output: nothing had changed
             raise
     else:
         print(f"\n{answer.body.decode(errors='replace')}")

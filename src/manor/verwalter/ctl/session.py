@@ -1,30 +1,35 @@
-"""What every subcommand works with: the node that is asked, how to print, and what can go wrong."""
+"""What all subcommands share: the API client, the output format, the token and the error types."""
 
 from __future__ import annotations
 
 import json
 import os
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlencode
 
+import msgspec
+
 from manor.config.errors import ManorError
-from manor.http.client import Client, NoAnswer, Refused
+from manor.http.client import Client, ClientError, NoAnswer, Refused
 from manor.ports import VERWALTER_PORT
+
+T = TypeVar("T")
 
 URL: Final = f"http://127.0.0.1:{VERWALTER_PORT}"
 TOKEN_BYTES_MAX: Final = 256
 
 
 class BadUsage(ManorError):
-    """--minutes up to 1440 would be right"""
+    """The command line is invalid."""
 
     exit_status = 2
 
 
 class ProblemsFound(ManorError):
-    """Validation, replay or a simulation found something."""
+    """A validation, replay or simulation failed."""
 
     exit_status = 7
 
@@ -33,9 +38,21 @@ class ProblemsFound(ManorError):
 class Session:
     client: Client
     json: bool
+    target: tuple[str, ...] = ()  # the options with which the user chose the cluster
+
+    def suggest(self, *words: str) -> str:
+        """Return a `verwalter-ctl` command line that reaches the same cluster."""
+        return shlex.join(["verwalter-ctl", *self.target, *words])
+
+    def fetch(self, path: str, into: type[T], **query: str | int | None) -> T:
+        """Like `get`, decoded into a response type."""
+        try:
+            return msgspec.convert(self.get(path, **query), into)
+        except msgspec.ValidationError as error:
+            raise ClientError(f"{self.client.url}/v1/{path}: unexpected response: {error}") from error
 
     def get(self, path: str, **query: str | int | None) -> Any:
-        """Below /v1; parts of the query that are None are left out."""
+        """GET a path below /v1, leaving out parameters that are None."""
         given = {name: str(value) for name, value in query.items() if value is not None}
         return self.client.get(f"/v1/{quote(path)}{'?' if given else ''}{urlencode(given)}")
 
@@ -45,19 +62,18 @@ class Session:
 
 
 def exit_status(error: ManorError) -> int:
-    """4 where there is no leader, or nothing came in time."""
+    """Return 4 if there is no leader or the request timed out, else the error's own status."""
     if isinstance(error, NoAnswer) or (isinstance(error, Refused) and error.status in (503, 504)):
         return 4
     return error.exit_status
 
 
 def print_json(document: Any) -> None:
-    print(json.dumps(document, indent=2, ensure_ascii=False))
+    print(json.dumps(msgspec.to_builtins(document), indent=2, ensure_ascii=False))
 
 
 def read_token(file: Path | None) -> str | None:
-    """Of the file, else of $VERWALTER_TOKEN (the token itself, or a path), else of ~/.config/manor/token if that is
-    there. Raises BadUsage."""
+    """Read the token from `file`, $VERWALTER_TOKEN (a token or a path) or ~/.config/manor/token. Raises BadUsage."""
     told = os.environ.get("VERWALTER_TOKEN")
     if file is None and told and "/" not in told:
         return _checked(told, "$VERWALTER_TOKEN")
@@ -68,7 +84,7 @@ def read_token(file: Path | None) -> str | None:
     except FileNotFoundError:
         if path is None:
             return None
-        raise BadUsage(f"{path}: no such file; it would hold a token") from None
+        raise BadUsage(f"{path}: token file not found") from None
     except OSError as error:
         raise BadUsage(f"{path or default}: {error.strerror}") from error
     return _checked(content.decode(errors="replace").strip(), str(path or default))
@@ -76,5 +92,5 @@ def read_token(file: Path | None) -> str | None:
 
 def _checked(token: str, source: str) -> str:
     if not token or len(token) > TOKEN_BYTES_MAX or any(not 0x21 <= ord(letter) <= 0x7E for letter in token):
-        raise BadUsage(f"{source}: holds no token; one line as `verwalter-ctl token create` prints it")
+        raise BadUsage(f"{source}: not a token; expected one line as `verwalter-ctl token create` prints it")
     return token

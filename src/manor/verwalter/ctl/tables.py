@@ -1,4 +1,4 @@
-"""Tables for people: on a terminal as rich draws them, in a pipe plain aligned columns."""
+"""Table output: drawn by rich on a terminal, plain aligned columns in a pipe."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import sys
 import time
 from collections.abc import Sequence
 
+from manor.config.errors import visible
+
 
 def print_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    rows = [[visible(" ".join(cell.split())) for cell in row] for row in rows]  # cells may quote a program
     if sys.stdout.isatty():
         _print_drawn(head, rows)
     else:
@@ -22,7 +25,7 @@ def print_pairs(pairs: Sequence[tuple[str, str]]) -> None:
 
 
 def plain(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Columns as wide as they need to be, the last one as long as it is."""
+    """Format rows as aligned columns."""
     lines = [[" ".join(cell.split()) for cell in line] for line in (head, *rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
     return "\n".join(
@@ -31,7 +34,7 @@ def plain(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def _print_drawn(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    from rich.box import SIMPLE  # takes its time to load, and a pipe does not need it
+    from rich.box import SIMPLE  # slow to import, and a pipe does not need it
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -40,7 +43,7 @@ def _print_drawn(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     for name in head:
         table.add_column(name)
     for row in rows:
-        table.add_row(*map(Text, row))  # as Text: square brackets in a value are no markup
+        table.add_row(*map(Text, row))  # as Text: square brackets in a value are not markup
     Console().print(table)
 
 
@@ -50,7 +53,7 @@ def ago(moment_ms: float | None) -> str:
 
 
 def span_ms(milliseconds: float) -> str:
-    """`12s`, `3m`, `5h`, `2d`: one unit is enough to look at."""
+    """Format a duration in one unit: `12s`, `3m`, `5h`, `2d`."""
     seconds = milliseconds / 1000
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= 2 * length:
@@ -63,5 +66,5 @@ def joined(names: Sequence[object]) -> str:
 
 
 def short(hash: str | None) -> str:
-    """The first letters of a hash or id."""
+    """Abbreviate a hash or id."""
     return hash[:8] if hash else "-"

@@ -64,7 +64,7 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
                 {"name": full, "node": host, "why": why, **_reported(nodes.get(host) or {}, full, entry, sandbox)}
             )
     shown = {
-        daemon: {"wanted": one["wanted"], "why": one["why"], "versions": one["versions"]}
+        daemon: {key: one[key] for key in ("wanted", "why", "versions", "per_node") if key in one}
         for daemon, one in daemons.items()
     } or {
         daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": versions}

@@ -93,6 +93,7 @@ class Reports:
 
     def __init__(self) -> None:
         self.by_id: dict[str, dict[str, Any]] = {}
+        self.clock_offsets_ms: dict[str, int] = {}  # by id: how far the node's clock was ahead in its last report
 
     def accept(self, body: bytes, signer: str | None, now_ms: int) -> tuple[str, bool]:
         """The id of the node that reported, and whether it said anything new.
@@ -115,6 +116,7 @@ class Reports:
 
     def put(self, report: NodeReport, now_ms: int) -> bool:
         """Keep it; whether it says anything new."""
+        self.clock_offsets_ms[report.id] = report.at - now_ms
         _move_times(report, now_ms - report.at)
         document: dict[str, Any] = msgspec.to_builtins(report)
         before = self.by_id.get(report.id)

@@ -256,6 +256,7 @@ def _reasons(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str,
         daemons[key] = {
             "wanted": this.total(key),
             "why": this.why[key],
+            **({"per_node": max(this.hosts[key].values(), default=0)} if key in this.hosts else {}),
             "versions": {
                 versions[slot]: sum(counts.values()) for slot, counts in one.slots.items() if slot in versions
             },

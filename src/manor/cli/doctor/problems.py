@@ -1,0 +1,25 @@
+"""Report the cluster's problems (`/v1/problems`). They are warnings here; `manor status` fails on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from manor.cli.clusters import Cluster, Remote
+from manor.cli.doctor.finding import Finding, Verdict
+from manor.config.errors import ManorError, visible
+from manor.verwalter.health.client import fetch_problems, format_remedy
+
+
+def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+    if {host.login for host in cluster.file.hosts}.isdisjoint(remote.login for remote in remotes):
+        return  # machines that are not nodes yet
+    try:
+        problems = fetch_problems(cluster.any_agent()).problems
+    except ManorError as error:
+        yield Finding("cluster", Verdict.WARNING, f"health is unknown: {error}")
+        return
+    for one in problems:
+        text = visible(f"{one.message}. {format_remedy(one, cluster.name)}")
+        yield Finding(f"cluster: {one.kind}", Verdict.WARNING, text)
+    if not problems:
+        yield Finding("cluster", Verdict.GOOD, "no problems")

@@ -1,0 +1,150 @@
+"""Generate the OpenAPI 3.1 document from the route table and the response types."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from manor import VERSION
+from manor.http.routes import Route
+from manor.verwalter import models
+from manor.verwalter.api.output_page import OutputPage
+from manor.verwalter.schedule import Envelope
+from manor.verwalter.scheduler.history import Round
+
+
+class Operation(NamedTuple):
+    summary: str
+    response: Any  # `str` is plain text
+    query: str = ""  # keys of PARAMETERS
+    example: dict[str, Any] | None = None  # of the request body
+
+
+# Left out: node reports, image delivery and the proxy to cantal.
+OPERATIONS: Final = {
+    "/v1/health": Operation("Check that this daemon responds", models.Ok),
+    "/v1/openapi": Operation("This API as an OpenAPI document", dict[str, Any]),
+    "/v1/problems": Operation("Everything that is wrong with the cluster", models.Problems),
+    "/v1/status": Operation("State of one verwalter", models.Status, "node"),
+    "/v1/nodes": Operation("All nodes with their reports", dict[str, models.NodeInfo]),
+    "/v1/roles": Operation("All roles with versions, rollouts and jobs", dict[str, models.RoleInfo]),
+    "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
+    "/v1/election": Operation("State of the leader election", models.Election, "node"),
+    "/v1/schedule": Operation("The current schedule, or a stored one", Envelope, "node hash"),
+    "/v1/schedules": Operation("Stored schedules", list[models.StoredSchedule], "node"),
+    "/v1/diff": Operation("Difference between two schedules", models.Diff, "node from to"),
+    "/v1/variables": Operation("Template variables of each role on a node", dict[str, dict[str, Any]], "node"),
+    "/v1/decisions": Operation(
+        "Search the rounds of all leaders", models.Decisions, "since until role host text idle last"
+    ),
+    "/v1/history": Operation("Rounds of the current leader", list[models.RoundSummary], "last"),
+    "/v1/history/{id}": Operation("One round with its input and result", Round),
+    "/v1/history/{id}/replay": Operation("Run a round's input through the current scheduler", models.Replay),
+    "/v1/plan": Operation("What the next round would change", models.Diff),
+    "/v1/explain/{role}": Operation("Why instances are placed as they are", models.Explanation),
+    "/v1/shadow/{name}": Operation("Last result of a shadow scheduler", models.ShadowResult),
+    "/v1/action": Operation(
+        "Send an action to the scheduler", models.ActionResult, "wait", {"role": "site", "action": "restart"}
+    ),
+    "/v1/actions": Operation("Actions that no round has handled yet", dict[str, dict[str, Any]]),
+    "/v1/render": Operation("Render roles again", models.Ok, "node", {"roles": ["site"]}),
+    "/v1/forget_role": Operation("Forget an orphaned role", models.Ok, "node", {"role": "site"}),
+    "/v1/restore": Operation("Start the next round from a stored schedule", models.Restored, "", {"hash": "6f0c"}),
+    "/v1/resign": Operation("Make the leader step down", models.Ok, "", {}),
+    "/v1/logs/deployments": Operation("Renderings on a node", list[models.Deployment], "node role since last"),
+    "/v1/logs/deployment/{id}": Operation("Output of one rendering or job", str, "node"),
+    "/v1/logs/changes": Operation("The scheduler's change log", list[models.ChangeLine], "node last"),
+    "/v1/logs/output/{role}": Operation(
+        "Output of a role's instances and jobs on one node",
+        OutputPage,
+        "node process instance since until grep ignore_case context last order after",
+    ),
+    "/v1/audit": Operation("The audit log", list[models.AuditEntry], "node who since last"),
+    "/v1/whoami": Operation("The authenticated user", models.Caller),
+    "/v1/login": Operation("Exchange a token for a cookie", models.Caller, "", {"token": "NAME.SECRET"}),
+    "/v1/logout": Operation("Delete the cookie", models.Ok, "", {}),
+}
+
+PARAMETERS: Final = {
+    "node": "Forward the request to this node.",
+    "hash": "Hash of a schedule.",
+    "from": "`prev` (default), `now`, `shadow:NAME` or the start of a hash.",
+    "to": "Like `from`; default `now`.",
+    "since": "Start time: milliseconds since 1970, or ISO 8601.",
+    "until": "End time, like `since`.",
+    "role": "Only this role.",
+    "host": "Only decisions that affect or mention this node.",
+    "text": "Only decisions that contain this text.",
+    "idle": "`1` includes rounds that changed nothing.",
+    "last": "Maximum number of entries; default 200.",
+    "wait": "`0` responds with 202 at once.",
+    "who": "Only this user.",
+    "process": "Only this daemon or command.",
+    "instance": "Only this instance, such as `web-a.0`.",
+    "grep": "Only lines that contain this text.",
+    "ignore_case": "`1` makes `grep` ignore case.",
+    "context": "Number of lines around each match.",
+    "order": "`oldest` pages forward from `since`.",
+    "after": "The `next` of the previous response.",
+}
+
+_TOKEN_ROLES: Final = {"v": "viewer", "o": "operator", "d": "deployer", "a": "admin"}
+
+
+def build_schemas() -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the JSON Schema of each path's response, and the named schemas that those refer to."""
+    types = [*(one.response for one in OPERATIONS.values()), models.ErrorResponse, models.ActionQueued]
+    schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
+    for name, schema in components.items():
+        if (model := getattr(models, name, None)) is not None and model.__module__ == models.__name__:
+            fields = msgspec.structs.fields(model)  # defaults are for decoding: the server sends these fields anyway
+            schema["required"] = [one.encode_name for one in fields if one.default is not msgspec.UNSET]
+    return dict(zip(OPERATIONS, schemas, strict=False)), components
+
+
+def build_document(routes: Iterable[Route]) -> dict[str, Any]:
+    responses, components = build_schemas()
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "verwalter", "version": VERSION, "description": "Times are milliseconds since 1970."},
+        "paths": {
+            route.pattern: {route.method.lower(): _describe(route, responses[route.pattern])}
+            for route in routes
+            if route.pattern in OPERATIONS
+        },
+        "components": {"schemas": components, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+    }
+
+
+def _describe(route: Route, schema: dict[str, Any]) -> dict[str, Any]:
+    operation = OPERATIONS[route.pattern]
+    media_type = "text/plain" if operation.response is str else "application/json"
+    parameters: list[dict[str, Any]] = [
+        *({"name": name, "in": "path", "required": True} for name in re.findall(r"\{(\w+)\}", route.pattern)),
+        *({"name": name, "in": "query", "description": PARAMETERS[name]} for name in operation.query.split()),
+    ]
+    described: dict[str, Any] = {
+        "operationId": "_".join([route.method.lower(), *re.findall(r"\w+", route.pattern)[1:]]),
+        "summary": operation.summary,
+        "security": [{"token": [_TOKEN_ROLES[letter]]} for letter in route.access.strip("-")],
+        "parameters": [{**one, "schema": {"type": "string"}} for one in parameters],
+        "responses": {
+            "200": {"description": "Success", "content": {media_type: {"schema": schema}}},
+            "default": _json_response("Error", models.ErrorResponse),
+        },
+    }
+    if operation.response is models.ActionResult:
+        described["responses"]["202"] = _json_response("Queued", models.ActionQueued)
+        described["responses"]["204"] = {"description": "The scheduler has seen the action and returned nothing"}
+    if operation.example is not None:
+        body = {"schema": {"type": "object"}, "example": operation.example}
+        described["requestBody"] = {"content": {"application/json": body}}
+    return described
+
+
+def _json_response(description: str, model: type) -> dict[str, Any]:
+    schema = {"$ref": f"#/components/schemas/{model.__name__}"}
+    return {"description": description, "content": {"application/json": {"schema": schema}}}

@@ -1,0 +1,56 @@
+"""Track instances over time to detect crash loops and slow starts. Pure.
+
+A single report cannot show a crash loop: between two crashes the instance may be `ready`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+from manor.verwalter.models import InstanceInfo
+
+LOOP_RESTARTS: Final = 3
+LOOP_WINDOW_MS: Final = 600_000
+STABLE_AFTER_MS: Final = 20_000
+
+
+@dataclass(frozen=True, slots=True)
+class Track:
+    version: str
+    restarts: int
+    restarted_at: tuple[int, ...]  # the last LOOP_RESTARTS
+    unready_since: int | None
+
+    def is_crash_looping(self, now: int) -> bool:
+        """A loop is over once the instance is ready and has run twice as long as it used to."""
+        times = self.restarted_at
+        if len(times) < LOOP_RESTARTS or times[-1] - times[0] > LOOP_WINDOW_MS:
+            return False
+        stable_at = times[-1] + max(STABLE_AFTER_MS, *(2 * (later - earlier) for earlier, later in pairwise(times)))
+        return now < stable_at or (self.unready_since is not None and self.unready_since < stable_at)
+
+
+History = Mapping[tuple[str, str], Track]  # by node and instance name
+
+
+def observe(history: History, instances: Iterable[InstanceInfo], now: int, scheduled_at: int) -> History:
+    """Return the history after seeing `instances`, of a schedule made at `scheduled_at`."""
+    tracks = {}
+    for one in instances:
+        if one.state == "unknown":
+            continue
+        since, before = one.since or scheduled_at, history.get((one.node, one.name))
+        if before is None:
+            # When it restarted is unknown. That counts as just now, unless it has been running since.
+            is_settled = one.state != "failing" and now - since >= STABLE_AFTER_MS
+            before = Track(one.version, one.restarts if is_settled else 0, (), None)
+        elif before.version != one.version or before.restarts > one.restarts:
+            before = Track(one.version, one.restarts, (), None)
+        new = (since,) * min(LOOP_RESTARTS, one.restarts - before.restarts)
+        unready_since = None if one.state == "ready" else before.unready_since or since
+        times = (*before.restarted_at, *new)[-LOOP_RESTARTS:]
+        tracks[one.node, one.name] = Track(one.version, one.restarts, times, unready_since)
+    return tracks

@@ -1,0 +1,27 @@
+"""Compute the cluster's problems from a snapshot. Pure. `docs/reference/problems.md` lists the kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.verwalter.health.node_checks import check_cluster, check_nodes
+from manor.verwalter.health.role_checks import check_roles
+from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.models import Kind, Problem
+
+_ORDER: Final = {kind.value: place for place, kind in enumerate(Kind)}
+
+
+def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[Problem]:
+    """Return all problems, critical ones first. One that is also in `previous` keeps its start time."""
+    found = list(check_cluster(snapshot))
+    if snapshot.from_leader:
+        found += [*check_nodes(snapshot), *check_roles(snapshot)]
+    started = {(one.kind, one.role, one.subject): one.since for one in previous}
+    found = [replace(one, since=started.get((one.kind, one.role, one.subject), one.since)) for one in found]
+    return sorted(
+        found, key=lambda one: (one.severity != "critical", _ORDER[one.kind], one.role or "", one.subject or "")
+    )

@@ -1,0 +1,224 @@
+"""Problems of roles: releases, placement, readiness, crash loops, rollouts and jobs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from manor.verwalter.health.snapshot import Snapshot, name_nodes
+from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo, Severity
+
+START_GRACE_MS: Final = 30_000
+STUCK_AFTER_MS: Final = 600_000
+ONE_OFF_JOB_MS: Final = 900_000  # a failed job without a schedule has no next run that would clear the problem
+
+
+def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
+    by_daemon: dict[tuple[str, str], list[InstanceInfo]] = defaultdict(list)
+    for name, role in snapshot.roles.items():
+        for check in (_releases, _rendering, _rolled_back, _stuck, _jobs):
+            yield from check(snapshot, name, role)
+        by_daemon.update({(name, daemon): [] for daemon in role.unplaced})
+    for one in snapshot.instances:
+        by_daemon[one.role, one.daemon].append(one)
+    for (name, daemon), instances in by_daemon.items():
+        yield from _crash_loop(snapshot, name, daemon, instances)
+        yield from _availability(snapshot, name, daemon, instances)
+
+
+def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    for version, reason in role.bad_versions.items():
+        yield snapshot.problem(
+            Kind.RELEASE_UNUSABLE,
+            "critical" if role.version is None else "warning",
+            f"version {version} cannot be used: {reason}",
+            role=name,
+            subject=version,
+            remedy="Deploy a corrected release, and delete this one from verwalter's `runtime` directory on the nodes.",
+        )
+    for daemon, reason in role.missing_daemons.items():
+        yield snapshot.problem(
+            Kind.DAEMON_MISSING,
+            "critical",
+            f"daemon `{daemon}` is not in the release: {reason}",
+            role=name,
+            subject=daemon,
+            remedy="Correct its name in roles.yaml, or deploy a release that has it.",
+        )
+    awaits_first_release = role.version is None and (role.error or "").startswith(("no version", "no usable"))
+    if role.error is not None and "rolled back" in role.error:  # a changed declaration; the role is still scheduled
+        yield snapshot.problem(
+            Kind.UPDATE_ROLLED_BACK,
+            "warning",
+            role.error,
+            role=name,
+            remedy="Find the cause in its output.",
+            command=("manor", "logs", name),
+        )
+    elif role.error is not None and not awaits_first_release:
+        yield snapshot.problem(
+            Kind.ROLE_FROZEN,
+            "critical",
+            f"cannot be scheduled: {role.error}",
+            role=name,
+            remedy="Its instances stay as they are until its declaration or release is fixed.",
+        )
+
+
+def _rendering(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    errors = {
+        host: error or "no reason given"
+        for host, error in role.failed.items()
+        if host not in snapshot.nodes or snapshot.nodes[host].state != "dead"
+    }
+    if errors:
+        yield snapshot.problem(
+            Kind.RENDER_FAILED,
+            "critical",
+            f"its configuration cannot be applied on {name_nodes(errors)}: {errors[min(errors)]}",
+            role=name,
+            errors=errors,
+            remedy="Fix the template, sandbox or release; the node retries by itself.",
+            command=("verwalter-ctl", "deployments", name, "--node", min(errors)),
+        )
+
+
+def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]) -> Iterator[Problem]:
+    looping = [
+        one
+        for one in instances
+        if (track := snapshot.history.get((one.node, one.name))) and track.is_crash_looping(snapshot.now)
+    ]
+    if looping:
+        hosts, restarts = name_nodes(one.node for one in looping), sum(one.restarts for one in looping)
+        yield snapshot.problem(
+            Kind.CRASH_LOOP,
+            "critical",
+            f"{daemon} is in a crash loop on {hosts} ({restarts} restarts){_first_error(looping)}",
+            role=name,
+            subject=daemon,
+            instances=looping,
+            since=min(snapshot.history[one.node, one.name].restarted_at[0] for one in looping),
+            remedy="Read its last output. If a release caused this, roll back.",
+            command=("manor", "logs", name),
+        )
+
+
+def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]) -> Iterator[Problem]:
+    """An instance in an unknown state counts as neither up nor down: its node has a problem of its own."""
+    role = snapshot.roles[name]
+    unplaced = role.unplaced.get(daemon, 0)
+    unready = [one for one in instances if one.state not in ("ready", "unknown")]
+    is_down = len(unready) == len(instances)
+    severity: Severity = "critical" if is_down else "warning"
+    if unplaced:
+        reason = role.unplaced_reasons.get(daemon)
+        yield snapshot.problem(
+            Kind.UNPLACEABLE,
+            severity,
+            f"{unplaced} of {daemon} cannot be placed{f': {reason}' if reason else ''}",
+            role=name,
+            subject=daemon,
+            remedy="Add or activate a node, or relax the daemon's `placement` or `resources`.",
+            command=("verwalter-ctl", "explain", name),
+        )
+
+    def unready_since(one: InstanceInfo) -> int:
+        track = snapshot.history.get((one.node, one.name))
+        return (track.unready_since if track is not None else None) or snapshot.now
+
+    def is_starting_normally(one: InstanceInfo) -> bool:
+        is_rolling_out = role.update is not None and not role.update.paused  # it has a timeout of its own
+        in_time = is_rolling_out or snapshot.now - unready_since(one) < START_GRACE_MS
+        return in_time and one.state != "failing" and not one.restarts
+
+    late = [one for one in unready if is_down or not is_starting_normally(one)]
+    if late:
+        ready = sum(one.state == "ready" for one in instances)
+        yield snapshot.problem(
+            Kind.NOT_READY,
+            severity,
+            f"{ready} of {len(instances) + unplaced} instances of {daemon} ready{_first_error(late)}",
+            role=name,
+            subject=daemon,
+            instances=late,
+            since=min(map(unready_since, late)),
+            remedy="Check what the instances are waiting for, and their output.",
+            command=("verwalter-ctl", "explain", name),
+        )
+
+
+def _first_error(instances: Sequence[InstanceInfo]) -> str:
+    return next((f": {one.error}" for one in instances if one.error), "")
+
+
+def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    """An automatic rollback is a problem until a newer release exists. One that an operator asked for is none."""
+    update = role.update
+    under_way = update.to if update is not None and update.direction == "backward" else None
+    version = under_way or next(iter(role.versions), "")
+    failure = role.failed_versions.get(version)
+    if failure is not None and not failure.manual:
+        yield snapshot.problem(
+            Kind.UPDATE_ROLLED_BACK,
+            "warning",
+            f"{version} {'is being' if under_way else 'was'} rolled back: {failure.reason}",
+            role=name,
+            subject=version,
+            since=snapshot.state_time(name, "failed", version, "ts"),
+            remedy="Find the cause in its output, then deploy a fixed release.",
+            command=("manor", "logs", name),
+        )
+
+
+def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    update = role.update
+    if update is None:
+        # Without instances, a first version waits for its migration or for another role.
+        since = snapshot.state_time(name, "version_ts")
+        if not role.waits_for or role.wanted or since is None or snapshot.now - since < STUCK_AFTER_MS:
+            return
+        message = f"{role.version} has not started: it waits for {role.waits_for}"
+    elif update.paused and update.reason:
+        since = snapshot.state_time(name, "update", "paused_ts")
+        message = f"the update to {update.to} was paused: {update.reason}"
+    else:
+        steps = (snapshot.state_time(name, "update", key) for key in ("started_ts", "step_ts", "goal_ts"))
+        since = max(filter(None, steps), default=snapshot.now)
+        holds = any(snapshot.state_time(name, "update", key) for key in ("hold_ts", "switched_ts"))
+        is_intended = update.paused or (holds and update.direction == "forward")
+        if is_intended or snapshot.now - since < STUCK_AFTER_MS:
+            return
+        what = f"update to {update.to}" if update.direction == "forward" else f"rollback to {update.from_}"
+        message = f"the {what} makes no progress{f': it waits for {update.waits_for}' if update.waits_for else ''}"
+    yield snapshot.problem(
+        Kind.UPDATE_STUCK,
+        "warning",
+        message,
+        role=name,
+        since=since,
+        remedy="Remove the obstacle and let the update continue, or roll back.",
+        command=("verwalter-ctl", "explain", name),
+    )
+
+
+def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    for command, job in role.jobs.items():
+        run = job.last
+        if run is None or run.status == "done":
+            continue
+        if job.next_at is None and snapshot.now - (run.ended or run.started) > ONE_OFF_JOB_MS:
+            continue
+        outcome = "was interrupted" if run.exit is None else f"failed with exit status {run.exit}"
+        yield snapshot.problem(
+            Kind.JOB_FAILED,
+            "warning",
+            f"job {command} {outcome} on {run.node}{f': {run.last_line}' if run.last_line else ''}",
+            role=name,
+            subject=command,
+            nodes=[run.node],
+            since=run.ended,
+            remedy="Find the cause in its output; the next successful run clears this.",
+            command=("manor", "logs", name),
+        )

@@ -1,0 +1,150 @@
+"""Join a schedule with node reports into the API's typed views of nodes, instances and roles. Pure.
+
+A custom scheduler may write anything into a schedule, so a value of an unexpected type counts as absent.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from manor.verwalter.models import InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
+from manor.verwalter.schedule import count_of, entries, found_at
+from manor.verwalter.scheduler.reports import Instance
+
+S = TypeVar("S", bound=msgspec.Struct)
+ScheduleData = Mapping[str, Any]
+
+_JOB_ID: Final = re.compile(r"(.+?)\.([0-9]{9,12})(?:\..+)?")  # ROLE.COMMAND.SECONDS[.HOST]
+
+
+def describe_nodes(scheduler_nodes: Mapping[str, Any], schedule: ScheduleData) -> dict[str, NodeInfo]:
+    """Convert the `nodes` of the scheduler's input, and add the modes that operators have set."""
+    nodes = {}
+    for host, document in scheduler_nodes.items():
+        node = nodes[host] = msgspec.convert({**document, "errors": {}}, NodeInfo)
+        if node.report is not None:
+            node.errors, node.instances = node.report.errors, len(node.report.instances or ())
+        mode = found_at(schedule, "state", "_cluster", "modes", host)
+        if isinstance(mode, Mapping):
+            node.mode = _convert({**mode, "since": mode.get("ts"), "until": mode.get("until_ts")}, NodeMode)
+    return nodes
+
+
+def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> list[InstanceInfo]:
+    """List every scheduled instance with the state that its node reports."""
+    instances = []
+    for role, host, process, entry in entries(schedule):
+        part = (schedule.get("roles") or {}).get(role) or {}
+        sandbox, node = part.get("sandbox", role), nodes.get(host)
+        # Load balancers go on using an unmanaged node, so its last report stands. That of a silent node does not.
+        report = node.report if node is not None and node.state in ("alive", "unmanaged") else None
+        for number in range(count_of(entry)):
+            one = InstanceInfo(
+                name=f"{process}.{number}" if sandbox is None else f"{sandbox}/{process}.{number}",
+                role=role,
+                daemon=str(entry.get("daemon") or process),
+                process=process,
+                version=str(entry.get("version") or part.get("version") or ""),
+                node=host,
+                state="unknown",
+            )
+            instances.append(one)
+            if report is None:
+                continue
+            if sandbox is None or report.instances is None:  # nothing supervises it
+                one.state = "ready"
+            elif (seen := report.instances.get(one.name)) is None:
+                one.state = "pending"
+            else:
+                one.state, one.since, one.restarts, one.error = _state(seen), seen.since, seen.restarts, seen.error
+    return instances
+
+
+def _state(reported: Instance) -> InstanceState:
+    match reported.state:
+        case "ready":
+            return "ready"
+        case "stopping":
+            return "stopping"
+        case "starting":
+            return "starting"
+        case "waiting" if not reported.restarts:  # for a dependency, or for its first restart
+            return "starting"
+    return "failing"
+
+
+def describe_roles(
+    schedule: ScheduleData,
+    nodes: Mapping[str, NodeInfo],
+    instances: Iterable[InstanceInfo],
+    orphaned: Iterable[str] = (),
+) -> dict[str, RoleInfo]:
+    """Summarise each role of the schedule, and the `orphaned` ones that have left it."""
+    parts = schedule.get("roles") or {}
+    placed = [(name, host) for host, node in (schedule.get("nodes") or {}).items() for name in node.get("roles") or ()]
+    names = {*parts, *orphaned, *(name for name, _ in placed)}
+    roles = {name: _scheduled_role(parts.get(name) or {}) for name in sorted(names)}
+    for name, host in sorted(placed):
+        roles[name].nodes.append(host)
+    for instance in instances:
+        roles[instance.role].wanted += 1
+        roles[instance.role].ready += instance.state == "ready"
+    for host, node in nodes.items():
+        if node.report is None:
+            continue
+        for name, rendered in node.report.roles.items():
+            if name in roles and not rendered.ok:
+                roles[name].failed[host] = rendered.error
+        for name in roles.keys() & node.report.orphaned_roles:
+            roles[name].orphaned.append(host)
+    _add_job_runs(roles, nodes)
+    return roles
+
+
+def _scheduled_role(part: Mapping[str, Any]) -> RoleInfo:
+    info = {key: found_at(part, "info", key) for key in ("title", "error")}
+    version = None if part.get("version") is None else str(part["version"])
+    role = _convert({**part, **info, "version": version}, RoleInfo)
+    return msgspec.structs.replace(role, nodes=[], failed={}, orphaned=[], ready=0, wanted=sum(role.unplaced.values()))
+
+
+def _add_job_runs(roles: Mapping[str, RoleInfo], nodes: Mapping[str, NodeInfo]) -> None:
+    ranks: dict[str, tuple[int, bool]] = {}
+    for host, node in nodes.items():
+        for id, run in node.report.jobs.items() if node.report is not None else ():
+            match = _JOB_ID.fullmatch(id)
+            if match is None:
+                continue
+            role = match[1].rpartition(".")[0]
+            while role and role not in roles:  # both names may contain dots
+                role = role.rpartition(".")[0]
+            if not role:
+                continue
+            job = roles[role].jobs.setdefault(match[1][len(role) + 1 :], JobInfo())
+            rank = (int(match[2]), run.status != "done")
+            if run.ended is None:
+                job.running |= node.state == "alive"
+            elif rank > ranks.get(match[1], (0, False)):
+                ranks[match[1]] = rank
+                job.last = JobRun(
+                    id=id, node=host, status=run.status, exit=run.exit, last_line=run.last_line,
+                    started=run.started, ended=run.ended,
+                )  # fmt: skip
+
+
+def _convert(document: Mapping[str, Any], into: type[S]) -> S:
+    """Convert to a struct whose fields all have defaults, leaving out values of the wrong type."""
+
+    def fits(part: Mapping[str, Any]) -> bool:
+        try:
+            msgspec.convert(part, into)
+        except msgspec.ValidationError:
+            return False
+        return True
+
+    valid = document if fits(document) else {key: value for key, value in document.items() if fits({key: value})}
+    return msgspec.convert(valid, into)

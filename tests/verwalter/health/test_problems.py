@@ -1,0 +1,182 @@
+"""Each kind of problem, from a healthy snapshot with one thing changed."""
+
+import re
+import shlex
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from manor.cantal import command as cantal
+from manor.verwalter.ctl import command as ctl
+from manor.verwalter.health.instance_history import observe
+from manor.verwalter.health.problems import find_problems
+from manor.verwalter.health.snapshot import Snapshot
+from manor.verwalter.health.usage import Usage
+from manor.verwalter.models import Kind, Status
+from manor.verwalter.views import describe_nodes, describe_roles, list_instances
+
+NOW, MINUTE = 1_800_000_000_000, 60_000
+OLD = NOW - 1500 * MINUTE
+
+
+class World:
+    """Nodes n1, n2, ... with one ready instance of `site` each, as the leader n1 sees them."""
+
+    def __init__(self, count=3):
+        self.now, self.history, self.problems = NOW, {}, []
+        self.status = {"hostname": "n1", "leader": {"hostname": "n1"}}
+        self.site = {"sandbox": "site", "version": "v2", "versions": ["v3", "v2"]}
+        self.state, self.offsets, self.usage = {}, {}, Usage(at=NOW)
+        self.web = {f"n{n}": {"state": "ready", "since": OLD} for n in range(1, count + 1)}
+        self.reports = {
+            host: {"id": host, "hostname": host, "at": NOW, "version": "1.0", "instances": {"site/web-a.0": web}}
+            for host, web in self.web.items()
+        }
+        self.nodes = {host: {"id": host, "name": f"{host}.lan", "report": one} for host, one in self.reports.items()}
+
+    def look(self, after_s=0):
+        self.now += 1000 * after_s
+        placed = {host: {"roles": {"site": {"daemons": {"web-a": {"daemon": "web"}}}}} for host in self.nodes}
+        schedule = {"roles": {"site": self.site}, "nodes": placed, "state": self.state}
+        nodes = describe_nodes(self.nodes, schedule)
+        instances = list_instances(schedule, nodes)
+        self.history = observe(self.history, instances, self.now, self.now)
+        self.roles = describe_roles(schedule, nodes, instances)
+        snapshot = Snapshot(
+            now=self.now, status=msgspec.convert(self.status, Status), nodes=nodes, schedule=schedule,
+            from_leader=self.status["leader"] == {"hostname": "n1"}, roles=self.roles, instances=instances,
+            history=self.history, usage=self.usage, clock_offsets_ms=self.offsets,
+        )  # fmt: skip
+        self.problems = find_problems(snapshot, self.problems)
+        return [one.kind for one in self.problems]
+
+    def measure(self, query, value, **labels):
+        self.usage.add(query, [({"instance": "n2.lan", **labels}, value)], [])
+
+    def update(self, times, **shown):
+        self.site["update"] = {"from": "v2", "to": "v3", **shown}
+        self.state["site"] = {"update": times}
+
+    def run_job(self, host, at, exit):
+        run = {"status": "failed" if exit else "done", "exit": exit, "last_line": "no db", "started": at, "ended": at}
+        self.reports[host].setdefault("jobs", {})[f"site.clean.up.{at // 1000}.{host}"] = run
+
+
+FAILED_RENDER = {"site": {"ok": False, "deployment": "x", "at": NOW, "error": "bad\ntemplate"}}
+CASES = [  # "kind severity role node", part of the message, cause
+    ("no_leader critical - -", "has no leader", lambda w: w.status.update(leader=None)),
+    ("minority critical - -", "reaches 1 of 3", lambda w: w.status.update(partition={"total": 3, "majority": False})),
+    ("node_dead critical - n2", "n2 is dead", lambda w: w.nodes["n2"].update(state="dead")),
+    ("node_silent warning - n2", "n2 does not respond", lambda w: w.nodes["n2"].update(state="suspect")),
+    ("node_unmanaged warning - n2", "n2 is up, but", lambda w: w.nodes["n2"].update(state="unmanaged")),
+    ("verwalter_error critical - n2", "n2: EIO", lambda w: w.reports["n2"].update(errors={"disk": "EIO"})),
+    ("role_frozen critical site -", "scheduled: bad cron", lambda w: w.site.update(info={"error": "bad cron"})),
+    ("release_unusable warning site -", "v4 cannot be used: why", lambda w: w.site.update(bad_versions={"v4": "why"})),
+    ("daemon_missing critical site -", "`wbe` is not in", lambda w: w.site.update(missing_daemons={"wbe": "only web"})),
+    ("render_failed critical site n2", "n2: bad template", lambda w: w.reports["n2"].update(roles=FAILED_RENDER)),
+    ("unplaceable warning site -", "2 of web cannot be placed: no GPU",
+     lambda w: w.site.update(unplaced={"web": 2}, unplaced_reasons={"web": "no GPU"})),
+    ("unplaceable critical site -", "1 of db cannot", lambda w: w.site.update(unplaced={"db": 1})),
+    ("crash_loop critical site n2", "(7 restarts): exit 1",
+     lambda w: w.web["n2"].update(restarts=7, since=NOW, error="exit 1")),
+    ("not_ready warning site n2", "2 of 3 instances of web ready", lambda w: w.web["n2"].update(state="broken")),
+    ("not_ready critical site -", "0 of 3", lambda w: [one.update(instances={}) for one in w.reports.values()]),
+    ("update_rolled_back warning site -", "v3 was rolled back: 4 failures",
+     lambda w: w.site.update(failed_versions={"v3": {"reason": "4 failures"}})),
+    ("update_stuck warning site -", "waits for the image", lambda w: w.update({"goal_ts": OLD}, waits_for="the image")),
+    ("update_stuck warning site -", "paused: 4 failures", lambda w: w.update({}, paused=True, reason="4 failures")),
+    ("job_failed warning site n2", "clean.up failed with exit status 3 on n2", lambda w: w.run_job("n2", NOW, 3)),
+    ("disk_full critical - n2", "99% of /var used", lambda w: w.measure("disk", 0.99, mountpoint="/var")),
+    ("disk_full warning - n2", "inodes", lambda w: w.measure("inodes", 0.92)),
+    ("memory_low warning - n2", "93% used", lambda w: w.measure("memory", 0.93)),
+    ("cpu_high warning - n2", "99% used", lambda w: w.measure("cpu", 0.99)),
+    ("clock_skew warning - n2", "n2 is 12 s off", lambda w: w.offsets.update(n2=-12_000)),
+    ("clock_skew warning - n1", "n1 is 12 s off", lambda w: w.offsets.update(n2=12_000, n3=12_000)),
+    ("clock_skew critical - n2", "3600 s off", lambda w: w.measure("clock", NOW / 1000 + 3600)),
+    ("node_drained warning - n2", "over a day",
+     lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": OLD}}})),
+    ("version_skew warning - n2", "1.0 on n1 and n3; 0.9 on n2", lambda w: w.reports["n2"].update(version="0.9")),
+    ("data_missing warning - -", "n1, n2 and n3 have not", lambda w: [n.update(report=None) for n in w.nodes.values()]),
+    ("data_missing warning - n2", "cantal on n2", lambda w: w.usage.missing.add("n2.lan")),
+    ("data_missing warning - -", "cannot query the leader",
+     lambda w: (w.status.update(leader={"hostname": "n2"}), w.nodes["n3"].update(state="unmanaged", report=None))),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("expected", "message", "cause"), CASES, ids=[case[0] for case in CASES])
+def test_a_cause_gives_exactly_its_problem(expected, message, cause):
+    world = World()
+    cause(world)
+    world.look()
+    (problem,) = world.problems
+    assert f"{problem.kind} {problem.severity} {problem.role or '-'} {problem.node or '-'}" == expected
+    assert message in problem.message
+    program, *words = shlex.split(problem.command or "none")
+    if tool := {"verwalter-ctl": ctl, "cantal": cantal}.get(program):
+        tool._parser(names=True).parse_args([*words, "--cluster", "shop"])  # exits if the suggestion is invalid
+
+
+def test_every_kind_is_tested_and_documented():
+    page = (Path(__file__).parents[3] / "docs/reference/problems.md").read_text().partition("## Kinds")[2]
+    assert {case[0].split()[0] for case in CASES} == set(Kind)
+    assert re.findall(r"^\| `(\w+)`", page.partition("\n## ")[0], re.MULTILINE) == list(Kind)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda w: w.web["n2"].update(restarts=50, error="long ago"),
+        lambda w: w.web["n2"].update(state="starting", since=NOW - 5000),
+        lambda w: (w.update({"goal_ts": NOW}), w.web["n2"].update(state="starting", since=NOW - 2 * MINUTE)),
+        lambda w: w.update({"goal_ts": OLD, "hold_ts": OLD}),
+        lambda w: w.update({"goal_ts": OLD}, paused=True),
+        lambda w: w.site.update(failed_versions={"v3": {"manual": True}, "v1": {"reason": "superseded"}}),
+        lambda w: w.site.update(versions=7, update="soon", unplaced=[1], info=None, version=3),
+        lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": NOW - 60 * MINUTE}}}),
+        lambda w: (w.measure("disk", float("nan")), w.measure("cpu", 0.89), w.measure("clock", NOW / 1000 - 40)),
+        lambda w: w.run_job("n2", OLD, 1),
+    ],
+)
+def test_normal_operation_is_no_problem(change):
+    world = World()
+    change(world)
+    assert world.look() == []
+
+
+def test_thirty_dead_nodes_are_one_problem_that_keeps_its_start():
+    world = World(100)
+    for number in range(70, 100):
+        world.nodes[f"n{number}"]["state"] = "dead"
+        world.reports[f"n{number}"].update(errors={"disk": "stale"}, roles=FAILED_RENDER)
+        assert world.look(1) == ["node_dead"]
+    (dead,) = world.problems
+    assert (dead.message, dead.since, len(dead.nodes)) == ("30 nodes (n70, n71, n72, ...) are dead", NOW + 1000, 30)
+    assert (world.roles["site"].ready, world.roles["site"].wanted) == (70, 100)
+
+
+@pytest.mark.parametrize("period_s", [2, 30, 200])
+def test_a_crash_loop_lasts_between_crashes_and_then_clears(period_s):
+    world = World()
+    world.look()
+    for restarts in range(1, 7):
+        world.web["n2"].update(restarts=restarts, since=world.now)
+        assert world.look() == world.look(period_s) == (["crash_loop"] if restarts >= 3 else [])
+    assert world.problems[0].instances == {"n2": ["site/web-a.0"]}
+    assert world.look(period_s + 20) == []
+
+
+def test_an_instance_that_never_starts_is_noticed_while_the_schedule_keeps_changing():
+    world = World()
+    world.reports["n2"]["instances"] = {}
+    assert [world.look(20) for _ in range(3)] == [[], [], ["not_ready"]]
+
+
+def test_a_scheduled_job_is_failed_until_a_later_run_succeeds():
+    world = World()
+    world.site["jobs"] = {"clean.up": {"schedule": "@weekly", "next_at": NOW + MINUTE}}
+    for host, exit in (("n1", 0), ("n2", 1), ("n3", 0)):
+        world.run_job(host, OLD, exit)
+    assert world.look() == ["job_failed"]
+    world.run_job("n1", NOW, 0)
+    assert world.look() == []

@@ -1,0 +1,192 @@
+"""On real daemons, problems appear with their cause and clear with it, in the API, the commands and the series."""
+
+import json
+import os
+
+import pytest
+from prometheus_client.multiprocess import MultiProcessCollector
+
+from manor.cli import clusters, status
+from manor.cli.doctor.problems import check_problems
+from manor.http.client import Client, ClientError
+from manor.trust.keys import generate_key
+from manor.verwalter import ctl
+from manor.verwalter.health.client import fetch_problems, fetch_usage
+from manor.verwalter.health.usage import QUERIES
+from manor.verwalter.models import Decisions
+from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.lithos.machine import BIN, shell
+from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
+from tests.web.real_agents import one_machine
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+ROLES = "scheduler/v1/roles.yaml"
+
+
+class OldNode(Client):
+    def ask(self, method, path, *more, **options):
+        return super().ask(method, path.replace("/v1/problems", "/v1/no-such-route"), *more, **options)
+
+
+def client(cluster, name="alpha"):
+    return Client(f"{cluster.address[name]}:{cluster.port}")
+
+
+def expect(agent, *kinds, among_others=False):
+    """Wait for these kinds of problems; return the first."""
+    seen = []
+
+    def matches():
+        try:
+            seen[:] = fetch_problems(agent).problems
+        except ClientError:
+            return False
+        found = {one.kind for one in seen}
+        return found >= set(kinds) if among_others else found == set(kinds)
+
+    until(matches, (kinds, seen), 120)
+    return next((one for one in seen if one.kind in kinds[:1]), None)
+
+
+def test_mistakes_in_the_configuration(tmp_path):
+    with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
+        agent = client(cluster)
+        expect(agent)
+        for file, text, kind, message in [
+            (ROLES, SITE.replace("3,", "3, placement: {require: [gpu]},"), "unplaceable", "gpu"),
+            (ROLES, SITE.replace("{web:", "{wbe: {instances: 1}, web:"), "daemon_missing", "`wbe`"),
+            (ROLES, SITE + "  new: {version: {pin: v9}}\n", "role_frozen", "v9"),
+            (ROLES, "roles: [", "verwalter_error", "roles.yaml:"),
+            ("runtime/site/v0.yaml", "daemons: {web: {config: /c}}\n", "release_unusable", "`image`"),
+            ("templates/site/v1/site.txt.j2", "{{ misspelt }}", "render_failed", "misspelt"),
+        ]:
+            path = tmp_path / "alpha/etc" / file
+            before = path.read_text() if path.exists() else None
+            cluster.write("alpha", file, text)
+            assert message in expect(agent, kind).message
+            assert message in expect(OldNode(agent.url), kind).message
+            path.unlink() if before is None else cluster.write("alpha", file, before)
+            expect(agent)
+        cluster.write("alpha", ROLES, SITE + "  undeployed: {}\n")
+        until(lambda: "undeployed" in agent.get("/v1/roles"))
+        expect(agent)
+
+
+def test_all_consumers_show_the_same_problem(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    shop = clusters.Cluster.of_host("root@shop")
+
+    def series():
+        samples = [one for family in MultiProcessCollector(None).collect() for one in family.samples]
+        return [one.labels for one in samples if one.name == "manor_problem" and one.value == 1]
+
+    with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
+        agent = client(cluster)
+        monkeypatch.setattr(clusters.Cluster, "any_agent", lambda _: agent)
+        cluster.write("alpha", ROLES, SITE.replace("3,", "3, placement: {max-per-node: 1},"))
+        message = expect(agent, "unplaceable").message
+        assert status.main(["--cluster", "root@shop"]) == 1
+        first, second, *_ = capsys.readouterr().out.splitlines()
+        assert first == f"! {message}" and second.endswith("(`verwalter-ctl explain site --cluster root@shop`)")
+        assert ctl.main(["--url", agent.url, "--json", "failed"]) == 0
+        assert {"node": "", "role": "site", "kind": "unplaceable", "error": message} in json.loads(
+            capsys.readouterr().out
+        )
+        assert next(check_problems(shop, [shop.remote("root@shop")])).text.startswith(message)
+        until(lambda: series() == [{"kind": "unplaceable", "role": "site", "node": "", "severity": "warning"}])
+        cluster.write("alpha", ROLES, SITE)
+        until(lambda: series() == [] and status.main(["--cluster", "root@shop"]) == 0)
+
+
+def test_a_real_cantal_has_the_usage(tmp_path):
+    with one_machine(tmp_path) as (_, verwalter):
+
+        def complete():
+            usage = fetch_usage(Client(verwalter), QUERIES)
+            return usage.error is None and all(usage.readings[name] for name in ("cpu", "memory", "clock")) and usage
+
+        readings = until(complete).readings
+        assert 0 < readings["memory"][0].value < 1
+        assert readings["cpu"][0].value < 0.9, "load that began seconds ago is not sustained"
+        for disk in readings["disk"]:
+            real = os.statvfs(disk.mountpoint)
+            assert disk.value == pytest.approx(1 - real.f_bavail / real.f_blocks, abs=0.2)
+
+
+@pytest.mark.slow
+def test_nodes_fail_and_return_and_history_outlives_its_leader(tmp_path):
+    (tmp_path / "cluster.key").touch(mode=0o600)
+    (tmp_path / "cluster.key").write_text(generate_key() + "\n")
+    settings = "election: {message-timeout: [4s, 6s], overslept: 30s, hosts-fresh: 30s, unresponsive-after: 10s}\n"
+    with running_cluster(tmp_path, "alpha", "beta", "gamma", settings=settings + "node-dead: 5s\n") as cluster:
+        expect(client(cluster))
+        scale = {"role": "site", "action": "scale", "daemon": "web", "count": 4}
+        until(lambda: cluster.ask("alpha", "action", scale)[0] == 200)
+
+        def scaling(name):
+            found = client(cluster, name).get("/v1/decisions?role=site&text=SCALED", Decisions)
+            return found.decisions[0] if found.decisions else None
+
+        decision = until(lambda: (found := scaling("alpha")) and found.has_details and found)
+        old = decision.leader
+        one, other = sorted(set(cluster.names) - {old})
+        agent = client(cluster, one)
+        cluster.wait_stable()
+        cluster.kill(old)
+        until(lambda: expect(agent, "node_unmanaged").node == old)
+        cluster.states(one, {old: "suspect"})
+        cluster.states(other, {old: "suspect"})
+        assert expect(agent, "node_silent").node == old
+        cluster.states(one, {old: "dead"})
+        cluster.states(other, {old: "dead"})
+        assert expect(agent, "node_dead").node == old
+        assert old in agent.get("/v1/decisions", Decisions).unreachable
+        cluster.states(one, {})
+        cluster.states(other, {})
+        cluster.start(old)
+        expect(agent)
+        until(lambda: scaling(one) == decision)
+        until(lambda: (cluster.ask(one, f"history/{decision.id}")[1] or {}).get("id") == decision.id)
+
+        cluster.kill(old)
+        cluster.kill(other)
+        cluster.states(one, {old: "dead", other: "dead"})
+        expect(agent, "no_leader", "minority", among_others=True)
+        assert agent.get("/v1/decisions", Decisions).decisions, "history needs no leader"
+        cluster.states(one, {})
+        cluster.start(old, other)
+        expect(agent)
+
+
+@pytest.mark.slow
+def test_containers_crash_and_jobs_fail(tmp_path, machine, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("PATH", f"{BIN}:{os.environ['PATH']}")
+    check = "test -e /data/fixed || { echo no database; exit 3; }"
+    image = machine.image(
+        "first", {"web": shell(f"{check}; exec busybox sleep 1000"), "job": shell(check, kind="Command")}
+    )
+    machine.processes({})
+    machine.start()
+    until(machine.status)
+    with running_cluster(tmp_path, "alpha", settings=f"{ALONE}lithos: {{master: {machine.config}}}\n") as cluster:
+        agent = client(cluster)
+        for file, text in {
+            "templates/shop/v1/p.j2": "web-a: {image: first, config: /config/web.yaml}\n"
+            "job: {kind: Command, image: first, config: /config/job.yaml}\n",
+            "templates/shop/v1/p.render.yaml": "templates: {p: p.j2}\ncommands:\n"
+            f"- !Cmd [{BIN}/lithos_switch, '--master={machine.config}', shop, '{{{{ files.p }}}}']\n",
+            "runtime/shop/v1.yaml": "daemons: {web: {image: first, config: /config/web.yaml}}\n"
+            "commands: {job: {image: first, config: /config/job.yaml}}\n",
+            ROLES: SITE + "  shop: {template: shop/v1, daemons: {web: {instances: 1}}, commands: {job: {}}}\n",
+        }.items():
+            cluster.write("alpha", file, text)
+        loop = expect(agent, "crash_loop", "not_ready", among_others=True)
+        assert (loop.role, loop.instances) == ("shop", {"alpha": ["shop/web-a.0"]})
+        expect(OldNode(agent.url), "crash_loop", among_others=True)
+        run = {"role": "shop", "action": "run", "command": "job"}
+        assert agent.send("POST", "/v1/action", run)["ok"]
+        assert "exit status 3" in expect(agent, "job_failed", among_others=True).message
+        (image / "data/fixed").touch()
+        expect(agent, "job_failed")
+        assert agent.send("POST", "/v1/action", run)["ok"]
+        expect(agent)

@@ -1,0 +1,463 @@
+// Generated from src/manor/verwalter/models.py by scripts/generate_api_types.py. Do not edit.
+
+export type Responses = {
+  "/v1/health": Ok
+  "/v1/openapi": Record<string, unknown>
+  "/v1/problems": Problems
+  "/v1/status": Status
+  "/v1/nodes": Record<string, NodeInfo>
+  "/v1/roles": Record<string, RoleInfo>
+  "/v1/instances": Array<InstanceInfo>
+  "/v1/election": Election
+  "/v1/schedule": Envelope
+  "/v1/schedules": Array<StoredSchedule>
+  "/v1/diff": Diff
+  "/v1/variables": Record<string, Record<string, unknown>>
+  "/v1/decisions": Decisions
+  "/v1/history": Array<RoundSummary>
+  "/v1/history/{id}": Round
+  "/v1/history/{id}/replay": Replay
+  "/v1/plan": Diff
+  "/v1/explain/{role}": Explanation
+  "/v1/shadow/{name}": ShadowResult
+  "/v1/action": ActionResult
+  "/v1/actions": Record<string, Record<string, unknown>>
+  "/v1/render": Ok
+  "/v1/forget_role": Ok
+  "/v1/restore": Restored
+  "/v1/resign": Ok
+  "/v1/logs/deployments": Array<Deployment>
+  "/v1/logs/deployment/{id}": string
+  "/v1/logs/changes": Array<ChangeLine>
+  "/v1/logs/output/{role}": OutputPage
+  "/v1/audit": Array<AuditEntry>
+  "/v1/whoami": Caller
+  "/v1/login": Caller
+  "/v1/logout": Ok
+}
+
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+
+export type ActionQueued = {
+  registered: number
+}
+
+export type ActionResult = {
+  ok: boolean
+  message?: string
+  error?: string
+}
+
+export type AuditEntry = {
+  at: string
+  who: string | null
+  document: unknown
+  role?: string | null
+  from?: string
+  method?: string
+  path?: string
+  status?: number
+  result?: string
+}
+
+export type Caller = {
+  name: string | null
+  role: string | null
+  acts_on: Array<string>
+}
+
+export type Change = {
+  path: string
+  op: "add" | "change" | "remove"
+  old: unknown
+  new: unknown
+}
+
+export type ChangeLine = {
+  at: number
+  hash: string
+  text: string
+}
+
+export type Decision = {
+  id: string
+  at: number
+  reason: string
+  changes: Array<string>
+  error: string | null
+  took_ms: number
+  leader: string
+  nodes: Array<string>
+  has_details: boolean
+}
+
+export type Decisions = {
+  decisions: Array<Decision>
+  truncated: boolean
+  unreachable: Array<string>
+  has_led: boolean
+}
+
+export type Deployment = {
+  at: number
+  id: string
+  role: string
+  schedule: string
+  result: string
+  took_ms: number
+  error: string | null
+  log: string | null
+}
+
+export type Diff = {
+  summary: Array<string>
+  changes: Array<Change>
+}
+
+export type Election = {
+  state: string
+  epoch: number
+  leader: string | null
+  votes: number | null
+  needed: number
+  counted: number
+  fresh: boolean
+  may_stand: boolean
+  counts: Record<string, number>
+  packets_dropped: Record<string, number>
+  events: Array<ElectionEvent>
+}
+
+export type ElectionEvent = {
+  at: number
+  from: string
+  to: string
+  epoch: number
+  reason: string
+}
+
+export type Envelope = {
+  hash: string
+  timestamp: number
+  origin: string
+  epoch: number
+  ancestors?: Array<[string, number]>
+  changes?: Array<string>
+  data: Record<string, unknown>
+}
+
+export type ErrorResponse = {
+  error: string
+}
+
+export type ExplainedDaemon = {
+  wanted: number
+  why: string
+  versions: Record<string, number>
+  per_node?: number
+}
+
+export type ExplainedInstance = {
+  name: string
+  node: string
+  why: string
+  state: string | null
+  since: number | null
+  restarts: number
+  error: string | null
+}
+
+export type Explanation = {
+  daemons: Record<string, ExplainedDaemon>
+  instances: Array<ExplainedInstance>
+  missing: Array<Unplaced>
+  update: string | null
+  bad_versions: Record<string, string>
+  log: Array<string>
+}
+
+export type FailedVersion = {
+  reason: string
+  entries: Array<string>
+  manual?: boolean
+}
+
+export type Instance = {
+  state: string
+  since: number
+  restarts?: number
+  image?: string
+  address?: string | null
+  error?: string | null
+}
+
+export type InstanceInfo = {
+  name: string
+  role: string
+  daemon: string
+  process: string
+  version: string
+  node: string
+  state: "failing" | "pending" | "ready" | "starting" | "stopping" | "unknown"
+  since: number | null
+  restarts: number
+  error: string | null
+}
+
+export type Job = {
+  status: string
+  exit?: number | null
+  last_line?: string
+  started?: number
+  ended?: number | null
+}
+
+export type JobInfo = {
+  schedule: string | null
+  next_at: number | null
+  running: boolean
+  last: JobRun | null
+}
+
+export type JobRun = {
+  id: string
+  node: string
+  status: string
+  exit: number | null
+  last_line: string
+  started: number
+  ended: number | null
+}
+
+export type Leader = {
+  id: string
+  name: string
+  hostname: string
+  address: string | null
+}
+
+export type NodeInfo = {
+  id: string
+  name: string
+  address: string | null
+  self: boolean
+  state: "alive" | "dead" | "suspect" | "unmanaged"
+  silence_ms: number | null
+  errors: Record<string, string>
+  report: NodeReport | null
+  mode: NodeMode
+  instances: number
+}
+
+export type NodeMode = {
+  mode: string
+  since: number | null
+  until: number | null
+  drained: boolean
+}
+
+export type NodeReport = {
+  id: string
+  hostname: string
+  version?: string
+  at: number
+  schedule?: string | null
+  roles?: Record<string, RoleReport>
+  orphaned_roles?: Array<string>
+  errors?: Record<string, string>
+  machine?: Record<string, unknown>
+  sandboxes?: Record<string, Sandbox>
+  instances?: Record<string, Instance> | null
+  jobs?: Record<string, Job>
+  state_format?: number
+}
+
+export type Ok = {
+  ok: boolean
+}
+
+export type OutputLine = {
+  at: number
+  instance: string
+  text: string
+  context?: boolean
+  partial?: boolean
+}
+
+export type OutputPage = {
+  lines: Array<OutputLine>
+  next: string
+  truncated?: boolean
+  more?: boolean
+  warnings?: Array<string>
+  instances?: Array<string>
+  filtered?: boolean
+}
+
+export type Partition = {
+  total: number
+  responsive: number
+  majority: boolean
+  minority_allowed: boolean
+}
+
+export type Problem = {
+  kind: string
+  severity: "critical" | "warning"
+  role: string | null
+  subject: string | null
+  node: string | null
+  nodes: Array<string>
+  since: number
+  message: string
+  remedy: string
+  command: string | null
+  errors: Record<string, string>
+  instances: Record<string, Array<string>>
+}
+
+export type Problems = {
+  at: number
+  problems: Array<Problem>
+}
+
+export type Replay = {
+  same: boolean
+  error: string | null
+  difference: Diff | null
+}
+
+export type Restored = {
+  ok: boolean
+  hash: string
+  timestamp: number
+}
+
+export type RoleInfo = {
+  nodes: Array<string>
+  sandbox: string | null
+  version: string | null
+  versions: Array<string>
+  rollback_to?: string | null
+  wanted: number
+  ready: number
+  title: string | null
+  error: string | null
+  waits_for: string | null
+  failed_versions: Record<string, FailedVersion>
+  bad_versions: Record<string, string>
+  failed: Record<string, string | null>
+  orphaned: Array<string>
+  unplaced: Record<string, number>
+  unplaced_reasons: Record<string, string>
+  missing_daemons: Record<string, string>
+  update: Update | null
+  jobs: Record<string, JobInfo>
+  declared_by: string | null
+  with: Array<string>
+  volumes: Record<string, string>
+}
+
+export type RoleReport = {
+  ok: boolean
+  deployment: string
+  at: number
+  error?: string | null
+}
+
+export type Round = {
+  id: string
+  reason: string
+  input: unknown
+  schedule?: Record<string, unknown> | null
+  log?: string
+  answers?: Record<string, unknown>
+  error?: string | null
+  took_ms?: number
+  engine?: string
+  sources?: string
+  shadows?: Record<string, unknown>
+}
+
+export type RoundSummary = {
+  id: string
+  at: number
+  reason: string
+  changes: Array<string>
+  error: string | null
+  took_ms: number
+}
+
+export type Sandbox = {
+  images?: Record<string, string | null>
+  incoming?: Record<string, number>
+  volumes?: Array<string> | null
+  free_gib?: number
+}
+
+export type SchedulerStatus = {
+  engine: string | null
+  directory: string | null
+  hash: string | null
+  last_ms: number
+  rounds: number
+  failures_in_row: number
+  warnings: Array<string>
+  shadows: Record<string, ShadowStatus>
+}
+
+export type ShadowResult = {
+  schedule: Record<string, unknown> | null
+  error: string | null
+  last_ms: number
+  difference?: Diff
+}
+
+export type ShadowStatus = {
+  ok: boolean
+  error: string | null
+  last_ms: number
+}
+
+export type Status = {
+  version: string
+  id: string
+  name: string
+  hostname: string
+  cluster: string
+  leader: Leader | null
+  state: string
+  epoch: number
+  partition: Partition
+  schedule_id: string | null
+  schedule_status: string
+  roles: number
+  failed_roles: Array<string>
+  orphaned_roles: Array<string>
+  silent_members: Array<string>
+  scheduler: SchedulerStatus
+  errors: Record<string, string>
+}
+
+export type StoredSchedule = {
+  hash: string
+  timestamp: number
+}
+
+export type Unplaced = {
+  daemon: string
+  count: number
+  nodes: Record<string, string>
+}
+
+export type Update = {
+  from: string
+  to: string
+  step: string | null
+  direction: string
+  paused: boolean
+  waits_for: string | null
+  reason?: string | null
+  percent?: number | null
+  rollback?: boolean
+}
