@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.doctor.firewall import firewall
 from manor.cli.doctor.resource_limits import control_groups
 
 KERNEL_LEAST: Final = (5, 12)  # mount_setattr(2), which manor-init calls
@@ -128,4 +129,5 @@ CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
     programs,
     machine_id,
     cluster_key,
+    firewall,
 )

@@ -1,0 +1,44 @@
+"""`manor doctor` finds a real firewall that blocks containers, and the command it suggests fixes that."""
+
+import re
+
+import pytest
+
+from manor.cli.doctor import firewall
+from manor.cli.doctor.finding import Verdict
+from tests.lithos.network.lan import Lan
+
+pytestmark = pytest.mark.system
+
+FIREWALLS = {
+    "Docker": "iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -A FORWARD -j DOCKER-USER;"
+    "iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -i docker0 -j ACCEPT",
+    "iptables": "iptables -F; iptables -P FORWARD ACCEPT; iptables -A FORWARD -j REJECT",
+    "nftables": "nft 'add table inet own; add chain inet own fw { type filter hook forward priority 0; policy drop; }'",
+    "IP forwarding": "sysctl net.ipv4.ip_forward=0",
+}
+
+
+def test_doctor_names_the_missing_rule(guest):
+    with Lan(guest) as lan:
+        a, b = lan.node("a"), lan.node("b")
+        lan.schedule["roles"] = {"shop": {"services": {"db": {"listen": [80]}}}}
+        lan.place(a, "shop", web="idle", db="server")
+        a.call(a.machine.start)
+        web = a.container("shop/web.0")
+        a.container("shop/db.0")
+        lan.publish(a)
+
+        def check():
+            (finding,) = a.call(list, firewall.firewall(a.machine.config))
+            return finding
+
+        for name, script in FIREWALLS.items():
+            a.run("sh", "-ec", script)
+            assert web.fetch(web.resolve("db"), timeout=0.2) != "shop/db.0"
+            finding = check()
+            assert finding.verdict is Verdict.LACKING and finding.text.startswith(name)
+            a.run("sh", "-ec", re.search("run `(.*?)`", finding.text)[1])
+            assert check().verdict is Verdict.GOOD and web.fetch(web.resolve("db")) == "shop/db.0"
+        b.run("iptables", "-A", "INPUT", "-j", "REJECT", "--reject-with", "icmp-host-prohibited")
+        assert "services on b; allow TCP and UDP ports 61001-65535" in check().text
