@@ -45,6 +45,14 @@ class NoCluster(ManorError):
     exit_status = 2
 
 
+class WireguardPeer(msgspec.Struct, frozen=True, kw_only=True):
+    """A node in the mesh of `manor setup --encrypt`."""
+
+    address: str  # inside the mesh
+    public_key: str
+    endpoint: str  # ADDRESS:PORT at which the other nodes reach it
+
+
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """One node. `login` is the ssh destination: an alias, HOST or USER@HOST."""
 
@@ -52,6 +60,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # its host name, which is its key in schedules
     address: str  # at which the other nodes reach it
     options: dict[str, str] = {}  # file in /etc/default -> the OPTIONS that setup wrote there
+    wireguard: WireguardPeer | None = None
 
 
 class ClusterFile(msgspec.Struct, kw_only=True):
@@ -61,6 +70,7 @@ class ClusterFile(msgspec.Struct, kw_only=True):
     ssh: str = "ssh"
     etc: str | None = None  # the directory of `--etc`, absolute
     default_sandbox: bool = False  # whether setup writes it to the nodes
+    wireguard_network: str | None = None  # set by `--encrypt`
 
 
 @dataclass(frozen=True, slots=True)

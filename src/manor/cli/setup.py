@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.cli import wireguard
 from manor.cli.clusters import DEFAULT, Cluster, Host
 from manor.cli.membership import has_leader, in_parallel, remove_node, wait_until_joined
 from manor.cli.packages import Package, ensure_built, find_packages, install, is_downgrade, plan_packages
@@ -38,7 +39,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         cluster = Cluster.open(options.cluster, create=True)
         if options.remove:
             for login in options.remove:
+                before = cluster.file.hosts
                 remove_node(cluster, login, display, dry_run=options.dry_run)
+                for host in before:
+                    if host not in cluster.file.hosts:
+                        wireguard.leave_mesh(cluster, host, display)
             return 0
         return setup(cluster, options, display)
     except ManorError as error:
@@ -71,6 +76,11 @@ def _parser() -> argparse.ArgumentParser:
         "--default-sandbox", action=argparse.BooleanOptionalAction,
         help="let deployers add projects, which run in a default sandbox (remembered; default: on for new clusters)",
     )  # fmt: skip
+    add("--encrypt", action="store_true", help="send all traffic between nodes through WireGuard (remembered)")
+    add(
+        "--encrypt-network", metavar="CIDR", type=wireguard.parse_network,
+        help=f"like --encrypt, with these WireGuard addresses (default: {wireguard.DEFAULT_NETWORK})",
+    )  # fmt: skip
     add("--allow-downgrade", action="store_true", help="install even on nodes that have a newer version")
     add("--cluster", metavar="NAME", default=DEFAULT, help="cluster to create or update (default: %(default)s)")
     add("--remove", metavar="HOST", action="append", default=[], help="drain a node and remove it from the cluster")
@@ -98,7 +108,11 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
         cluster.file.default_sandbox = not old and not any(one.key for one in facts)
     if len(new) == len(facts) and cluster.file.etc is not None:  # no node can validate the files yet
         validate_locally(Path(cluster.file.etc) / "verwalter")
+    mesh = options.encrypt_network or cluster.file.wireguard_network
+    cluster.file.wireguard_network = mesh or (wireguard.DEFAULT_NETWORK if options.encrypt else None)
     if options.dry_run:
+        if cluster.file.wireguard_network is not None:
+            display.say(f"would connect the nodes with WireGuard on {cluster.file.wireguard_network}")
         for one in facts:
             todo = "install" if one in new else f"upgrade from {one.package}" if one in old else "compare its settings"
             display.node(one.login, f"would {todo}")
@@ -112,7 +126,7 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
         upgrade(running, {one.login: packages[one.login] for one in old}, display)
     in_parallel(lambda one: install(cluster.remote(one.login), one.login, packages[one.login], display), new)
 
-    hosts = [host_of(one, known.get(one.login), cluster.name, facts) for one in facts]
+    hosts, mesh_changed = connect_hosts(cluster, facts, display, interface_given=bool(options.listen))
     cluster.file.hosts = tuple(hosts)
     cluster.save()
     documents = {host.login: request_for(cluster, host, delete=options.delete) for host in hosts}
@@ -121,7 +135,7 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
     has_scheduler = cluster.file.default_sandbox or any(path.startswith("verwalter/scheduler/") for path in etc)
     wait_until_joined(cluster, hosts, display, leader=has_scheduler)
 
-    changed = bool(old or new or any(configured))
+    changed = bool(old or new or mesh_changed or any(configured))
     for host in hosts:
         display.node(host.login, "ready")
     if not changed:
@@ -158,6 +172,19 @@ def upgrade(cluster: Cluster, packages: Mapping[str, Package], display: Display)
         install(cluster.remote(login), login, package, display)
         if member := [host for host in cluster.file.hosts if host.login == login]:
             wait_until_joined(cluster, member, display, leader=had_leader)
+
+
+def connect_hosts(
+    cluster: Cluster, facts: Sequence[Facts], display: Display, *, interface_given: bool
+) -> tuple[list[Host], bool]:
+    """Describe all nodes, after joining them with WireGuard if the cluster uses it. The flag says if that changed."""
+    known, network = {host.login: host for host in cluster.file.hosts}, cluster.file.wireguard_network
+    if network is None:
+        return [host_of(one, known.get(one.login), cluster.name, facts) for one in facts], False
+    peers, changed = wireguard.join_mesh(cluster, network, facts, display, interface_given=interface_given)
+    facts = [replace(one, address=peers[one.login].address) for one in facts]
+    hosts = (host_of(one, known.get(one.login), cluster.name, facts) for one in facts)
+    return [msgspec.structs.replace(host, wireguard=peers[host.login]) for host in hosts], changed
 
 
 def host_of(one: Facts, known: Host | None, cluster: str, all_: Sequence[Facts]) -> Host:

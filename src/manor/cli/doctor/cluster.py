@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Final
 
 from manor.cli.clusters import Cluster, Remote
@@ -21,13 +22,15 @@ def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
         yield from check(cluster, remotes)
 
 
-def check_hosts(_cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+def check_hosts(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
     """Check all hosts in parallel, then compare them."""
     connect_all(remotes)  # prompts one at a time; errors are reported below
     with ThreadPoolExecutor(max(1, len(remotes))) as pool:
         for found in pool.map(lambda remote: list(_remote_findings(remote)), remotes):
             yield from found
         facts = [one for one in pool.map(_gather_facts, remotes) if one is not None]
+        saved = {host.login: host.address for host in cluster.file.hosts}  # may differ from the one ssh reaches
+        facts = [replace(one, address=saved.get(one.login) or one.address) for one in facts]
         for found in pool.map(lambda remote: list(check_connectivity(remote, facts)), remotes):
             yield from found
     yield from compare_hosts(facts)

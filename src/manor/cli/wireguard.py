@@ -1,0 +1,166 @@
+"""`manor setup --encrypt`: join the nodes in a WireGuard mesh and move all cluster traffic onto it.
+
+Each node generates its own private key, which never leaves it. The daemons get their WireGuard addresses only after
+every pair of nodes has completed a handshake, so a blocked UDP port leaves a running cluster as it was.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import ipaddress
+import re
+import shlex
+import socket
+import subprocess
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from manor.cli.clusters import Cluster, Host, RemoteFailed, WireguardPeer
+from manor.cli.membership import in_parallel
+from manor.cli.preflight import Facts, SetupFailed
+from manor.delivery.progress import Display
+
+DEFAULT_NETWORK: Final = "10.212.0.0/16"
+PORT: Final = 51821  # WireGuard's usual port stays free for the administrator's own VPN
+MTU: Final = 1380  # fits the 1460 bytes of the smallest common cloud networks
+HANDSHAKE_WITHIN_S: Final = 60
+
+# $1: the network. Prints the public key.
+_PREPARE: Final = """
+used="$(ip -4 route show root "$1" | grep -v ' dev manor0 ' | head -n 1)"
+[ -z "$used" ] || { echo "$1 is in use (${used% }); choose another range with --encrypt-network" >&2; exit 1; }
+if ! command -v wg-quick >/dev/null; then
+    export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+    apt-get update -q >&2 || true
+    apt-get install -y -q --no-install-recommends -o DPkg::Lock::Timeout=300 wireguard-tools >&2 ||
+        { echo "apt cannot install wireguard-tools; install that package and run setup again" >&2; exit 1; }
+fi
+umask 077
+mkdir -p /etc/wireguard && cd /etc/wireguard
+[ -s manor0.key ] || { wg genkey > manor0.key; sync manor0.key; }
+wg pubkey < manor0.key
+"""
+# $1: the node's address; stdin: the configuration after the private key. Prints something if anything changed.
+_CONFIGURE: Final = r"""
+cd /etc/wireguard
+(umask 077; { printf '# Written by manor setup\n[Interface]\nPrivateKey = '; cat manor0.key -; } > manor0.new)
+action=restart
+if ip -4 address show dev manor0 2>/dev/null | grep -qF " $1/"; then
+    if cmp -s manor0.new manor0.conf; then rm manor0.new; exit 0; fi
+    action=reload
+fi
+sync manor0.new && mv manor0.new manor0.conf
+mkdir -p /etc/systemd/system/wg-quick@manor0.service.d
+printf '[Unit]\nBefore=cantal.service verwalter.service\n' > /etc/systemd/system/wg-quick@manor0.service.d/manor.conf
+systemctl enable --quiet wg-quick@manor0
+systemctl $action wg-quick@manor0 || {
+    rm manor0.conf
+    echo "WireGuard failed to start; see journalctl -u wg-quick@manor0 (a kernel without it needs wireguard-go)" >&2
+    exit 1
+}
+echo changed
+"""
+# $1: seconds to wait. Prints the public keys of the peers that have not completed a handshake.
+_SILENT_PEERS: Final = """
+for _ in $(seq "$1"); do
+    handshakes="$(wg show manor0 latest-handshakes)"
+    silent="$(echo "$handshakes" | awk '$2 == "0" { print $1 }')"
+    [ -n "$silent" ] || break
+    sleep 1
+done
+echo "$silent"
+"""
+_REMOVE: Final = """
+systemctl disable --now --quiet wg-quick@manor0
+rm -rf /etc/wireguard/manor0.key /etc/wireguard/manor0.conf /etc/systemd/system/wg-quick@manor0.service.d
+"""
+
+
+def parse_network(text: str) -> str:
+    """The argument type of `--encrypt-network`."""
+    try:
+        return str(ipaddress.IPv4Network(text))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{error}; write an IPv4 network such as {DEFAULT_NETWORK}") from None
+
+
+def join_mesh(
+    cluster: Cluster, network: str, facts: Sequence[Facts], display: Display, *, interface_given: bool
+) -> tuple[dict[str, WireguardPeer], bool]:
+    """Connect all machines. Returns their peers by login, and whether anything changed. Raises SetupFailed."""
+    known = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
+    addresses = assign_addresses(network, [one.login for one in facts], known)
+
+    def prepare(one: Facts) -> tuple[str, WireguardPeer]:
+        display.node(one.login, "setting up WireGuard")
+        key = cluster.remote(one.login).run(_PREPARE, network).strip()
+        if not re.fullmatch("[A-Za-z0-9+/]{43}=", key):  # it is written into the other nodes' configuration
+            raise SetupFailed(f"{one.login}: `wg pubkey` printed no key; delete /etc/wireguard/manor0.key there")
+        if one.login in known and not interface_given:
+            endpoint = known[one.login].endpoint
+        else:
+            address = ipaddress.ip_address(one.address if interface_given else _public_address(cluster, one))
+            endpoint = f"[{address}]:{PORT}" if address.version == 6 else f"{address}:{PORT}"
+        return one.login, WireguardPeer(address=addresses[one.login], public_key=key, endpoint=endpoint)
+
+    def verify(login: str) -> None:
+        keys = cluster.remote(login).run(_SILENT_PEERS, str(HANDSHAKE_WITHIN_S)).split()
+        if silent := [f"{other} at {peer.endpoint}" for other, peer in peers.items() if peer.public_key in keys]:
+            raise SetupFailed(
+                f"{login}: no WireGuard handshake with {', '.join(silent)}; "
+                f"open UDP port {PORT}, or choose another interface with --listen"
+            )
+
+    peers = dict(in_parallel(prepare, facts))
+    changed = in_parallel(lambda login: _configure(cluster, login, network, peers), peers)
+    in_parallel(verify, peers)
+    return peers, any(changed)
+
+
+def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
+    """Revoke the key of a node that is no longer in `cluster`, and stop WireGuard on it if it is reachable."""
+    network = cluster.file.wireguard_network
+    if network is None:
+        return
+    peers = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
+    with contextlib.suppress(RemoteFailed):
+        cluster.remote(removed).run(_REMOVE, timeout_s=30)
+    try:
+        in_parallel(lambda login: _configure(cluster, login, network, peers), peers)
+    except SetupFailed as error:
+        display.say(f"{error}\nthese nodes accept the WireGuard key of {removed.login} until the next `manor setup`")
+
+
+def assign_addresses(network: str, logins: Sequence[str], known: Mapping[str, WireguardPeer]) -> dict[str, str]:
+    """Each node keeps its address; a new one gets the lowest that is free."""
+    pool = ipaddress.IPv4Network(network)
+    found = {login: peer.address for login, peer in known.items() if ipaddress.IPv4Address(peer.address) in pool}
+    taken = set(found.values())
+    free = (address for address in map(str, pool.hosts()) if address not in taken)
+    found |= dict(zip([login for login in logins if login not in found], free, strict=False))
+    if not found.keys() >= set(logins):
+        raise SetupFailed(f"{network} is too small for {len(logins)} nodes; pass a larger --encrypt-network")
+    return found
+
+
+def _configure(cluster: Cluster, login: str, network: str, peers: Mapping[str, WireguardPeer]) -> bool:
+    own = peers[login]
+    text = f"Address = {own.address}/{network.partition('/')[2]}\nListenPort = {PORT}\nMTU = {MTU}\n" + "".join(
+        f"\n[Peer]\nPublicKey = {peer.public_key}\nAllowedIPs = {peer.address}/32\n"
+        f"Endpoint = {peer.endpoint}\nPersistentKeepalive = 25\n"
+        for peer in peers.values()
+        if peer is not own
+    )
+    return bool(cluster.remote(login).run(_CONFIGURE, own.address, data=text.encode()).strip())
+
+
+def _public_address(cluster: Cluster, one: Facts) -> str:
+    """Behind a cloud's one-to-one NAT a machine sees only its private address; ssh knows the public one."""
+    if not ipaddress.ip_address(one.address).is_global:
+        done = subprocess.run([*shlex.split(cluster.file.ssh), "-G", "--", one.login], capture_output=True, text=True)
+        if match := re.search(r"(?m)^hostname (\S+)", done.stdout):
+            with contextlib.suppress(OSError):  # only a jump host can resolve it
+                if ipaddress.ip_address(address := socket.gethostbyname(match[1])).is_global:
+                    return address
+    return one.address

@@ -1,0 +1,196 @@
+"""Service discovery as a user gets it: `manor setup`, `deploy`, `run` and `setup --encrypt` on three fresh machines.
+
+The machines and their bridge live in a network namespace of the test, which also plays the host outside the cluster.
+"""
+
+import json
+import os
+import shlex
+import shutil
+import socket
+import subprocess
+import time
+
+import pytest
+
+from manor.demo.base_image import base_tree
+from manor.demo.main import CACHE
+from manor.kernel import namespaces, netlink
+from manor.packaging.deb import build_package
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from tests.demo.machines import machines
+from tests.lithos.machine import BIN, wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster")]
+
+SANDBOX = "image-dir: /var/lib/lithos/containers/shop\nallow-users: [1000]\nallow-groups: [0]\nnetwork: routed\n"
+ROLES = """
+schema: 1
+roles:
+  shop:
+    daemons:
+      web: {instances: 2, listen: [80], placement: {require: ["!host=node1"]}}
+    commands: {get: {}}
+"""
+WEB = """
+executable: /bin/busybox
+arguments: [httpd, -f, -h, /www]
+readiness: {tcp: 80}
+"""
+GET = """
+kind: Command
+executable: /bin/busybox
+arguments: [sh, -c, 'echo to stderr >&2; /bin/busybox wget -qO- "$0" || exit 7']
+"""
+# Runs on a node: requests without pause until stdin is closed, then prints how often it saw each result.
+CLIENT = """
+import collections, json, select, sys, urllib.request
+seen = collections.Counter()
+while not select.select([0], [], [], 0.02)[0]:
+    try:
+        seen[urllib.request.urlopen(sys.argv[1], timeout=60).read().decode()] += 1
+    except OSError as error:
+        seen[str(error)] += 1
+print(json.dumps(seen))
+"""
+
+
+class User:
+    def __init__(self, cluster, directory, package):
+        self.cluster, self.directory, self.package = cluster, directory, package
+
+    def write(self, files):
+        for name, text in files.items():
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.directory / name).write_text(text)
+
+    def manor(self, *words, status=0):
+        settings = {"XDG_CONFIG_HOME": str(self.directory), "MANOR_SSH_COMMAND": shlex.join(self.cluster.ssh)}
+        done = subprocess.run(
+            [BIN / "manor", *words],
+            cwd=self.directory,
+            env=os.environ | settings,
+            input="",
+            capture_output=True,
+            text=True,
+        )
+        print(time.strftime("%X"), words, done.stdout[-2000:], done.stderr[-2000:])
+        assert status in (None, done.returncode)
+        return done
+
+    def setup(self, *words, status=0):
+        return self.manor("setup", "--package", self.package, *words, status=status)
+
+    def deploy(self, version):
+        image = f"shop.{version}"
+        files = {"config/web.yaml": WEB, "config/get.yaml": GET, "www/index.html": version, "etc/hosts": ""}
+        self.write({f"{image}/{name}": text for name, text in files.items()})
+        for name in ("bin", "dev", "proc", "sys"):
+            (self.directory / image / name).mkdir()
+        shutil.copy("/bin/busybox", self.directory / image / "bin")
+        self.write({"manor.yaml": f"roles: {{shop: {{image: ./{image}}}}}\n"})
+        self.manor("deploy", "--version", version)
+
+    def service_map(self, node="node1"):
+        return json.loads(self.cluster.file(node, "/var/lib/verwalter/services.json").read_text())
+
+    @property
+    def url(self):
+        return "http://10.213.{}.{}/".format(*divmod(self.service_map()["services"]["shop/web"]["number"], 256))
+
+    def fetch(self):
+        """From node1, which runs no instance."""
+        code = f"import urllib.request as r; print(r.urlopen({self.url!r}, timeout=5).read().decode(), end='')"
+        return self.cluster.run("node1", "sh", "-c", 'python3 -c "$0" || true', code)
+
+    def open_ports(self, node):
+        """Of all TCP ports on which the node listens or forwards, those that accept a connection from outside."""
+        ports = {int(line.split()[3].rpartition(":")[2]) for line in self.cluster.run(node, "ss", "-Hltn").splitlines()}
+        found = set()
+        for port in {80, *ports, *self.service_map()["services"]["shop/web"]["ports"].values()}:
+            with socket.socket() as probe:
+                if probe.connect_ex((self.cluster.address(node), port)) == 0:
+                    found.add(port)
+        return found
+
+
+@pytest.mark.case("svc-06")
+@pytest.mark.timeout(900)
+def test_services_across_real_nodes(tmp_path):
+    package = build_package()
+    base_tree(CACHE, lambda line: None)
+
+    def story():
+        netlink.set_up("lo")
+        with machines(3) as cluster:
+            user = User(cluster, tmp_path, package)
+            for step in (deploy_and_resolve, update_under_load, stay_closed, encrypt, lose_a_node):
+                step(user)
+
+    network = namespaces.new_network_namespace()
+    try:
+        namespaces.in_network_namespace(network, story)
+    finally:
+        os.close(network)
+
+
+def deploy_and_resolve(user):
+    user.write({"etc/lithos/sandboxes/shop.yaml": SANDBOX, "etc/verwalter/scheduler/v1/roles.yaml": ROLES})
+    user.write({"etc/lithos/master.yaml": "drain-delay: 15s\n"})  # enough for a very busy machine
+    user.setup(*user.cluster.names, "--etc", "etc")
+    user.deploy("v1")
+    done = user.manor("run", "shop", "get", "http://web/")
+    assert done.stdout == "v1" and "to stderr" in done.stderr
+    assert "refused" in user.manor("run", "shop", "get", "http://web.shop:81/", status=7).stderr
+    assert "shop/cmd.get | wget" in user.manor("logs", "shop", "--since", "1h", "--grep", "refused").stdout
+    wait_until(lambda: user.fetch() == "v1")
+
+
+def update_under_load(user):
+    command = [*user.cluster.ssh, "node1", shlex.join(["python3", "-c", CLIENT, user.url])]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
+        user.deploy("v2")
+        statuses = [user.cluster.file(node, "/run/lithos/status.json") for node in ("node2", "node3")]
+        wait_until(lambda: not any("web-a" in file.read_text() for file in statuses), "the old instances to stop")
+        seen = json.loads(client.communicate()[0])
+    print(seen)
+    assert seen.keys() == {"v1", "v2"}
+
+
+def stay_closed(user):
+    rsync_port = 8378  # image transfers, authenticated with the cluster key
+    assert user.open_ports("node2") - {rsync_port} == {22, CANTAL_PORT, VERWALTER_PORT}
+    address = user.cluster.address("node2")
+    for port, path in ((CANTAL_PORT, "/v1/peers"), (VERWALTER_PORT, "/v1/schedule")):
+        with socket.create_connection((address, port)) as connection:
+            connection.sendall(f"GET {path} HTTP/1.0\r\nHost: {address}:{port}\r\n\r\n".encode())
+            assert connection.recv(100).split()[1] == b"401"
+
+
+def encrypt(user):
+    cluster, url = user.cluster, user.url
+    for node in cluster.names:  # they have no package mirror, and the kernel may lack WireGuard
+        for path in (
+            "/usr/bin/wg",
+            "/usr/bin/wg-quick",
+            "/usr/bin/wireguard-go",
+            "/lib/systemd/system/wg-quick@.service",
+        ):
+            shutil.copy(path, cluster.file(node, path))
+        cluster.run(node, "sh", "-c", "mkdir /dev/net && mknod /dev/net/tun c 10 200")
+    assert "is in use" in user.setup("--encrypt-network", "10.215.0.0/16", status=1).stderr
+    user.setup("--encrypt")
+    mesh = {f"node{number}": {"address": f"10.212.0.{number}"} for number in (1, 2, 3)}
+    wait_until(lambda: all(user.service_map(node)["nodes"] == mesh for node in mesh), lambda: str(user.service_map()))
+    wait_until(lambda: user.fetch() == "v2")
+    assert user.url == url and user.open_ports("node2") == {22}
+    assert "nothing had to be changed" in user.setup().stdout
+    findings = user.manor("doctor", "--cluster", "default", status=None).stdout
+    assert "node2" in findings and "firewall" not in findings
+
+
+def lose_a_node(user):
+    user.cluster.kill_node("node3")
+    user.manor("setup", "--remove", "node3")
+    assert user.cluster.run("node1", "wg", "show", "manor0", "allowed-ips").split()[1::2] == ["10.212.0.2/32"]
+    wait_until(lambda: all(user.fetch() == "v2" for _ in range(8)))
