@@ -23,6 +23,7 @@ BENCHMARKS = (
     "gossip_simulated",
     "verwalter_failover",
     "verwalter_round",
+    "service_network",
     "delivery",
     "pages_frames",
 )

@@ -20,6 +20,7 @@ from tests.lithos.machine import PATIENCE_S, SLEEPER, Machine, shell, wait_until
 CONFIGS = {
     "server": {"executable": "/bin/guest", "arguments": ["listen", "80"], "readiness": {"tcp": "80", "interval": 0.1}},
     "idle": SLEEPER,
+    "gated": {**SLEEPER, "readiness": {"exec": ["/bin/busybox", "test", "-e", "/data/up"], "deadline": 3600}},
     "fetch": shell('/bin/busybox nc "$(/bin/busybox awk \'$2 == "db" {print $1}\' /etc/hosts)" 80', kind="Command"),
 }
 

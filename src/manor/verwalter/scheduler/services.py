@@ -58,10 +58,11 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         if isinstance(sandbox, str) and lithos.is_plain_name(sandbox):
             try:
                 declared |= _declared_services(role, sandbox, part.get("services"))
-                if isinstance(part.get("networks"), list | tuple) and (joined := _host_names(part["networks"])):
-                    networks[sandbox] = tuple(sorted({*networks.get(sandbox, ()), *joined}))
             except ValueError as error:
                 errors[role] = str(error)
+            with contextlib.suppress(ValueError):  # a template variable of the same name
+                if joined := _host_names(part.get("networks") or ()):
+                    networks[sandbox] = tuple(sorted({*networks.get(sandbox, ()), *joined}))
     if not declared and not errors:
         return {}
     previous = _previous_services(document.get("parents") or ())

@@ -1,0 +1,87 @@
+"""The service map that the leader derives from a schedule and the node reports."""
+
+import msgspec
+import pytest
+
+from manor.lithos import process_config as lithos
+from manor.verwalter.scheduler.services import DRAINING_MS, service_map
+
+DB = {"shop": {"services": {"db": {"listen": [5432, "5432/tcp", "53/udp"]}}}}
+
+
+def node(state="alive", **instances):
+    report = {"instances": {f"shop/db-{slot}.0": {"state": one} for slot, one in instances.items()}}
+    return {"address": "10.0.0.1", "state": state, "report": report}
+
+
+def derive(roles=DB, nodes=None, slots="a", parents=(), now=0, **part):
+    part["daemons"] = {f"db-{slot}": {"daemon": "db", "slot": slot} for slot in slots}
+    data = {"roles": roles, "nodes": {host: {"roles": {"shop": part}} for host in nodes or ()}}
+    found = service_map(data, {"nodes": nodes, "parents": [{"network": one} for one in parents], "now": now})
+    if found:
+        msgspec.convert(found, lithos.ServiceMap)  # lithos accepts it
+    return found
+
+
+def backends(network):
+    return network["services"]["shop/db"].get("backends", {})
+
+
+def weights(**nodes):
+    return {host: one.get("ready", 0) for host, one in backends(derive(nodes=nodes)).items()}
+
+
+def many(prefix, roles):
+    return {f"{prefix}{n}": {"services": {f"s{i}": {"listen": [80]} for i in range(100)}} for n in range(roles)}
+
+
+def test_only_ready_instances_on_healthy_nodes_get_traffic():
+    ready, suspect = node(a="ready"), node("suspect", a="ready")
+    assert weights(w=ready, x=node(a="starting"), y=suspect, z=node("dead", a="ready")) == {"w": 1, "x": 0, "y": 0}
+    assert weights(x=node(a="starting"), y=suspect) == {"x": 0, "y": 1}
+
+
+def test_a_new_leader_without_reports_changes_nothing():
+    first = derive(nodes={"x": node(a="ready")})
+    assert derive(nodes={"x": {**node(), "report": None}}, parents=[first], now=5000) == first
+    assert list(first["services"]["shop/db"]["ports"]) == ["53/udp", "5432/tcp"]
+
+
+def test_the_old_side_of_an_update_drains_and_the_hidden_side_gets_nothing():
+    both = {"x": node(a="ready", b="ready")}
+    blue = derive(nodes=both, slots="ab", hidden="b")
+    assert backends(blue) == {"x": {"entries": ["db-a"], "ready": 1}}
+    green = derive(nodes=both, slots="ab", hidden="a", parents=[blue], now=7)
+    assert backends(green) == {"x": {"entries": ["db-b"], "ready": 1, "draining": {"db-a": 7}}}
+    for nodes, now in ((both, 7 + DRAINING_MS), ({"x": node(b="ready")}, 8)):
+        assert "draining" not in backends(derive(nodes=nodes, slots="b", parents=[green], now=now))["x"]
+
+
+def test_addresses_and_ports_stay_unique_and_stable_when_partitions_merge():
+    left, right = derive(many("z", 10)), derive(many("a", 10))
+    merged = derive(many("z", 10) | many("a", 10), parents=[left, right])["services"]
+    assert len(merged) == 2000 and all(merged[name] == one for name, one in left["services"].items())
+
+
+def test_running_out_of_node_ports_spares_existing_services():
+    before = derive()
+    after = derive(many("a", 46) | DB, parents=[before])
+    assert after["services"]["shop/db"] == before["services"]["shop/db"]
+    assert len(after["errors"]) == 4602 - len(lithos.NODE_PORTS)
+
+
+@pytest.mark.parametrize(
+    ("service", "reason"),
+    [
+        ({"listen": ["80/sctp"]}, "is not a port"),
+        ({"listen": [80], "aliases": ["x\n10.0.0.9 db"]}, "is not a host name"),
+        ({"listen": list(range(1, 258))}, "at most 256"),
+    ],
+)
+def test_a_mistake_stays_in_its_role(service, reason):
+    network = derive({"blog": {"services": {"web": service}}} | DB)
+    assert list(network["services"]) == ["shop/db"] and reason in network["errors"]["blog"]
+
+
+def test_template_variables_of_the_same_names_are_left_alone():
+    assert derive({"a": {"services": ["x"], "networks": ["10.0.0.0/8"]}, "b": {"services": {"x": {"port": 1}}}}) == {}
