@@ -21,6 +21,7 @@ from manor.vagga.redaction import redact_urls
 
 PROJECT_FILE: Final = ".vagga.settings.yaml"
 VARIABLE: Final = "VAGGA_SETTINGS"
+LAYERS_MAX_BYTES: Final = 20 << 30  # the default of `layers-max-size`
 
 
 def _home_or_absolute(value: str) -> str | None:

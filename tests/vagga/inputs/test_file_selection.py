@@ -64,7 +64,7 @@ def test_a_rule_of_many_stars_takes_no_time() -> None:
 
 @pytest.mark.parametrize("rule", ["foo", "", "!", "/a/../b", "/a\\", "/[z-a]"])
 def test_a_rule_that_makes_no_sense_is_refused_with_advice(rule: str) -> None:
-    with pytest.raises(ValueError, match=r"rule|backslash|choice"):
+    with pytest.raises(ValueError, match=r"rule|backslash|character class"):
         parse_rules((rule,), with_defaults=False)
 
 

@@ -323,6 +323,7 @@ class Builder:
             image_of=lambda name: order.image_of(name).root,
             refresh_before=order.refresh_before,
             is_empty=not self._done.layers,
+            force=order.force,
         )
 
     def _report(self, text: str, log: BinaryIO) -> None:

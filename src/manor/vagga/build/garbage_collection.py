@@ -18,14 +18,14 @@ from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.layers import get_layer
-from manor.vagga.image_store.sparse import stored_size
+from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, Image, is_in_use, locked, rename_for_deletion
+from manor.vagga.settings import LAYERS_MAX_BYTES
 
 if TYPE_CHECKING:
     from manor.vagga.build.image_lookup import Images
 
 ALL_IDS: Final = ("0-65535",)
-LAYERS_MAX_BYTES: Final = 20 << 30
 DOWNLOADS_KEPT_S: Final = 30 * 86400.0
 TOOL_CACHES: Final = ("npm", "pip", "uv")  # who keeps them needs them whole
 
@@ -248,19 +248,6 @@ def _used_at(path: Path) -> float:
         with contextlib.suppress(OSError):
             return place.lstat().st_mtime
     return 0.0
-
-
-def size_of(path: Path) -> int:
-    """Bytes of the regular files below a path; of one with several names its share. What cannot be read is 0."""
-    total = 0
-    for directory, _, names in os.walk(path):
-        for name in names:
-            try:
-                status = os.lstat(f"{directory}/{name}")
-                total += stored_size(status) // status.st_nlink
-            except OSError:
-                continue
-    return total
 
 
 def _layers(image: Image) -> list[str]:

@@ -38,22 +38,16 @@ def host_architecture() -> str:
     return ARCHITECTURES.get(os.uname().machine, os.uname().machine)
 
 
-def transport_name(place: Path) -> str:
-    """Return the name by which skopeo and buildah read the image in a directory."""
-    return "oci" if (place / "index.json").exists() else "dir"
+def _is_oci_layout(place: Path) -> bool:
+    """Tell an OCI layout from skopeo's flat `dir:` format."""
+    return (place / "index.json").exists()
 
 
 def read_layout(place: Path, architecture: str | None = None) -> Layout:
     """Read an image that skopeo wrote. PreparationError if it is malformed or for another architecture."""
     wanted = architecture or host_architecture()
     try:
-        top = place / ("index.json" if transport_name(place) == "oci" else "manifest.json")
-        refuse_link(top)
-        manifest = msgspec.json.decode(top.read_bytes())
-        for _ in range(2):  # a layout's index may point to a multi-platform index
-            if entries := manifest.get("manifests"):
-                matching = [entry for entry in entries if entry.get("platform", {}).get("architecture") == wanted]
-                manifest = _read(place, (matching or entries)[0])
+        manifest = _read_manifest(place, wanted)
         document = _read(place, manifest["config"])
         config = msgspec.convert(document.get("config") or {}, RuntimeConfig)
         layers = [_blob(place, layer) for layer in manifest["layers"] or ()]
@@ -65,6 +59,34 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
             f"the image is for {system}/{found}, not linux/{wanted}; use one built for {wanted}, or set `architecture`"
         )
     return Layout(layers, config.env or [], config)
+
+
+def link_for_buildah(place: Path, architecture: str | None, to: Path) -> None:
+    """Hard-link an image into a new `dir:` directory. A history is optional in OCI, but buildah fails without one."""
+    layers = read_layout(place, architecture).layers
+    manifest = _read_manifest(place, architecture or host_architecture())
+    document = _read(place, manifest["config"])
+    if sum(not entry.get("empty_layer") for entry in document.get("history") or ()) != len(layers):
+        document["history"] = [{"created": "1970-01-01T00:00:00Z"}] * len(layers)
+    config = msgspec.json.encode(document)
+    digest = hashlib.sha256(config).hexdigest()
+    manifest["config"] |= {"digest": f"sha256:{digest}", "size": len(config)}
+    to.mkdir()
+    (to / digest).write_bytes(config)
+    (to / "manifest.json").write_bytes(msgspec.json.encode(manifest))
+    for layer in set(layers):
+        os.link(layer, to / layer.name)
+
+
+def _read_manifest(place: Path, wanted: str) -> dict[str, Any]:
+    top = place / ("index.json" if _is_oci_layout(place) else "manifest.json")
+    refuse_link(top)
+    manifest: dict[str, Any] = msgspec.json.decode(top.read_bytes())
+    for _ in range(2):  # a layout's index may point to a multi-platform index
+        if entries := manifest.get("manifests"):
+            matching = [entry for entry in entries if entry.get("platform", {}).get("architecture") == wanted]
+            manifest = _read(place, (matching or entries)[0])
+    return manifest
 
 
 def add_blob(layout: Path, file: Path, media_type: str) -> dict[str, Any]:
@@ -86,7 +108,7 @@ def _blob(place: Path, described: dict[str, Any]) -> Path:
     name = described["digest"].removeprefix("sha256:")
     if not re.fullmatch("[0-9a-f]{64}", name):
         raise PreparationError(f"`{name}` in {place} is no digest; remove that layout, vagga fetches it again")
-    directory = place / BLOBS if transport_name(place) == "oci" else place
+    directory = place / BLOBS if _is_oci_layout(place) else place
     for path in (place / "blobs", directory, directory / name):
         refuse_link(path)
     return path

@@ -1,4 +1,4 @@
-"""Copy files without filling in their holes."""
+"""Copy and measure files that may be sparse."""
 
 from __future__ import annotations
 
@@ -38,3 +38,16 @@ def stored_size(status: os.stat_result) -> int:
     """Return a file's size without its holes."""
     allocated = status.st_blocks * 512
     return allocated if allocated + BLOCK_BYTES <= status.st_size else status.st_size
+
+
+def size_of(path: Path) -> int:
+    """Bytes of the regular files below a path; of one with several names its share. What cannot be read is 0."""
+    total = 0
+    for directory, _, names in os.walk(path):
+        for name in names:
+            try:
+                status = os.lstat(f"{directory}/{name}")
+                total += stored_size(status) // status.st_nlink
+            except OSError:
+                continue
+    return total

@@ -75,6 +75,7 @@ class BuildRoot:
         image_of: Callable[[str], Path],
         refresh_before: float = 0.0,
         is_empty: bool = False,
+        force: bool = False,
     ) -> None:
         self.root = root
         self.settings = settings
@@ -85,6 +86,7 @@ class BuildRoot:
         self.image_of = image_of
         self.refresh_before = refresh_before
         self.is_empty = is_empty
+        self.force = force
         self.at_success: list[Callable[[], None]] = []
         self.held = contextlib.ExitStack()
         self._store = store

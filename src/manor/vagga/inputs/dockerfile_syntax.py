@@ -1,0 +1,175 @@
+"""Parse just enough of a Dockerfile to find the stages and base images that a target needs. buildah does the rest."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from manor.vagga.errors import ConfigurationError
+
+KEYWORDS: Final = (
+    "ADD", "ARG", "CMD", "COPY", "ENTRYPOINT", "ENV", "EXPOSE", "FROM", "HEALTHCHECK", "LABEL", "MAINTAINER", "ONBUILD",
+    "RUN", "SHELL", "STOPSIGNAL", "USER", "VOLUME", "WORKDIR",
+)  # fmt: skip
+_SOURCE: Final = re.compile(r"(?<=[-=,]from=)[^\s,]+")  # `--from=X`, `--mount=type=bind,from=X`
+_VARIABLE: Final = re.compile(r"\$(\w+)|\$\{(\w+)(?:(:?)([-+])((?:[^{}]|\{\w+\})*))?\}")
+_HEREDOC: Final = re.compile(r"""'[^']*'|"[^"]*"|(?<![^\s0-9])<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
+
+
+class BaseImage(NamedTuple):
+    """An image to fetch. `architecture` is None unless FROM has `--platform`."""
+
+    name: str
+    architecture: str | None = None
+
+
+class _Instruction(NamedTuple):
+    line: int
+    keyword: str
+    flags: str
+    rest: str
+    heredocs: list[str]
+
+
+@dataclass(slots=True)
+class _Stage:
+    name: str
+    base: BaseImage
+    body: list[_Instruction] = field(default_factory=list)
+
+
+class ParsedDockerfile:
+    """A Dockerfile, reduced to the stages that `target` (default: the last) needs. Raises ConfigurationError.
+
+    Attributes:
+        images: those that FROM and `--from` refer to, with the line of their first use.
+        heredoc_line: the first line with a here-document that buildah itself must support, if there is one.
+        uses_ssh: whether a RUN mounts the SSH agent.
+    """
+
+    def __init__(self, text: str, file: str, target: str | None, args: Mapping[str, str]) -> None:
+        self._file = file
+        self._escape = "`" if re.match(r"(?i)(?:#.*=.*\n){0,3}#\s*escape\s*=\s*`", text) else "\\"
+        self._variables = dict(args)
+        self._preamble: list[_Instruction] = []
+        self._stages: list[_Stage] = []
+        self._by_name: dict[str, int] = {}
+        for instruction in self._instructions(text):
+            self._add(instruction, args)
+        if not self._stages:
+            raise self._error(1, "there is no FROM instruction; add one")
+        if target is not None and target.lower() not in self._by_name:
+            known = ", ".join(stage.name for stage in self._stages if stage.name) or "none"
+            raise self._error(1, f"there is no stage `{target}`; correct `target` (stages: {known})")
+        self._needed = {self._by_name[target.lower()] if target else len(self._stages) - 1}
+        self.images: dict[BaseImage, int] = {}
+        for number in reversed(range(len(self._stages))):
+            for line, source in self._sources(self._stages[number]) if number in self._needed else ():
+                if self._is_stage(source.name, before=number):
+                    self._needed.add(self._by_name[source.name.lower()])
+                elif source.name != "scratch":
+                    self.images[source] = line
+        used = [one for number in sorted(self._needed) for one in self._stages[number].body]
+        self.heredoc_line = next((one.line for one in used if one.heredocs), None)
+        self.uses_ssh = any("type=ssh" in one.flags for one in used)
+
+    def render(self, local_names: Mapping[BaseImage, str], prologue: Sequence[str] = ()) -> str:
+        """Write the needed stages with their images renamed, and `prologue` at the start of each that has a RUN."""
+        lines = ["# escape=`"] * (self._escape == "`") + [f"ARG {one.rest}" for one in self._preamble]
+        for number in sorted(self._needed):
+
+            def rename(source: BaseImage, number: int = number) -> str:
+                if self._is_stage(source.name, before=number):
+                    return f"stage{self._by_name[source.name.lower()]}"
+                return local_names.get(source, source.name)
+
+            stage = self._stages[number]
+            platform = f"--platform=linux/{stage.base.architecture} " if stage.base.architecture else ""
+            lines += [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
+            lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
+            for one in stage.body[1:]:
+                flags = _SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags)
+                flags = re.sub(r"--link(=\w+)?\s+", "", flags)  # a caching hint that older buildah rejects
+                lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
+        return "\n".join([*lines, ""])
+
+    def _add(self, instruction: _Instruction, args: Mapping[str, str]) -> None:
+        line, keyword, flags, rest, _ = instruction
+        if keyword == "FROM":
+            found = re.fullmatch(r"(?i)(\S+)(?:\s+AS\s+(\S+))?", self._expand(rest))
+            if found is None:
+                raise self._error(line, "expected `FROM IMAGE [AS NAME]`; if the image is an ARG, set it in `args`")
+            platform = re.search(r"--platform=linux/(\w+)", self._expand(flags))
+            stage = _Stage((found[2] or "").lower(), BaseImage(found[1], platform[1] if platform else None))
+            self._by_name |= dict.fromkeys(filter(None, (stage.name, str(len(self._stages)))), len(self._stages))
+            self._stages.append(stage)
+        if self._stages:
+            self._stages[-1].body.append(instruction)
+            return
+        if keyword != "ARG":
+            raise self._error(line, f"{keyword} comes before the first FROM; move it below")
+        self._preamble.append(instruction)
+        try:
+            for name, _, value in (word.partition("=") for word in shlex.split(rest, comments=True)):
+                self._variables[name] = args.get(name, self._expand(value))
+        except ValueError:
+            raise self._error(line, "a quote is not closed; close it") from None
+
+    def _sources(self, stage: _Stage) -> Iterator[tuple[int, BaseImage]]:
+        yield stage.body[0].line, stage.base
+        for one in stage.body:
+            yield from ((one.line, BaseImage(self._expand(name))) for name in _SOURCE.findall(one.flags))
+
+    def _is_stage(self, name: str, *, before: int) -> bool:
+        return self._by_name.get(name.lower(), before) < before
+
+    def _expand(self, text: str) -> str:
+        def substitute(found: re.Match[str]) -> str:
+            value = self._variables.get(found[1] or found[2])
+            is_set = bool(value) if found[3] else value is not None
+            return self._expand(found[5]) if found[4] == ("+" if is_set else "-") else value or ""
+
+        return re.sub("[\"']", "", _VARIABLE.sub(substitute, text))
+
+    def _instructions(self, text: str) -> Iterator[_Instruction]:
+        lines = enumerate(re.split(r"\r\n|\n|\r", text), start=1)
+        code = ((number, line.rstrip()) for number, line in lines if line.strip() and line.lstrip()[0] != "#")
+        for number, line in code:
+            parts = [line.lstrip()]
+            while parts[-1].endswith(self._escape):
+                parts[-1:] = [parts[-1][:-1], next(code, (0, ""))[1]]
+            found = re.fullmatch(r"\s*(\S*)\s*((?:--\S+\s+)*)(.*)", "".join(parts))
+            assert found is not None
+            if (keyword := found[1].upper()) not in KEYWORDS:
+                raise self._error(
+                    number, f"unknown instruction {found[1][:20]!r}; is a `\\` missing on the line above?"
+                )
+            heredocs = []
+            for dash, _, end in _HEREDOC.findall(found[3]) if keyword in ("RUN", "COPY", "ADD") else ():
+                while end:
+                    if (following := next(lines, None)) is None:
+                        raise self._error(number, f"the here-document does not end; add a line `{end}`")
+                    heredocs.append(following[1])
+                    if following[1].lstrip("\t" if dash else "") == end:
+                        break
+            yield _inline_heredocs(_Instruction(number, keyword, found[2], found[3].rstrip(), heredocs))
+
+    def _error(self, line: int, text: str) -> ConfigurationError:
+        return ConfigurationError(f"{self._file}:{line}:1: {text}")
+
+
+def _inline_heredocs(instruction: _Instruction) -> _Instruction:
+    """Turn a RUN with here-documents into one line for the shell, which every version of buildah accepts."""
+    rest, heredocs = instruction.rest, instruction.heredocs
+    if instruction.keyword != "RUN" or not heredocs:
+        return instruction
+    lines = [rest, *heredocs]
+    if whole := _HEREDOC.fullmatch(rest):  # the document is the script
+        lines = [line.lstrip("\t" if whole[1] else "") for line in heredocs[:-1]]
+        if lines and lines[0].startswith("#!"):
+            return instruction
+    escaped = re.sub(r"[\\'\n<]", lambda found: f"\\{ord(found[0]):04o}", "\n".join(lines))
+    return instruction._replace(rest=f"eval \"$(printf %b '{escaped}')\"", heredocs=[])

@@ -1,0 +1,126 @@
+"""`!Dockerfile`: parsing, `.dockerignore`, and builds by the real buildah on a local base image."""
+
+import pytest
+
+from manor.lithos.process_config import read_container
+from manor.vagga.errors import ConfigurationError
+from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
+from manor.vagga.inputs.dockerignore import DockerIgnore
+from manor.vagga.inputs.file_digests import ProjectFiles
+from tests.vagga.oci_images import busybox_layer, write_layout
+
+STAGES = """\
+ARG V="3.11" SUFFIX
+FROM unused AS first
+from --platform=linux/arm64 \\
+  # a comment
+  python:${V}${SUFFIX:--slim} as Python
+COPY <<'END' "/a <<B"
+from os import path
+END
+FROM python AS app
+COPY --link --from=tools:1 /a /a
+RUN --mount=type=bind,from=1,target=/x cmd --from=me
+FROM scratch
+"""
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_only_the_images_and_stages_of_the_target_are_used(newline):
+    parsed = ParsedDockerfile(STAGES.replace("\n", newline), "Dockerfile", "app", {"V": "3.13"})
+    python, tools = BaseImage("python:3.13-slim", "arm64"), BaseImage("tools:1")
+    assert (parsed.images, parsed.heredoc_line) == ({python: 3, tools: 10}, 6)
+    assert parsed.render({python: "p", tools: "t"}).splitlines()[1:] == [
+        "FROM --platform=linux/arm64 p AS stage1",
+        *STAGES.splitlines()[5:8],
+        "FROM stage1 AS stage2",
+        "COPY --from=t /a /a",
+        "RUN --mount=type=bind,from=stage1,target=/x cmd --from=me",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("", "1:1: there is no FROM"),
+        ("RUN x", "1:1: RUN comes before"),
+        ("ARG A\nFROM $A", "2:1: expected `FROM IMAGE"),
+        ("FROM a\nRUN b\n && c", "3:1: unknown instruction '&&'"),
+        ("FROM a\nRUN <<E\nx", "2:1: the here-document does not end"),
+        ("FROM a AS b", "1:1: there is no stage `app`"),
+    ],
+)
+def test_mistakes_are_reported_with_their_line(text, message):
+    with pytest.raises(ConfigurationError, match=f"^Dockerfile:{message}"):
+        ParsedDockerfile(text, "Dockerfile", "app", {})
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("# c\r\n *.md \r\n", "d d/b.md d/e d/e/c.py"),
+        ("**/*.md\n!a.md", "a.md d d/e d/e/c.py"),
+        ("*\n!d/e/*.py", "d d/e d/e/c.py"),
+        ("!d/e\n/d/", "a.md"),
+        ("./d/**", "a.md d"),
+        ("**.py\n*/[^a].m?", "a.md d d/e"),
+        ("**\n!**/b.md", "d d/b.md"),
+    ],
+)
+def test_dockerignore(tmp_path, text, expected):
+    for name in ("a.md", "d/b.md", "d/e/c.py", ".vagga/b.md"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    assert [one.path for one in ProjectFiles(tmp_path).select(".", DockerIgnore(text))[1:]] == expected.split()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("owner", ["users_project", pytest.param("project", marks=pytest.mark.slow)])
+def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request, owner):
+    project = request.getfixturevalue(owner)
+    write_layout(project.root / "base", [busybox_layer()])
+    secret, bundle = project.write("token", "hunter2"), project.write("bundle", "certificates")
+    project.settings = f"{{ build-secrets: {{ token: {secret} }}, ca-bundle: {bundle} }}"
+    project.write("app/.dockerignore", "*.log\n")
+    project.write("app/text", "one")
+    project.write(
+        "docker/Dockerfile",
+        """\
+        FROM oci:base AS build
+        ARG WORD=default
+        RUN --mount=type=secret,id=token cat /run/secrets/token $SSL_CERT_FILE; \\
+            echo $WORD $(cat /proc/sys/kernel/random/uuid) > /made
+        FROM oci:base AS final
+        RUN --mount=type=cache,target=/c <<END
+        rm '/bin/ls'  # comment
+        mkdir -m 750 /data && chown app /data
+        END
+        COPY --from=build /made /made
+        COPY --chown=app . /srv
+        USER app
+        HEALTHCHECK CMD ["true"]
+        CMD echo $(id -u) /srv/* $(cat /srv/text) $(cat /made) $SSL_CERT_FILE
+        FROM build AS broken
+        RUN exit 7
+    """,
+    )
+    project.config("""\
+        containers:
+          c: { setup: [!Dockerfile { path: docker/Dockerfile, context: app, target: final, args: { WORD: given } }] }
+          broken: { setup: [!Dockerfile docker/Dockerfile] }
+        commands: { run: !Command { container: c, run: [$image] } }
+    """)
+    first = project.run("run")
+    assert first.stdout.split()[:-1] == [b"999", b"/srv/text", b"one", b"given"], first.stderr.decode()
+    assert b"***certificates" in first.stderr
+    root = project.image("c")
+    assert (root / "data").stat().st_mode & 0o777 == 0o750 and not (root / "bin/ls").exists()
+    assert (root / "data").stat().st_uid == (root / "srv/text").stat().st_uid != root.stat().st_uid
+    assert read_container(root, "/config/image.yaml").value.health.exec == ("/bin/true",)
+
+    project.write("app/ignored.log", "")
+    assert project.out("_build", "--explain", "c") == "c: up to date\n"
+    project.write("app/text", "two")
+    assert project.out("run") == first.stdout.decode().replace("one", "two")  # with the same random id
+    failed = project.run("-q", "_build", "broken")
+    assert failed.returncode == 121 and b'"RUN exit 7"' in failed.stderr and failed.stderr.count(b"\n") == 1
