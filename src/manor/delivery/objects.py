@@ -12,15 +12,14 @@ import hashlib
 import os
 import shutil
 import stat
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Final
 
+from manor.delivery import packs
 from manor.delivery.attributes import ATTRIBUTES_FILE, format_attributes
 from manor.delivery.manifest import CHUNK_BYTES, DEFAULT_MODES, Entry, Manifest, map_files
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, write_whole
-
-_READ_UNTRUSTED: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 def missing_objects(store: Path, manifest: Manifest) -> list[Entry]:
@@ -45,8 +44,10 @@ def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> li
         if entry.kind == "d":
             os.mkdir(top + entry.path, DEFAULT_MODES["d"])
     wanted = missing_objects(store, manifest)
-    results = map_files(lambda entry: _take_upload(f"{staging}/{entry.object}", top + entry.path, entry), wanted)
-    copies = {entry.object: top + entry.path for entry, is_valid in results if is_valid}
+    copies = _take_packs(staging, top, manifest, {entry.object for entry in wanted})
+    loose = [entry for entry in wanted if entry.object not in copies]
+    results = map_files(lambda entry: _take_upload(f"{staging}/{entry.object}", top + entry.path, entry), loose)
+    copies |= {entry.object: top + entry.path for entry, is_valid in results if is_valid}
     bad = sorted(entry.object for entry in wanted if entry.object not in copies)
     if not bad:
         _link_entries(top, manifest, copies, os.fsencode(store) + b"/")
@@ -58,10 +59,22 @@ def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> li
     return bad
 
 
+def _take_packs(staging: Path, top: bytes, manifest: Manifest, wanted: set[str]) -> dict[str, bytes]:
+    """Extract and delete the uploaded packs. Returns the file that each object was written to."""
+    copies = {}
+    for pack in staging.glob(f"*{packs.SUFFIX}"):
+        for entry, content in packs.read_pack(pack, manifest):
+            if (name := entry.object) in wanted and name not in copies:
+                copies[name] = top + entry.path
+                _write_file(copies[name], entry, [content])
+        remove_tree(pack)
+    return copies
+
+
 def _take_upload(upload: str, target: bytes, entry: Entry) -> bool:
     """Copy and delete an upload. Returns whether it has the announced content; raises OSError if the disk fails."""
     try:
-        source = os.open(upload, _READ_UNTRUSTED)
+        source = packs.open_upload(upload)
     except OSError:
         remove_tree(upload)
         return False
@@ -70,25 +83,31 @@ def _take_upload(upload: str, target: bytes, entry: Entry) -> bool:
         remove_tree(upload)
         if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or status.st_size != entry.size:
             return False
-        return _copy_and_hash(source, status, target, DEFAULT_MODES[entry.kind]) == entry.hash
+        digest = hashlib.sha256()
+        _write_file(target, entry, _read_chunks(source, entry.size, digest.update))
+        os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+        return digest.hexdigest() == entry.hash
     finally:
         os.close(source)
 
 
-def _copy_and_hash(source: int, status: os.stat_result, target: bytes, mode: int) -> str:
-    digest, left = hashlib.sha256(), status.st_size
-    copy = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+def _read_chunks(source: int, size: int, on_chunk: Callable[[bytes], None]) -> Iterator[bytes]:
+    while size and (chunk := os.read(source, min(size, CHUNK_BYTES))):
+        on_chunk(chunk)
+        size -= len(chunk)
+        yield chunk
+
+
+def _write_file(target: bytes, entry: Entry, chunks: Iterable[bytes]) -> None:
+    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        while left and (chunk := os.read(source, min(left, CHUNK_BYTES))):
-            digest.update(chunk)
-            left -= len(chunk)
-            while chunk:
-                chunk = chunk[os.write(copy, chunk) :]
-        os.fchmod(copy, mode)  # whatever the umask is
-        os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+        for chunk in chunks:
+            written = 0
+            while written < len(chunk):
+                written += os.write(descriptor, chunk[written:])
+        os.fchmod(descriptor, DEFAULT_MODES[entry.kind])  # whatever the umask is
     finally:
-        os.close(copy)
-    return digest.hexdigest()
+        os.close(descriptor)
 
 
 def _link_entries(top: bytes, manifest: Manifest, copies: dict[str, bytes], store: bytes) -> None:

@@ -25,6 +25,7 @@ from manor.delivery.errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name
+from manor.delivery.packs import write_packs
 from manor.delivery.progress import Display
 from manor.delivery.releases import check_metadata
 from manor.delivery.retry import retrying
@@ -268,9 +269,11 @@ def send(
     inside: IdMapped | None,
     on_percent: Callable[[int], None],
 ) -> None:
-    """Upload the missing objects. rsync follows a directory of symlinks named after them. Raises RsyncFailed."""
+    """Upload the missing objects: small ones in packs, others as symlinks that rsync follows. Raises RsyncFailed."""
     with tempfile.TemporaryDirectory(prefix="manor-push-") as directory:
-        for name in begun["objects"]:
+        wanted = [manifest.objects[name] for name in begun["objects"]]
+        packed = write_packs(source.root, wanted, Path(directory)) if begun.get("packs") else set()
+        for name in set(begun["objects"]) - packed:
             path = os.path.join(os.fsencode(source.root), manifest.objects[name].path)
             os.symlink(path, os.path.join(os.fsencode(directory), name.encode()))
         words, fds = way.command(Path(directory), address, begun["staging"], begun["user"]), ()

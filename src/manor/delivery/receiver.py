@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from manor.delivery import packs
 from manor.delivery.errors import BadUsage, Corrupt, NameTaken, NoSpace
 from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
@@ -75,7 +76,8 @@ class Receiver:
         staging, objects = self._directories(place, manifest.id)
         wanted = missing_objects(objects, manifest)
         sizes = sorted(entry.size for entry in wanted)
-        needed = (sum(sizes) + sum(sizes[-HASHERS:])) * SPACE_FACTOR  # a file exists twice while it is copied
+        copied_at_once = max(sum(sizes[-HASHERS:]), min(sum(sizes), packs.PACK_BYTES))
+        needed = (sum(sizes) + copied_at_once) * SPACE_FACTOR
         free = _free_bytes(place.image_dir)
         if needed > free:
             raise NoSpace(f"{free >> 20} MiB are free below {place.image_dir}, {int(needed) >> 20} MiB are needed")
@@ -89,6 +91,7 @@ class Receiver:
             "id": manifest.id,
             "staging": os.fspath(staging),
             "user": pwd.getpwuid(os.geteuid()).pw_name,
+            "packs": True,
             "objects": sorted(entry.object for entry in wanted),
         }
 
@@ -158,7 +161,8 @@ class Receiver:
             total = sum(entry.size for entry in manifest.objects.values()) or 1
             arrived = {*_list_directory(staging), *_list_directory(objects)}
             here = sum(entry.size for one, entry in manifest.objects.items() if one in arrived)
-            found[name] = round(here / total, 3)
+            here += packs.PACK_BYTES * sum(one.endswith(packs.SUFFIX) for one in arrived)  # an estimate
+            found[name] = round(min(here / total, 1.0), 3)
         return found
 
     def recent(self, sandbox: str, within_s: float) -> list[str]:
