@@ -71,8 +71,8 @@ def test_what_grafana_asks(agent: Agent) -> None:
 @pytest.mark.parametrize(
     ("path", "arguments", "status", "type_", "text"),
     [
-        ("query", {}, 400, "bad_data", 'invalid parameter "query": parse error: no expression found in input'),
-        ("query", {"query": "sum("}, 400, "bad_data", 'invalid parameter "query": parse error: unclosed left paren'),
+        ("query", {}, 400, "bad_data", 'invalid parameter "query": 1:1: parse error: no expression found in input'),
+        ("query", {"query": "sum("}, 400, "bad_data", 'invalid parameter "query": 1:5: parse error: unclosed left paren'),
         (
             "query_range", {"query": "up", "start": 1, "end": 2, "step": 0}, 400, "bad_data",
             'invalid parameter "step": zero or negative query resolution step widths are not accepted. '
@@ -154,3 +154,19 @@ def test_queries_that_would_end_or_stop_an_agent(agent: Agent, tmp_path: Path) -
     with pytest.raises(urllib.error.HTTPError, match="422"):
         agent.prometheus("query", query='max_over_time({__name__=~".+"}[1h:1ms])')
     assert agent.values('up{job="node"}')
+
+
+def test_status_and_discovery_endpoints(agent):
+    assert agent.prometheus("format_query", query="sum(rate(a[5m]))by(b)") == "sum by (b) (rate(a[5m]))"
+    assert agent.prometheus("query_exemplars", query="up") == []
+    assert agent.prometheus("status/flags")["port"] == str(agent.port)
+    assert "scrape_interval: " in agent.prometheus("status/config")["yaml"]
+    assert agent.prometheus("status/runtimeinfo")["storageRetention"] == "1h"
+    (largest,) = agent.prometheus("status/tsdb", limit=1)["seriesCountByLabelValuePair"]
+    assert largest["name"] == "instance=node-1"
+    (found,) = agent.prometheus("targets/metadata", metric="node_forks_total", match_target='{job="node"}')
+    assert (found["type"], found["target"]) == ("counter", {"job": "node", "instance": "node-1"})
+    assert agent.prometheus("targets/metadata", match_target='{job="other"}') == []
+    assert wait_until(lambda: agent.raw("/-/ready")) == b"cantal is Ready.\n"
+    with pytest.raises(urllib.error.HTTPError, match="404"):
+        agent.raw("/-/nothing")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -82,6 +83,7 @@ class ConfigDirectory(msgspec.Struct, frozen=True):
     agent: AgentConfig = AgentConfig()
     exchange: dict[str, Any] = {}  # integration configs by file name
     problems: tuple[str, ...] = ()  # one line each, with file, line and column
+    loaded_at: float = 0.0
 
 
 def read_directory(path: Path, previous: ConfigDirectory | None = None) -> ConfigDirectory:
@@ -104,7 +106,7 @@ def read_directory(path: Path, previous: ConfigDirectory | None = None) -> Confi
                 agent = previous.agent
             elif file.name in previous.exchange:
                 exchange[file.name] = previous.exchange[file.name]
-    return ConfigDirectory(agent, exchange, tuple(problems))
+    return ConfigDirectory(agent, exchange, tuple(problems), time.time())
 
 
 def _files(path: Path) -> Iterable[Path]:

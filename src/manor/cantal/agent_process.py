@@ -13,17 +13,21 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
+import msgspec
+
 from manor import VERSION
 from manor.cantal import addresses, agent_config
 from manor.cantal.api import AgentApi
 from manor.cantal.collector import Collector, CollectorOptions, Sample
 from manor.cantal.fanout.cluster import Cluster, Identity
-from manor.cantal.fanout.node import Worker
+from manor.cantal.fanout.messages import TargetStatus
+from manor.cantal.fanout.node import Worker, metadata
 from manor.cantal.gossip.transport import open_socket
 from manor.cantal.integrations.runner import Integrations
 from manor.cantal.machine_id import read_machine_id
 from manor.cantal.membership import Membership
 from manor.cantal.prometheus_api import PrometheusApi
+from manor.cantal.prometheus_status import StatusApi
 from manor.cantal.sources.app_metrics import Limits
 from manor.cantal.store.series import labels_of
 from manor.config.errors import ManorError
@@ -108,6 +112,7 @@ class AgentProcess:
             processes=self._processes,
         )
         self._exchange = Integrations(self._collector.store, self._options.interval)
+        self._cluster.handlers["targets"] = lambda _: self._targets()
         self._service = self._make_service()
         try:
             await self._bind()
@@ -213,6 +218,7 @@ class AgentProcess:
             query_timeout_s=lambda: self._directory.agent.query.timeout,
             now_ms=lambda: int(time.time() * 1000),
         ).mount(service)
+        StatusApi(self._collector.store, vars(self._options), lambda: self._directory).mount(service)
         service.pages(single_page_application(APPLICATION))
         return service
 
@@ -329,6 +335,18 @@ class AgentProcess:
             log.warning("config.problem %s", problem)
 
     # -- status and self-monitoring ------------------------------------------------------------------------------------
+
+    def _targets(self) -> list[TargetStatus]:
+        """List the built-in collector and the scrape targets."""
+        tick, interval_s = self._collector.last_tick, self._options.interval / 1000
+        last = (tick.time_ms / 1000, tick.duration_s) if tick is not None else None
+        known = metadata(self._collector.store).items()
+        families = {name: (type_, text) for name, (type_, text) in known if name.startswith("node_")}
+        own = TargetStatus({"job": "node"}, "", interval_s, interval_s, last, "", families)
+        return [
+            msgspec.structs.replace(target, labels=target.labels | {"instance": self._name})
+            for target in (own, *self._exchange.targets())
+        ]
 
     def _processes(self) -> dict[str, Any]:
         scanner = self._collector.scanner

@@ -54,6 +54,7 @@ class AgentApi:
 
     def mount(self, service: Service) -> None:
         service.get("/v1/health", self.health, access="-")
+        service.get("/-/{check*}", self.probe, access="-")
         service.get("/v1/status", lambda _: self._status())
         service.get("/v1/peers", self.peers)
         service.add(Route("DELETE", "/v1/peers/{id}", self.remove, "oc"))
@@ -68,6 +69,16 @@ class AgentApi:
             text = f"the last scan ended {age_ms / 1000:.0f} s ago; expected one every {interval_ms / 1000:g} s"
             raise HttpProblem(503, text)
         return {"ok": True}
+
+    def probe(self, request: Request) -> Response:
+        """Prometheus's health checks. Both fail when scans have stalled, and `ready` also before the first scan."""
+        check = request.parameters["check"]
+        if check not in ("healthy", "ready"):
+            raise HttpProblem(404, "no such path")
+        self.health(request)
+        if check == "ready" and self._collector.last_tick is None:
+            raise HttpProblem(503, "the first scan has not completed yet")
+        return Response(body=f"cantal is {check.title()}.\n".encode(), content_type="text/plain; charset=utf-8")
 
     # -- the cluster ---------------------------------------------------------------------------------------------------
 

@@ -34,6 +34,7 @@ from manor.kernel import process
 SAVED_EVERY_MS: Final = 60_000  # bounds data loss on `kill -9`
 SAVED_EVERY_TICKS: Final = 30  # saves more often when the interval is short
 LOOKED_AT_CLOCKS_EVERY_MS: Final = 1_000  # a clock step may have moved the next tick far away
+TIMESTAMP_TOLERANCE_MS: Final = 100  # samples read within this time share a timestamp
 STOPPED_WITHIN_S: Final = 4.0
 FAULTS_LOGGED_EVERY: Final = 1_800  # once an hour at the usual interval
 EXIT_STORAGE_DIED: Final = 81
@@ -82,7 +83,7 @@ class Scanner:
             proc, options.sys_root, scan.textfile_directory, ignored_interface=interfaces, ignored_mount=mounts
         )
         self.containers = Containers(proc, options.sys_root, fds, scan.containers)
-        self.processes = Processes(proc, fds, scan.processes)
+        self.processes = Processes(proc, fds, scan.processes, options.keep_history_ms // options.interval_ms)
         self.programs = AppMetrics(proc, fds, options.program_limits)
         self.own: list[Callable[[], Iterable[Sample]]] = []
         self.others: list[Callable[[Tick], None]] = []  # additional sources
@@ -98,7 +99,7 @@ class Scanner:
         self.hardware.scan(tick, self._guarded)
         self._guarded("cgroups", lambda: self.containers.refresh(tick))
         self._guarded("processes", lambda: self.processes.scan(tick, self.boot_time_s, self.containers.container_of))
-        self._guarded("containers", lambda: self.containers.scan(tick))
+        self._guarded("containers", lambda: self._scan_containers(tick))
         self._guarded("programs", lambda: self.programs.scan(tick, self.processes.looked_at, self.processes.gone))
         for other in self.others:
             self._guarded("exchange", lambda other=other: other(tick))  # type: ignore[misc]
@@ -123,6 +124,12 @@ class Scanner:
                 if self.errors["machine"] % FAULTS_LOGGED_EVERY == 1:
                     _log.warning("scan.unknown_shape %s", feed.failed)
         self.machine = there
+
+    def _scan_containers(self, tick: Tick) -> None:
+        self.containers.scan(tick)
+        if tick.is_due(3):
+            states = {process.pid: process.state for process in self.processes.table.processes}
+            self.containers.scan_usage(tick, states, self.hardware.file_systems.by_device)
 
     def _scan_own(self, tick: Tick) -> None:
         found = [sample for ask in self.own for sample in ask()]
@@ -243,11 +250,16 @@ class Collector:
         due = self.tick_clock.due(wall)
         if due > wall:
             return due - wall
+        began, interval = self._clocks.boot_ms(), self.options.interval_ms
+        pause = self._last_completed + interval // 2 - began
+        if self.last_tick is not None and pause > 0:  # samples taken moments apart would give erratic rates
+            return pause
         self.tick_clock.started(due)
-        began = self._clocks.boot_ms()
-        tick = Tick(self.store.table, self.last_tick.number + 1 if self.last_tick else 1, due)
+        number = self.last_tick.number + 1 if self.last_tick else 1
+        tick = Tick(self.store.table, number, due, lambda: wall + self._clocks.boot_ms() - began)
         self.scanner.scan(tick)
-        self.store.append(due, *tick.found())
+        for row in tick.rows(self.store.newest_tick, TIMESTAMP_TOLERANCE_MS):
+            self.store.append(*row)
         self._last_completed = self._clocks.boot_ms()
         self.last_tick = LastTick(tick.number, due, (self._last_completed - began) / 1000)
         self._ticked.set()

@@ -11,24 +11,23 @@ import gzip
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
-from operator import add
+from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
 import msgspec
-import numpy as np
 
 from manor import VERSION
-from manor.cantal.exposition import format_float
-from manor.cantal.fanout.cluster import Cluster, ClusterResult, missing_nodes_warning
-from manor.cantal.fanout.messages import Missing, NodeRequest, QueryPart
+from manor.cantal.fanout.cluster import Cluster, missing_nodes_warning
+from manor.cantal.fanout.messages import Missing, NodeRequest, QueryPart, TargetStatus
 from manor.cantal.fanout.split import may_match
-from manor.cantal.promql.arrays import Floats, Labels, Mask, Times, Vector
+from manor.cantal.prometheus_json import encode_result, failure, go_duration, rfc3339, success
+from manor.cantal.promql.arrays import Labels, Vector
 from manor.cantal.promql.diagnostics import QueryFailed, QueryTimeout
-from manor.cantal.promql.engine import QueryResult, Steps
-from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, kind, parse, to_promql
+from manor.cantal.promql.engine import Steps
+from manor.cantal.promql.syntax import BadQuery, Expression, Selector, kind, parse, prettify, to_promql
 from manor.config.units import parse_duration
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -38,13 +37,14 @@ log = logging.getLogger(__name__)
 
 STEPS_MAX: Final = 11_000
 COMPRESS_ABOVE_BYTES: Final = 1024
-SERIES_MAX: Final = 50_000
-VALUES_MAX: Final = 5_000_000
+INLINE_VALUES_MAX: Final = 8000  # about a millisecond of encoding, not worth a thread switch
+CACHED_QUERY_CHARACTERS_MAX: Final = 1000
 FOR_EVER_MS: Final = 1 << 52
 
 _SECONDS = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?", re.I)
 
 Arguments = Mapping[str, Sequence[str]]
+Handler = Callable[[Arguments, Mapping[str, str]], Awaitable[bytes]]  # (parameters, path variables) -> JSON
 
 
 class ApiError(Exception):
@@ -64,7 +64,7 @@ class PrometheusApi:
         self._now_ms = now_ms
 
     def mount(self, service: Service) -> None:
-        paths: dict[str, Callable[[Arguments, Mapping[str, str]], Awaitable[bytes]]] = {
+        paths: dict[str, Handler] = {
             "query": self.query,
             "query_range": self.query_range,
             "series": self.series,
@@ -72,12 +72,14 @@ class PrometheusApi:
             "label/{name}/values": self.label_values,
             "metadata": self.metadata,
             "targets": self.targets,
+            "targets/metadata": self.target_metadata,
+            "scrape_pools": self.scrape_pools,
+            "query_exemplars": self.exemplars,
+            "format_query": self.format_query,
             "status/buildinfo": self.build_info,
             "{path*}": self.unknown,
         }
-        for path, handler in paths.items():
-            for method in ("GET", "POST"):
-                service.add(Route(method, f"/api/v1/{path}", _answering(handler), json_body=False, changes=False))
+        add_routes(service, paths)
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -107,9 +109,22 @@ class PrometheusApi:
         if "timeout" in arguments:
             timeout_s = min(timeout_s, _length(arguments, "timeout") / 1000)
         lookback = _length(arguments, "lookback_delta") if "lookback_delta" in arguments else None
-        limit = _limit(arguments)
+        limit = parse_limit(arguments)
         outcome = await self._cluster.query(expression, steps, timeout_s=timeout_s, lookback=lookback or None)
-        return await asyncio.to_thread(_shown, outcome, steps, instant, limit, self._size())
+        value = outcome.answer.value
+        if isinstance(value, Vector) and value.values.size + 20 * len(value.labels) <= INLINE_VALUES_MAX:
+            return encode_result(outcome, steps, instant, limit, self._size())
+        return await asyncio.to_thread(encode_result, outcome, steps, instant, limit, self._size())
+
+    async def exemplars(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
+        """Validate the request and return no exemplars, like a Prometheus without exemplar storage."""
+        if _time(arguments, "end", FOR_EVER_MS) < _time(arguments, "start", 0):
+            raise ApiError("end timestamp must not be before start timestamp")
+        _expression(arguments)
+        return success([])
+
+    async def format_query(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
+        return success(prettify(arguments.get("query", ("",))[0]))
 
     def _size(self) -> int:
         return self._cluster.size
@@ -122,20 +137,23 @@ class PrometheusApi:
         return await self._of_series(arguments, lambda found: [dict(labels) for labels in sorted(found)])
 
     async def labels(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
-        return await self._of_series(arguments, lambda found: sorted({name for one in found for name, _ in one}))
+        return await self._of_series(arguments, lambda found: sorted({name for one in found for name, _ in one}), "")
 
     async def label_values(self, arguments: Arguments, path: Mapping[str, str]) -> bytes:
         wanted = _unescaped(path["name"])
         return await self._of_series(
-            arguments, lambda found: sorted({text for one in found for name, text in one if name == wanted})
+            arguments, lambda found: sorted({text for one in found for name, text in one if name == wanted}), wanted
         )
 
-    async def _of_series(self, arguments: Arguments, listed: Callable[[set[Labels]], list[Any]]) -> bytes:
-        """A list made of the labels of all series that match; in a thread, for they may be very many."""
+    async def _of_series(
+        self, arguments: Arguments, listed: Callable[[set[Labels]], list[Any]], label: str | None = None
+    ) -> bytes:
+        """Collect matching series, or just `label` (see `NodeRequest`), and reduce them with `listed`."""
         start, end = _time(arguments, "start", 0), _time(arguments, "end", FOR_EVER_MS)
         selectors = [_selector(text) for text in arguments.get("match[]", ())]
         texts = [to_promql(selector) for selector in selectors] or [""]
-        question = NodeRequest(kind="series", parts=tuple(QueryPart(text, start, end, 1) for text in texts))
+        parts, limit = tuple(QueryPart(text, start, end, 1) for text in texts), parse_limit(arguments)
+        question = NodeRequest(kind="series", parts=parts, label=label, limit=limit + 1 if limit else 0)
 
         def allowed(name: str) -> bool:
             return not selectors or any(may_match(selector, name) for selector in selectors)
@@ -153,7 +171,7 @@ class PrometheusApi:
             NodeRequest(kind="metadata"), lambda _: True, self._query_timeout_s()
         )
         wanted = arguments.get("metric", ("",))[0]
-        limit, per_metric = _limit(arguments), _limit(arguments, "limit_per_metric")
+        limit, per_metric = parse_limit(arguments), parse_limit(arguments, "limit_per_metric")
 
         def shown() -> bytes:
             found: dict[str, list[dict[str, str]]] = defaultdict(list)
@@ -163,48 +181,95 @@ class PrometheusApi:
                     if wanted in ("", family) and one not in found[family]:
                         found[family].append(one)
             chosen = {family: found[family][:per_metric] for family in sorted(found)[:limit] if found[family]}
-            return _success(chosen, self._warnings(missing))
+            return success(chosen, self._warnings(missing))
 
         return await asyncio.to_thread(shown)
 
     def _listed(self, arguments: Arguments, found: list[Any], missing: Sequence[Missing]) -> bytes:
-        limit, warnings = _limit(arguments), self._warnings(missing)
+        limit, warnings = parse_limit(arguments), self._warnings(missing)
         if limit is not None and len(found) > limit:
             found, warnings = found[:limit], [*warnings, "results truncated due to limit"]
-        return _success(found, warnings)
+        return success(found, warnings)
 
     def _warnings(self, missing: Sequence[Missing]) -> list[str]:
         return [missing_nodes_warning(missing, self._size())] if missing else []
 
+    # -- targets -------------------------------------------------------------------------------------------------------
+
     async def targets(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
-        """Whatever is measured or scraped has the series `up`: that is all we know of targets."""
-        now, pool = self._now_ms(), arguments.get("scrapePool", ("",))[0]
-        outcome = await self._cluster.query(parse("up"), Steps(now, now), timeout_s=self._query_timeout_s())
-        vector = outcome.answer.value
-        assert isinstance(vector, Vector)
-        active = []
-        for pairs, value, is_there in zip(vector.labels, vector.values[:, 0], vector.present[:, 0], strict=True):
-            labels = {name: text for name, text in pairs if name != NAME}
-            if is_there and pool in ("", labels["job"]) and "dropped" not in arguments.get("state", ()):
-                health = {"health": "up" if value else "down", "lastError": ""}
-                place = {"scrapePool": labels["job"], "scrapeUrl": labels.get("target", "")}
-                active.append({"labels": labels, "discoveredLabels": {}, **place, **health})
-        return _success({"activeTargets": active, "droppedTargets": []}, self._warnings(outcome.missing))
+        targets, warnings = await self._targets()
+        pool = arguments.get("scrapePool", ("",))[0]
+        active = [
+            {
+                "labels": target.labels,
+                "discoveredLabels": {},
+                "scrapePool": target.labels.get("job", ""),
+                "scrapeUrl": target.url,
+                "globalUrl": target.url,
+                "health": "down" if target.last_error else "up" if target.last_scrape else "unknown",
+                "lastError": target.last_error,
+                "lastScrape": rfc3339(target.last_scrape[0] if target.last_scrape else None),
+                "lastScrapeDuration": target.last_scrape[1] if target.last_scrape else 0,
+                "scrapeInterval": go_duration(target.interval_s),
+                "scrapeTimeout": go_duration(target.timeout_s),
+            }
+            for target in targets
+            if pool in ("", target.labels.get("job")) and "dropped" not in arguments.get("state", ())
+        ]
+        return success({"activeTargets": active, "droppedTargets": []}, warnings)
+
+    async def scrape_pools(self, _arguments: Arguments, _path: Mapping[str, str]) -> bytes:
+        targets, warnings = await self._targets()
+        return success({"scrapePools": sorted({target.labels.get("job", "") for target in targets})}, warnings)
+
+    async def target_metadata(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
+        selector, metric = (arguments.get(name, ("",))[0] for name in ("match_target", "metric"))
+        tests = [(one.name, one.test()) for one in _selector(selector).matchers] if selector else []
+        targets, warnings = await self._targets()
+        found = (
+            {"target": target.labels, "type": "unknown" if type_ == "untyped" else type_, "help": text, "unit": ""}
+            | ({} if metric else {"metric": family})
+            for target in targets
+            if all(test(target.labels.get(name, "")) for name, test in tests)
+            for family, (type_, text) in target.metadata.items()
+            if metric in ("", family)
+        )
+        return await asyncio.to_thread(lambda: success(list(found)[: parse_limit(arguments)], warnings))
+
+    async def _targets(self) -> tuple[list[TargetStatus], list[str]]:
+        now, timeout_s = self._now_ms(), self._query_timeout_s()
+        answers, missing = await self._cluster.collect(NodeRequest(kind="targets"), lambda _: True, timeout_s)
+        targets = [target for answer in answers for target in msgspec.convert(answer, list[TargetStatus])]
+        if names := {one.name for one in missing}:  # older agents lack this request, but have the series `up`
+            outcome = await self._cluster.query(parse("up * 1"), Steps(now, now), timeout_s=timeout_s)
+            vector, missing = outcome.answer.value, outcome.missing
+            assert isinstance(vector, Vector)
+            targets += [
+                TargetStatus(labels, labels.get("target", ""), 0, 0, (now / 1000, 0), "" if up else "scrape failed", {})
+                for labels, up in zip(map(dict, vector.labels), vector.values[:, 0], strict=True)
+                if labels.get("instance") in names
+            ]
+        return targets, self._warnings(missing)
 
     # -- the rest ------------------------------------------------------------------------------------------------------
 
     async def build_info(self, _arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         """Report a Prometheus version, which clients use for feature detection."""
         nothing = dict.fromkeys(("branch", "buildUser", "buildDate", "goVersion"), "")
-        return _success({"version": "3.0.0", "revision": f"cantal-{VERSION}", **nothing})
+        return success({"version": "3.0.0", "revision": f"cantal-{VERSION}", **nothing})
 
     async def unknown(self, _arguments: Arguments, path: Mapping[str, str]) -> bytes:
         raise ApiError(f"no such path: /api/v1/{path['path']}", "not_found", 404)
 
 
-def _answering(
-    handler: Callable[[Arguments, Mapping[str, str]], Awaitable[bytes]],
-) -> Callable[[Request], Awaitable[Response]]:
+def add_routes(service: Service, paths: Mapping[str, Handler]) -> None:
+    """Serve handlers below /api/v1/."""
+    for path, handler in paths.items():
+        for method in ("GET", "POST"):
+            service.add(Route(method, f"/api/v1/{path}", _answering(handler), json_body=False, changes=False))
+
+
+def _answering(handler: Handler) -> Callable[[Request], Awaitable[Response]]:
     """Wrap a handler with parameter parsing, error responses and gzip."""
 
     async def handle(request: Request) -> Response:
@@ -217,16 +282,16 @@ def _answering(
                     arguments[name].append(value)
             body = await handler(arguments, request.parameters)
         except ApiError as error:
-            status, body = error.status, _error(error.kind, error.text)
+            status, body = error.status, failure(error.kind, error.text)
         except BadQuery as error:
-            status, body = 400, _error("bad_data", f'invalid parameter "query": {error}')
+            status, body = 400, failure("bad_data", f'invalid parameter "query": {error}')
         except QueryTimeout as error:
-            status, body = 503, _error("timeout", str(error))
+            status, body = 503, failure("timeout", str(error))
         except QueryFailed as error:
-            status, body = 422, _error("execution", str(error))
+            status, body = 422, failure("execution", str(error))
         except Exception:
             log.exception("http.bug path=%s", request.path)
-            status, body = 500, _error("internal", "internal error; see the agent's log")
+            status, body = 500, failure("internal", "internal error; see the agent's log")
         headers = {}
         if len(body) > COMPRESS_ABOVE_BYTES and "gzip" in request.headers.get("Accept-Encoding", ""):
             body = await asyncio.to_thread(gzip.compress, body, 1)
@@ -239,8 +304,12 @@ def _answering(
 # -- request parameters ------------------------------------------------------------------------------------------------
 
 
+_parse_cached = lru_cache(256)(parse)  # dashboards repeat their queries
+
+
 def _expression(arguments: Arguments) -> Expression:
-    return parse(arguments.get("query", ("",))[0])
+    text = arguments.get("query", ("",))[0]
+    return _parse_cached(text) if len(text) <= CACHED_QUERY_CHARACTERS_MAX else parse(text)
 
 
 def _selector(text: str) -> Selector:
@@ -281,7 +350,7 @@ def _length(arguments: Arguments, name: str) -> int:
     raise ApiError(f'invalid parameter "{name}": cannot parse "{text}" to a valid duration')
 
 
-def _limit(arguments: Arguments, name: str = "limit") -> int | None:
+def parse_limit(arguments: Arguments, name: str = "limit") -> int | None:
     text = arguments.get(name, ("0",))[0]
     if re.fullmatch("[0-9]{1,18}", text) is None:
         raise ApiError(f'invalid parameter "{name}": limit must be non-negative')
@@ -296,98 +365,3 @@ def _unescaped(name: str) -> str:
         return re.sub(r"__|_([0-9a-fA-F]{1,6})_", lambda one: chr(int(one[1], 16)) if one[1] else "_", name[3:])
     except ValueError:  # beyond the last character there is
         return name
-
-
-# -- responses ---------------------------------------------------------------------------------------------------------
-
-
-def _error(type_: str, text: str) -> bytes:
-    return msgspec.json.encode({"status": "error", "errorType": type_, "error": text})
-
-
-def _success(data: Any, warnings: Sequence[str] = (), infos: Sequence[str] = ()) -> bytes:
-    document: dict[str, Any] = {"status": "success", "data": data}
-    if warnings:
-        document["warnings"] = warnings
-    if infos:
-        document["infos"] = infos
-    return msgspec.json.encode(document)
-
-
-def _shown(outcome: ClusterResult, steps: Steps, instant: bool, limit: int | None, nodes: int) -> bytes:
-    answer, missing = outcome.answer, outcome.missing
-    warnings = [*([missing_nodes_warning(missing, nodes)] if missing else []), *answer.notes.warnings]
-    type_, result, cut = _result(answer, steps, instant, limit)
-    if cut:
-        warnings.append("results truncated due to limit")
-    data = {"resultType": type_, "result": msgspec.Raw(result)}
-    document: dict[str, Any] = {"status": "success", "data": data}
-    document |= {"warnings": warnings} if warnings else {}
-    document |= {"infos": list(answer.notes.infos)} if answer.notes.infos else {}
-    document |= {"missing": missing} if missing else {}
-    return msgspec.json.encode(document)
-
-
-def _result(answer: QueryResult, steps: Steps, instant: bool, limit: int | None) -> tuple[str, bytes, bool]:
-    """Type and JSON of the result, and whether the limit cut something."""
-    value, moment = answer.value, format_float(steps.start / 1000)
-    if isinstance(value, str):
-        return "string", f"[{moment},{msgspec.json.encode(value).decode()}]".encode(), False
-    if isinstance(value, np.ndarray):
-        if instant:
-            return "scalar", f'[{moment},"{format_float(value[0])}"]'.encode(), False
-        value = Vector([()], value[None], np.ones((1, len(value)), bool), np.zeros(1, bool))
-    rows: Iterable[tuple[Labels, str]]
-    if isinstance(value, Vector):
-        _check_size(len(value.labels), int(value.present.sum()))
-        if instant:
-            numbers = format_floats(value.values[:, 0])
-            rows = [
-                (labels, f'"value":[{moment},"{text}"]') for labels, text in zip(value.labels, numbers, strict=True)
-            ]
-        else:
-            points = zip(value.labels, _points(steps.times(), value.values, value.present), strict=True)
-            rows = sorted((labels, f'"values":[{text}]') for labels, text in points if text)
-    else:
-        labels, blocks = value
-        _check_size(len(labels), sum(block.values.size for block in blocks))
-        texts = [text for block in blocks for text in _points(block.times, block.values, block.present)]
-        rows = sorted((one, f'"values":[{text}]') for one, text in zip(labels, texts, strict=True) if text)
-    shown = list(rows)
-    body = ",".join(
-        f'{{"metric":{msgspec.json.encode(dict(labels)).decode()},{text}}}' for labels, text in shown[: limit or None]
-    )
-    type_ = "vector" if instant and isinstance(value, Vector) else "matrix"
-    return type_, f"[{body}]".encode(), limit is not None and len(shown) > limit
-
-
-def _check_size(series: int, values: int) -> None:
-    if series > SERIES_MAX or values > VALUES_MAX:
-        raise QueryFailed(
-            f"the result has {series} series and {values} values; {SERIES_MAX} and {VALUES_MAX} are allowed"
-        )
-
-
-def _points(times: Times, values: Floats, present: Mask | None) -> Iterable[str]:
-    """Of each series `[time,"value"],[time,"value"]`. Strings are joined in compiled code."""
-    heads = [f'[{text},"' for text in format_floats(times / 1000)]
-    for row in range(len(values)):
-        if present is None or present[row].all():
-            yield '"],'.join(map(add, heads, format_floats(values[row]))) + '"]' if heads else ""
-        else:
-            places = np.flatnonzero(present[row])
-            chosen = [heads[place] for place in places.tolist()]
-            yield '"],'.join(map(add, chosen, format_floats(values[row, places]))) + '"]' if chosen else ""
-
-
-def format_floats(values: Floats) -> list[str]:
-    """Each as `exposition.format_float` writes it; usual ones all at once."""
-    sizes = np.abs(values)
-    if (
-        not values.size
-        or not np.all(((sizes >= 1e-4) & (sizes < 1e15)) | (values == 0))
-        or np.signbit(values[values == 0]).any()
-    ):
-        return list(map(format_float, values.tolist()))
-    text = msgspec.json.encode(values.tolist()).decode()[1:-1]
-    return (text + ",").replace(".0,", ",")[:-1].split(",")

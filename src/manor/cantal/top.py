@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import os
 import select
 import shutil
@@ -90,7 +91,7 @@ def run(options: argparse.Namespace, agent: Agent) -> int:
 def fetch_rows(options: argparse.Namespace, agent: Agent) -> dict[Key, Row]:
     """All rows, by node and id."""
     rows: dict[Key, Row] = {}
-    where = f'instance="{options.node}"' if options.node else 'instance!=""'
+    where = 'id!="/"' + (f",instance={json.dumps(options.node)}" if options.node else "")
     restarts: dict[tuple[str, str, str], float] = {}
     for what, promql in (PROCESSES if options.processes else CONTAINERS).items():
         data = agent.prometheus("query", [("query", promql.replace("WHERE", where))])

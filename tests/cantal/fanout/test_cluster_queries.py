@@ -301,7 +301,8 @@ def test_answers_are_written_in_other_threads(monkeypatch: pytest.MonkeyPatch) -
         writers.append(threading.current_thread())
         return write(*given)
 
-    for module, name in ((api, "encode"), (prometheus_api, "_shown"), (prometheus_api, "_success")):
+    monkeypatch.setattr(prometheus_api, "INLINE_VALUES_MAX", 0)
+    for module, name in ((api, "encode"), (prometheus_api, "encode_result"), (prometheus_api, "success")):
         monkeypatch.setattr(module, name, partial(noted, getattr(module, name)))
     stores, _, end = made_up(["alpha", "beta"])
 

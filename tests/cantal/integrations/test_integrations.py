@@ -24,7 +24,8 @@ from manor.cantal.integrations.runner import Integrations
 from manor.cantal.integrations.scrape import ScrapeConfig
 from manor.cantal.integrations.scrape import Target as Scraped
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
-from manor.cantal.store.series import Columns, labels_of
+from manor.cantal.sources.readers import Tick
+from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from tests.cantal.agent_runner import AGENT, Agent, free_port, running, wait_until
 from tests.cantal.fanout.cluster_of_stores import filled
 
@@ -299,3 +300,28 @@ def test_a_receiver_gets_all_but_single_processes_if_nothing_else_is_said(tmp_pa
 def test_snappy_in_pieces() -> None:
     data = json.dumps(list(range(50_000))).encode()
     assert unsnapped(snappy(data)) == data
+
+
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
+def test_a_redirect_never_loses_samples(monkeypatch, target, status):
+    monkeypatch.setattr(remote_write, "AGAIN_S", (0.01, 0.01))
+    target.statuses, target.more = [status], {"Location": "/elsewhere"}
+    goes_on(target, moved_ms=0)
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [("7", 7), ("Sun, 09 Sep 2001 01:47:10 GMT", 30), ("Sun, 09 Sep 2001 01:00:00 GMT", 0), ("soon", 0), ("9999", 600)],
+)
+def test_retry_after(header, seconds):
+    assert remote_write.retry_after_s(header, now=1e9) == seconds
+
+
+@pytest.mark.parametrize("fields", ["|c:ci-abc|#a:b", "|#a:b|T1656581400", "|#a:b|e:it-false,cn-x|card:low"])
+def test_dogstatsd_fields_and_the_last_bucket(fields):
+    statsd, tick = Statsd("x", StatsdConfig()), Tick(SeriesTable(100), 1, 0)
+    statsd.datagram_received(f"t:99|h{fields}\n_sc|db|0\n".encode(), None)
+    statsd.inbox.scan(tick)
+    ids, values = tick.found()
+    assert dict(zip(tick.table.labels(ids), values, strict=True))[labels_of("t_bucket", a="b", job="x", le="+Inf")] == 1
+    assert statsd.bad_lines == 0

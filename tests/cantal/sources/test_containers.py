@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -138,7 +139,7 @@ def made_up(directory: Path, layout: str) -> Scanned:
 def test_containers_and_their_numbers_are_alike_in_every_layout(tmp_path: Path, layout: str) -> None:
     scanned = made_up(tmp_path, layout).scan(2)
     assert scanned.scanner.containers.layout == layout
-    found = {dict(labels)["id"]: dict(labels)["name"] for labels in scanned.ask("container_last_seen")}
+    found = {dict(labels)["id"]: dict(labels)["name"] for labels in scanned.ask('container_last_seen{id!="/"}')}
     assert found == {
         "/init.scope": "init",
         "/system.slice/nginx.service": "nginx",
@@ -213,3 +214,52 @@ def test_which_container_a_group_belongs_to(path: str, expected: str | None) -> 
     assert named_by(path) == expected
     if expected is not None:
         assert "/" not in container_at(expected).name
+
+
+@pytest.mark.parametrize("layout", ["v1", "hybrid", "v2"])
+def test_root_cgroup_task_states_and_disk_space(tmp_path, layout):
+    scanned = made_up(tmp_path, layout)
+    put(tmp_path / "proc/self/mountinfo", MOUNTS[layout] + f"1 0 8:1 / {tmp_path} rw - ext4 /dev/sda1 rw\n")
+    put(tmp_path / "proc/meminfo", "MemTotal: 10 kB\nMemFree: 3 kB\nInactive(file): 2 kB\n")
+    put(tmp_path / "proc/32/stat", (tmp_path / "proc/32/stat").read_text().replace(" S ", " D "))
+    for name, text in {
+        "cpu.stat": "usage_usec 9000000\n",
+        "cpu,cpuacct/cpuacct.usage": "9000000000\n",
+        "memory/memory.usage_in_bytes": "7168\n",
+        "memory/memory.stat": "total_inactive_file 2048\n",
+    }.items():
+        put(tmp_path / "sys/fs/cgroup" / name, text)
+    size = scanned.scan(7).until(lambda: scanned.now("container_fs_limit_bytes"))
+    assert size == {"device=/dev/sda1,id=/": shutil.disk_usage(tmp_path).total}
+    assert scanned.now('container_cpu_usage_seconds_total{id="/"}') == {"cpu=total,id=/": 9}
+    assert scanned.now('container_memory_working_set_bytes{id="/"}') == {"id=/": 5120}
+    states = scanned.now('sum by (state) (container_tasks_state{name="site:web.0"} > 0)')
+    assert states == {"state=sleeping": 1, "state=uninterruptible": 1}
+
+
+def test_image_label_of_lithos_and_docker_containers(tmp_path):
+    scanned, docker = made_up(tmp_path, "v2"), "ab" * 32
+    put(tmp_path / f"sys/fs/cgroup/system.slice/docker-{docker}.scope/memory.current", "1\n")
+    put(tmp_path / f"var/lib/docker/containers/{docker}/config.v2.json", '{"Config": {"Image": "redis:7"}}')
+    for pid, image in ((31, "site.v1"), (32, "site.v2")):
+        put(tmp_path / f"proc/{pid}/mountinfo", f"1 0 8:1 /images/{image} / ro - ext4 /dev/sda1 rw\n")
+    query = 'count by (image) (container_memory_usage_bytes{image!=""})'
+    assert scanned.scan(2).now(query) == {"image=site.v1": 1, "image=redis:7": 1}
+    put(tmp_path / "proc/31/stat", "")
+    shutil.rmtree(tmp_path / "proc/31")
+    assert scanned.scan(2).now(query) == {"image=site.v2": 1, "image=redis:7": 1}
+
+
+def test_short_lived_processes_get_a_bounded_number_of_series(tmp_path):
+    made_up(tmp_path, "v2")
+    scanned, stat = Scanned(tmp_path / "proc", tmp_path / "sys", processes=20), (tmp_path / "proc/1/stat").read_text()
+    for first in range(100, 300, 10):
+        for pid in range(first, first + 10):
+            put(tmp_path / f"proc/{pid}/stat", stat)
+        scanned.scan(5)
+        for pid in range(first, first + 10):
+            put(tmp_path / f"proc/{pid}/stat", "")
+            shutil.rmtree(tmp_path / f"proc/{pid}")
+    assert len(scanned.store.table.texts("pid")) < 45
+    put(tmp_path / "proc/999/stat", stat)
+    assert scanned.scan(10).ask('process_threads{pid="999"}')

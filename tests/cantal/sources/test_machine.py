@@ -78,7 +78,9 @@ def test_names_labels_types_and_values_are_those_of_node_exporter() -> None:
         theirs = {labels for one, labels in before if one == name}
         # Newer ones tell the state that an administrator wants of an interface.
         names = {tuple(label for label, _ in labels if label != "adminstate") for labels in theirs}
-        assert {tuple(label for label, _ in labels) for one, labels in ours if one == name} & names, name
+        assert {
+            tuple(label for label, _ in labels if label != "adminstate") for one, labels in ours if one == name
+        } & names, name
 
 
 PROC = {

@@ -106,6 +106,7 @@ class Cluster:
         processes: Callable[[], Any],
     ) -> None:
         self.counts: Counter[str] = Counter()  # node requests by result
+        self.handlers: dict[str, Callable[[NodeRequest], Any]] = {}  # request kinds that are served on the event loop
         self._identity = identity
         self._store = store
         self._worker = worker
@@ -141,6 +142,7 @@ class Cluster:
                     lookback=lookback, subquery_step=self._identity.interval_ms, check=check,
                 ),
                 deadline,
+                inline=node.is_cheap(self._store, expression, steps, lookback),
             )  # fmt: skip
             return ClusterResult(answer)
         question = NodeRequest(kind="steps", lookback=lookback, subquery_step=self._identity.interval_ms)
@@ -249,6 +251,8 @@ class Cluster:
         return answers, missing
 
     async def _own_answer(self, question: NodeRequest, deadline: float) -> NodeResponse:
+        if question.kind in self.handlers:
+            return NodeResponse(data=self.handlers[question.kind](question))
         return await self._worker.run(
             lambda check: node.execute_request(self._store, question, self._processes, check), deadline
         )
@@ -371,7 +375,7 @@ def _joined(question: NodeRequest, found: Sequence[DecodedResponse], missing: Se
     elif question.kind == "samples":
         parts = [tuple(table for answer in answers for part in answer.parts for table in part)]
     data: Any = None
-    if question.kind == "series":
+    if question.kind in ("series", "targets"):
         data = [labels for answer in answers for labels in answer.data or []]
     elif question.kind == "metadata":
         data = {name: meaning for answer in answers for name, meaning in (answer.data or {}).items()}

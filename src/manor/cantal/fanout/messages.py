@@ -44,7 +44,7 @@ class QueryPart(msgspec.Struct, frozen=True):
 class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request from one node to another. Times are in ms."""
 
-    kind: str  # steps, samples, series, metadata, processes
+    kind: str  # steps, samples, series, metadata, processes, targets, alerts
     parts: tuple[QueryPart, ...] = ()
     lookback: int | None = None
     subquery_step: int = 2_000
@@ -53,6 +53,9 @@ class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
     relay: tuple[str, ...] = ()  # ids of members to forward the request to
     limit: int = 0
     version: int = VERSION
+    # With `series`: only this label's values are needed, or with "" only label names. Older agents return everything.
+    label: str | None = None
+    payload: bytes = b""  # of `alerts`
 
 
 class Table(msgspec.Struct, frozen=True):
@@ -85,7 +88,25 @@ class NodeResponse(msgspec.Struct, frozen=True, kw_only=True):
     error: tuple[str, str] | None = None  # type and text
 
 
-DATA: Final = {"series": list[Labels], "metadata": dict[str, tuple[str, str]], "processes": dict[str, Any]}
+class TargetStatus(msgspec.Struct, frozen=True):
+    """A scrape target, or a node's built-in collector."""
+
+    labels: dict[str, str]
+    url: str
+    interval_s: float
+    timeout_s: float
+    last_scrape: tuple[float, float] | None  # Unix time and duration
+    last_error: str
+    metadata: dict[str, tuple[str, str]]  # type and help by family
+
+
+DATA: Final = {
+    "series": list[Labels],
+    "metadata": dict[str, tuple[str, str]],
+    "processes": dict[str, Any],
+    "targets": list[TargetStatus],
+    "alerts": bytes,
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,21 +7,24 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 import numpy as np
 
 from manor.cantal import exposition
 from manor.cantal.fanout.messages import NodeRequest, NodeResponse, QueryPart, table_of, tables_of
-from manor.cantal.promql.arrays import Labels, Vector, empty
+from manor.cantal.promql.arrays import Labels, Mask, Vector, empty
 from manor.cantal.promql.diagnostics import QueryFailed, QueryTimeout
 from manor.cantal.promql.engine import SUBQUERY_STEPS_MAX, Evaluation, QueryResult, Steps
-from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse
+from manor.cantal.promql.syntax import Aggregation, BadQuery, Call, Expression, Matching, Selector, parse
+from manor.cantal.store.chunk import CHUNK_TICKS
 from manor.cantal.store.store import Store
 
 T = TypeVar("T")
 
 AT_ONCE: Final = 4  # concurrent queries; time in the queue counts towards the timeout
+CHEAP_SAMPLES_MAX: Final = 4000
 SERIES_MAX: Final = 50_000
 
 
@@ -37,8 +40,11 @@ class Worker:
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def run(self, work: Callable[[Callable[[], None]], T], deadline: float) -> T:
-        """Run `work`, passing it a function that it must call periodically and that raises QueryTimeout."""
+    async def run(self, work: Callable[[Callable[[], None]], T], deadline: float, *, inline: bool = False) -> T:
+        """Run `work`, passing it a function that it must call periodically and that raises QueryTimeout.
+
+        With `inline` it runs on the event loop, because two thread switches cost more than a cheap query.
+        """
         late = QueryTimeout("query timed out in expression evaluation")
         ends_at = time.monotonic() + deadline - asyncio.get_running_loop().time()
 
@@ -55,6 +61,8 @@ class Worker:
 
         result = "success"
         try:
+            if inline:
+                return timed()
             async with asyncio.timeout_at(deadline):
                 await self._free.acquire()
             try:
@@ -69,6 +77,21 @@ class Worker:
             raise
         finally:
             self.counts[result] += 1
+
+
+def is_cheap(store: Store, expression: Expression, steps: Steps, lookback: int | None) -> bool:
+    """Return whether a query reads so little that it cannot stall the event loop."""
+    if isinstance(expression, Aggregation) and expression.parameter is None:
+        expression = expression.inner
+    if isinstance(expression, Call) and expression.function in ("rate", "irate", "increase"):
+        expression = expression.arguments[0]
+    if not isinstance(expression, Selector) or len(expression.matchers) > 8:
+        return False
+    if not all(matcher.how is Matching.EQUAL and matcher.text for matcher in expression.matchers):
+        return False
+    span = steps.end - steps.start
+    ticks = (span + (expression.range_ms or lookback or 0)) // store.interval_ms + CHUNK_TICKS
+    return len(store.table.matching(expression.matchers)) * max(ticks, span // steps.step) <= CHEAP_SAMPLES_MAX
 
 
 def evaluate(
@@ -121,7 +144,9 @@ def execute_request(
             assert isinstance(raw.value, tuple)
             return NodeResponse(parts=(tables_of(list(raw.value[0]), raw.value[1]),))
         if question.kind == "series":
-            return NodeResponse(data=series_of(store, question.parts))
+            if question.label is not None:
+                return NodeResponse(data=_label_pairs(store, question.parts, question.label))
+            return NodeResponse(data=series_of(store, question.parts, question.limit))
         if question.kind == "metadata":
             return NodeResponse(data=metadata(store))
         if question.kind == "processes":
@@ -135,24 +160,32 @@ def execute_request(
     return NodeResponse(error=("unknown", f"unsupported request kind `{question.kind}`"))
 
 
-def series_of(store: Store, parts: Sequence[QueryPart]) -> list[Labels]:
-    """Series that had a sample between start and end of a part; all, if there is none."""
-    found: dict[Labels, None] = {}
+def series_of(store: Store, parts: Sequence[QueryPart], limit: int = 0) -> list[Labels]:
+    """List the series that match any part within its period, up to `limit`. An empty selector matches all."""
+    ids = np.flatnonzero(_selected(store, parts))
+    if min(len(ids), limit or len(ids)) > SERIES_MAX:
+        raise QueryFailed(f"more than {SERIES_MAX} series match; narrow the selector or set `limit`")
+    labels = store.table.labels(ids.tolist())
+    return sorted(labels)[:limit] if limit else labels
+
+
+def _label_pairs(store: Store, parts: Sequence[QueryPart], label: str) -> list[Labels]:
+    """List a label's values, or one value of every label, from the index. Each is shaped like a one-label series."""
+    table, selected = store.table, _selected(store, parts)
+    if label:
+        return [((label, value),) for value in table.values_among(label, selected)]
+    return [((name, value),) for name in table.label_names() for value in islice(table.values_among(name, selected), 1)]
+
+
+def _selected(store: Store, parts: Sequence[QueryPart]) -> Mask:
     view = store.view()
+    selected = np.zeros(store.table.capacity, bool)
     for part in parts:
         selector = parse(part.text) if part.text else Selector(())
-        assert isinstance(selector, Selector)
-        selected = view.select(selector.matchers, 1, part.start, part.end)
-        if len(selected.labels) > SERIES_MAX:
-            raise QueryFailed(f"more than {SERIES_MAX} series match; narrow the selector or set `limit`")
-        if part.start <= (int(view.times[0]) if len(view.times) else 0):
-            found.update(dict.fromkeys(selected.labels))  # the whole window: whatever is known has a sample in it
-            continue
-        for rows, samples in selected.blocks():
-            present = np.ones(samples.values.shape, bool) if samples.present is None else samples.present
-            some = np.flatnonzero(present.any(axis=1)).tolist()
-            found.update({selected.labels[rows][row]: None for row in some})
-    return list(found)
+        if not isinstance(selector, Selector):
+            raise BadQuery(f"`{part.text}` is not a series selector")
+        selected[view.series_between(selector.matchers, part.start, part.end)] = True
+    return selected
 
 
 def metadata(store: Store) -> dict[str, list[str]]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import ssl
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Final
+from urllib.parse import urljoin, urlsplit
 
 import aiohttp
 import msgspec
@@ -19,6 +20,7 @@ from manor.cantal.store.series import Columns, Metadata
 from manor.config.units import Check
 
 OUR_LABELS: Final = frozenset({"instance", "target", "container", "sandbox", "process", "instance_name"})
+REDIRECTS_MAX: Final = 10
 SECRET_BYTES_MAX: Final = 65_536
 
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -87,23 +89,49 @@ def _secret(path: str) -> str:
         return file.read(SECRET_BYTES_MAX).strip()
 
 
+async def post(
+    session: aiohttp.ClientSession, url: str, body: bytes, headers: Mapping[str, str], credentials: Credentials
+) -> aiohttp.ClientResponse:
+    """POST a body, following only 307 and 308: other redirects would turn it into a GET that delivers nothing."""
+    headers = {**headers, **credentials.headers()}
+    for _ in range(REDIRECTS_MAX):
+        response = await session.post(url, data=body, headers=headers, ssl=credentials.ssl(), allow_redirects=False)
+        if response.status not in (307, 308):
+            return response
+        response.release()
+        previous, url = url, urljoin(url, response.headers.get("Location", ""))
+        if urlsplit(url)[:2] != urlsplit(previous)[:2]:
+            headers = {
+                name: value for name, value in headers.items() if name.lower() not in ("authorization", "cookie")
+            }
+    raise aiohttp.ClientError("too many redirects")
+
+
 class Inbox:
     """Passes one source's samples from the event loop to the next tick."""
 
-    def __init__(self, period: int = 1) -> None:
+    def __init__(self, period: int = 1, refresh: Callable[[], None] = lambda: None) -> None:
+        """`refresh` is called in the scan thread at each tick, for a source that can `put` on demand."""
+        self._refresh = refresh
         self._period = period  # ticks between two readings
         self._lock = threading.Lock()
         self._outlet = SeriesWriter()
         self._columns = NO_COLUMNS
-        self._waiting: tuple[Columns, Floats, Mapping[str, Metadata]] | None = None
+        self._waiting: tuple[Columns, Floats, Mapping[str, Metadata], int | None] | None = None
         self._has_ended = False
 
-    def put(self, labels: Sequence[Labels], values: Iterable[float], meanings: Mapping[str, Metadata]) -> None:
+    def put(
+        self,
+        labels: Sequence[Labels],
+        values: Iterable[float],
+        meanings: Mapping[str, Metadata],
+        read_at: int | None = None,
+    ) -> None:
         """Submit the source's current series. Series no longer included are marked stale."""
         if tuple(labels) != self._columns.labels:
             self._columns = Columns(labels, self._period)
         with self._lock:
-            self._waiting = self._columns, np.array(list(values), np.float64), meanings
+            self._waiting = self._columns, np.array(list(values), np.float64), meanings, read_at
 
     def end(self) -> None:
         """Close the inbox and mark its series stale."""
@@ -111,11 +139,13 @@ class Inbox:
 
     def scan(self, tick: Tick) -> bool:
         """Add pending samples to the tick, in the scan thread. Returns False once closed."""
+        self._refresh()
         with self._lock:
             waiting, self._waiting = self._waiting, None
-        if waiting is not None:
-            self._outlet.put(tick, waiting[0], waiting[1])
-            tick.table.meanings |= {name: one for name, one in waiting[2].items() if name not in tick.table.meanings}
         if self._has_ended:
             self._outlet.end(tick)
-        return not self._has_ended
+            return False
+        if waiting is not None:
+            self._outlet.put(tick, waiting[0], waiting[1], read_at=waiting[3])
+            tick.table.meanings |= {name: one for name, one in waiting[2].items() if name not in tick.table.meanings}
+        return True

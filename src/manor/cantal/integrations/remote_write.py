@@ -12,6 +12,7 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from email.utils import mktime_tz, parsedate_tz
 from typing import Annotated, Final
 
 import aiohttp
@@ -19,7 +20,7 @@ import msgspec
 import numpy as np
 
 from manor import VERSION
-from manor.cantal.integrations.integration import BasicAuth, Credentials, ExtraLabels, Tls, url_problem
+from manor.cantal.integrations.integration import BasicAuth, Credentials, ExtraLabels, Tls, post, url_problem
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import BadQuery, Selector, parse
 from manor.cantal.store.store import Store
@@ -121,10 +122,9 @@ class RemoteWrite:
         while True:
             pause_s = wait_s
             try:
-                headers = {**config.headers, **fixed, **access.headers()}
                 async with (
                     asyncio.timeout(ANSWER_WITHIN_S),
-                    session.post(self.url, data=body, headers=headers, ssl=access.ssl()) as answer,
+                    await post(session, self.url, body, config.headers | fixed, access) as answer,
                 ):
                     if answer.status < 300:
                         self.counts["sent"] += len(samples)
@@ -132,14 +132,14 @@ class RemoteWrite:
                         return
                     text = (await answer.content.read(SHOWN_BYTES)).decode("utf-8", "replace")
                     error = f"status {answer.status}: {text}"
-                    if answer.status != 429 and answer.status < 500:
+                    if answer.status < 400:  # often a login page: keep the samples until it is fixed
+                        error = f"status {answer.status}: redirected; set `url` to the receiver's final address"
+                    elif answer.status != 429 and answer.status < 500:
                         self.counts["dropped"] += len(samples)
                         log.warning("remote_write.refused url=%s %s", self.url, error)
                         self.last_error = error
                         return
-                    told = answer.headers.get("Retry-After", "")
-                    if told.isdecimal():
-                        pause_s = max(wait_s, min(float(told), TOLD_S_MAX))
+                    pause_s = max(wait_s, retry_after_s(answer.headers.get("Retry-After", ""), time.time()))
             except (aiohttp.ClientError, OSError, ValueError) as failure:  # ValueError: a secret is not UTF-8
                 error = str(failure) or type(failure).__name__
             if self.last_error is None:
@@ -148,6 +148,16 @@ class RemoteWrite:
             self.counts["retried"] += len(samples)
             await asyncio.sleep(pause_s)
             wait_s = min(2 * wait_s, AGAIN_S[1])
+
+
+def retry_after_s(header: str, now: float) -> float:
+    """Return the delay that a Retry-After header asks for, as seconds or as an HTTP date; 0 if it is invalid."""
+    try:
+        date = parsedate_tz(header)
+        seconds = mktime_tz(date) - now if date else int(header)
+    except (ValueError, OverflowError):
+        return 0.0
+    return max(0.0, min(seconds, TOLD_S_MAX))
 
 
 # -- the format --------------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import aiohttp
 
+from manor.cantal.fanout.messages import TargetStatus
 from manor.cantal.integrations.integration import Inbox
 from manor.cantal.integrations.remote_write import RemoteWrite, RemoteWriteConfig
 from manor.cantal.integrations.scrape import ScrapeConfig, Target
@@ -106,6 +107,9 @@ class Integrations:
     def _all(self) -> Iterator[Target | Statsd | RemoteWrite]:
         for working in list(self._working.values()):
             yield from working.parts
+
+    def targets(self) -> list[TargetStatus]:
+        return [one.status() for one in self._all() if isinstance(one, Target)]
 
     def scrapes(self) -> list[dict[str, Any]]:
         return [

@@ -8,13 +8,14 @@ import math
 import time
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 from urllib.parse import urljoin, urlsplit
 
 import aiohttp
 import msgspec
 
 from manor.cantal import exposition
+from manor.cantal.fanout.messages import TargetStatus
 from manor.cantal.integrations.integration import BasicAuth, Credentials, ExtraLabels, Inbox, Tls, url_problem
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import BadQuery, compile_regex
@@ -69,14 +70,27 @@ class Target:
         self.url = url
         self.file = name
         self.last_error: str | None = None
+        self.last_scrape: tuple[float, float] | None = None  # Unix time and duration
+        self.metadata: Mapping[str, Metadata] = {}
         ticks = max(1, math.ceil(config.interval * 1000 / interval_ms))
         self.series, self.health = Inbox(ticks), Inbox(ticks)
         self._config = config
         self._interval_s = ticks * interval_ms / 1000
         self._keep = [compile_regex(pattern) for pattern in config.keep]
         self._labels = {**config.labels, "job": config.job or name, "target": urlsplit(url).netloc}
-        # a stable offset spreads scrapes over the interval
-        self._phase_s = zlib.crc32(url.encode()) / 2**32 * self._interval_s
+        # Targets are spread over the ticks. Those of one tick start together after its scan, to share a store row.
+        self._phase_s = (zlib.crc32(url.encode()) % ticks + 0.25) * interval_ms / 1000
+
+    def status(self) -> TargetStatus:
+        return TargetStatus(
+            self._labels,
+            self.url.partition("?")[0],  # the query may hold a secret
+            self._interval_s,
+            self._config.timeout,
+            self.last_scrape,
+            self.last_error or "",
+            dict(self.metadata),
+        )
 
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Until cancelled."""
@@ -91,13 +105,14 @@ class Target:
 
     async def fetch(self, session: aiohttp.ClientSession) -> None:
         """Scrape once and submit the samples and `up` for the next tick."""
-        began, count = time.monotonic(), 0
+        began, count, read_at = time.monotonic(), 0, int(time.time() * 1000)
         try:
             async with asyncio.timeout(self._config.timeout):
                 text, openmetrics = await self._text(session)
                 meanings, found = await asyncio.to_thread(self._read, text, openmetrics)
             count = len(found)
-            self.series.put([labels for labels, _ in found], [value for _, value in found], meanings)
+            self.series.put([labels for labels, _ in found], [value for _, value in found], meanings, read_at)
+            self.metadata = meanings
             self.last_error = None
         except (FetchFailed, aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: bad secret or URL
             self.series.put([], [], {})
@@ -110,7 +125,8 @@ class Target:
             "scrape_duration_seconds": time.monotonic() - began,
             "scrape_samples_scraped": float(count),
         }
-        self.health.put([labels_of(name, self._labels) for name in health], health.values(), {})
+        self.health.put([labels_of(name, self._labels) for name in health], health.values(), {}, read_at)
+        self.last_scrape = read_at / 1000, health["scrape_duration_seconds"]
 
     async def _text(self, session: aiohttp.ClientSession) -> tuple[str, bool]:
         config, url = self._config, self.url
@@ -146,7 +162,6 @@ class Target:
             raise FetchFailed(f"{len(samples)} series; max-series allows {self._config.max_series}")
         return meanings, [(self._named(one), one.value) for one in samples]
 
-    def _named(self, sample: Any) -> Labels:
-        taken = self._labels.keys() | RENAMED
-        own = {f"exported_{name}" if name in taken else name: text for name, text in sample.labels.items()}
+    def _named(self, sample: exposition.Sample) -> Labels:
+        own = exposition.exported(sample.labels, self._labels.keys() | RENAMED)
         return labels_of(sample.name, {**own, **self._labels})

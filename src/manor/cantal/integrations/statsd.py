@@ -12,15 +12,16 @@ import itertools
 import logging
 import math
 import re
+import threading
 import time
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Final
 
 import msgspec
 
-from manor.cantal.exposition import format_float
+from manor.cantal.exposition import exported, format_float
 from manor.cantal.integrations.integration import ExtraLabels, Inbox
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.store.series import Metadata, labels_of
@@ -34,7 +35,8 @@ LISTEN_AGAIN_S: Final = 1.0
 
 log = logging.getLogger(__name__)
 
-_LINE = re.compile(r"([^:|]+):([^|]+)\|(c|g|ms|h|d)((?:\|[@#][^|]*)*)")
+# DogStatsD's timestamp (`T`) and named fields (`c:`, `e:`, `card:`) are accepted and ignored.
+_LINE = re.compile(r"([^:|]+):([^|]+)\|(c|g|ms|h|d)((?:\|(?:[@#]|T\d|[a-z]+:)[^|]*)*)")
 
 
 class StatsdConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +75,9 @@ class Statsd(asyncio.DatagramProtocol):
     """The UDP listener. Malformed lines are counted and dropped."""
 
     def __init__(self, name: str, config: StatsdConfig) -> None:
-        self.inbox = Inbox()
+        self.inbox = Inbox(refresh=lambda: self.publish(time.monotonic()))
+        self._lock = threading.Lock()  # the event loop updates the metrics, and the scan thread reads them
+        self._series = 0
         self.bad_lines = 0
         self._config = config
         self._labels = {**config.labels, "job": config.job or name}
@@ -81,8 +85,11 @@ class Statsd(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, _address: object) -> None:
         for line in data.decode("utf-8", "replace").splitlines():
+            if not line or line.startswith(("_e{", "_sc|")):  # DogStatsD events and service checks are not metrics
+                continue
             try:
-                self.take(line, time.monotonic())
+                with self._lock:
+                    self.take(line, time.monotonic())
             except ValueError:
                 self.bad_lines += 1
 
@@ -100,7 +107,7 @@ class Statsd(asyncio.DatagramProtocol):
             raise BadLine(line)
         pairs = [tag.partition(":") for part in parts if part.startswith("#") for tag in part[1:].split(",") if tag]
         tags = {re.sub(r"[^a-zA-Z0-9_]", "_", label): text for label, _, text in pairs}
-        tags = {f"exported_{label}" if label in (*self._labels, "instance") else label: t for label, t in tags.items()}
+        tags = exported(tags, (*self._labels, "instance", "__name__"))
         kind = {"c": "counter", "g": "gauge"}.get(type_, "histogram")
         for text in values.split(":"):
             value = float(text) / (1000 if type_ == "ms" else 1)
@@ -113,20 +120,18 @@ class Statsd(asyncio.DatagramProtocol):
     def _metric(self, kind: str, labels: Labels, now: float) -> Metric | None:
         metric = self._metrics.get((kind, labels))
         if metric is None:
-            size = sum(len(one.counts) + 2 if one.kind == "histogram" else 1 for one in self._metrics.values())
-            if size + (len(BUCKETS) + 2 if kind == "histogram" else 1) > self._config.max_series:
+            if self._series + _series_count(kind) > self._config.max_series:
                 return None
+            self._series += _series_count(kind)
             metric = self._metrics[kind, labels] = Metric(kind, now, counts=[0.0] * len(BUCKETS))
         metric.seen_at = now
         return metric
 
     async def run(self, interval_s: float) -> None:
-        """Listen until cancelled, publishing twice per tick."""
+        """Listen until cancelled. Each scan reads the current values itself."""
         try:
             with contextlib.closing(await self._listening()):
-                while True:
-                    await asyncio.sleep(interval_s / 2)
-                    self.publish(time.monotonic())
+                await asyncio.Event().wait()
         finally:
             self.inbox.end()
 
@@ -144,10 +149,17 @@ class Statsd(asyncio.DatagramProtocol):
 
     def publish(self, now: float) -> None:
         oldest = now - self._config.expire
-        self._metrics = {key: metric for key, metric in self._metrics.items() if metric.seen_at >= oldest}
-        found = [sample for (_, labels), metric in self._metrics.items() for sample in _samples(labels, metric)]
-        meanings = {dict(labels)["__name__"]: Metadata(kind) for kind, labels in self._metrics}
+        with self._lock:
+            self._metrics = {key: metric for key, metric in self._metrics.items() if metric.seen_at >= oldest}
+            self._series = sum(_series_count(kind) for kind, _ in self._metrics)
+            metrics = {key: replace(metric, counts=metric.counts.copy()) for key, metric in self._metrics.items()}
+        found = [sample for (_, labels), metric in metrics.items() for sample in _samples(labels, metric)]
+        meanings = {dict(labels)["__name__"]: Metadata(kind) for kind, labels in metrics}
         self.inbox.put([labels for labels, _ in found], [value for _, value in found], meanings)
+
+
+def _series_count(kind: str) -> int:
+    return len(BUCKETS) + 2 if kind == "histogram" else 1
 
 
 def _samples(labels: Labels, metric: Metric) -> Iterable[tuple[Labels, float]]:

@@ -11,11 +11,14 @@ import re
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from enum import Enum
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
 import promql_parser as parser
 import re2
+
+from manor.cantal.promql.error_position import locate
 
 TEXT_BYTES_MAX: Final = 64 << 10
 OPERATORS_MAX: Final = 500  # and opening brackets; 5,000 nested ones end the parser's process
@@ -155,11 +158,50 @@ def compile_regex(pattern: str) -> Any:
 
 
 def parse(text: str) -> Expression:
-    """Raises BadQuery."""
+    """Parse a query. Raises BadQuery, with the line and column of the error."""
     if len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES_MAX:
         raise BadQuery(f"parse error: the query has more than {TEXT_BYTES_MAX} bytes")
     if len(_COUNTED.findall(_SKIPPED.sub("", text))) > OPERATORS_MAX:
         raise BadQuery(f"parse error: the query has more than {OPERATORS_MAX} operators and opening brackets")
+    try:
+        return _parse(text)
+    except BadQuery as error:
+        offset, token = locate(text, _is_valid)
+        message = str(error)
+        if token is not None:
+            message = message.replace(
+                "invalid promql query", f"unexpected {quoted(token[:40]) if token else 'end of input'}"
+            )
+        line, column = text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset)
+        raise BadQuery(f"{line}:{column}: {message}") from None
+
+
+def prettify(text: str) -> str:
+    """Format a query in Prometheus's style. Raises BadQuery."""
+    meaning = _canonical(parse(text))
+    pretty: str = parser.parse(_SKIPPED.sub(_with_letters, text)).prettify()
+    # The library's output does not always round-trip, and a formatter must not change the query.
+    return pretty if _is_valid(pretty) and _canonical(_parse(pretty)) == meaning else text.strip()
+
+
+def _canonical(expression: Expression) -> str:
+    def ordered(one: Expression) -> Expression:
+        if isinstance(one, Selector):
+            return msgspec.structs.replace(one, matchers=tuple(sorted(one.matchers, key=repr)))
+        return map_children(one, ordered)
+
+    return to_promql(ordered(expression))
+
+
+def _is_valid(text: str) -> bool:
+    try:
+        _parse(text)
+    except BadQuery:
+        return False
+    return True
+
+
+def _parse(text: str) -> Expression:
     try:
         return _converted(parser.parse(_SKIPPED.sub(_with_letters, text)))
     except (BadQuery, KeyboardInterrupt, SystemExit):
@@ -216,24 +258,24 @@ def children(expression: Expression) -> tuple[Expression, ...]:
 def resolve_at_modifiers(expression: Expression, start: int, end: int) -> Expression:
     """Replace `@ start()` and `@ end()` with timestamps in ms."""
 
-    def changed(one: Expression) -> Expression:
-        match one:
-            case Selector() | Subquery():
-                at = start if one.at is At.START else end if one.at is At.END else one.at
-                inner = {"inner": changed(one.inner)} if isinstance(one, Subquery) else {}
-                return msgspec.structs.replace(one, at=at, **inner)
-            case Call():
-                return msgspec.structs.replace(one, arguments=tuple(map(changed, one.arguments)))
-            case Negation():
-                return Negation(changed(one.inner))
-            case Aggregation():
-                parameter = None if one.parameter is None else changed(one.parameter)
-                return msgspec.structs.replace(one, inner=changed(one.inner), parameter=parameter)
-            case Binary():
-                return msgspec.structs.replace(one, left=changed(one.left), right=changed(one.right))
-        return one
+    if isinstance(expression, Selector | Subquery) and isinstance(expression.at, At):
+        expression = msgspec.structs.replace(expression, at=start if expression.at is At.START else end)
+    return map_children(expression, partial(resolve_at_modifiers, start=start, end=end))
 
-    return changed(expression)
+
+def map_children(expression: Expression, change: Callable[[Expression], Expression]) -> Expression:
+    """Return the expression with `change` applied to each direct child."""
+    match expression:
+        case Call():
+            return Call(expression.function, tuple(map(change, expression.arguments)))
+        case Negation() | Subquery():
+            return msgspec.structs.replace(expression, inner=change(expression.inner))
+        case Aggregation():
+            parameter = None if expression.parameter is None else change(expression.parameter)
+            return msgspec.structs.replace(expression, inner=change(expression.inner), parameter=parameter)
+        case Binary():
+            return msgspec.structs.replace(expression, left=change(expression.left), right=change(expression.right))
+    return expression
 
 
 def selectors(expression: Expression) -> Iterator[Selector]:

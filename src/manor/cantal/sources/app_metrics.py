@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from manor.cantal.exposition import exported
 from manor.cantal.promql.arrays import Floats, Labels
 from manor.cantal.sources.multiprocess_files import Entries, Key, Malformed, Merged, kind_of, used_bytes
 from manor.cantal.sources.processes import Process
@@ -54,7 +55,7 @@ DEFECTS_MAX: Final = 100
 FILE_SYSTEMS: Final = frozenset(  # f_type of statfs(2): ext4, xfs, btrfs, f2fs, bcachefs, zfs, overlay, tmpfs
     (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0xCA451A4E, 0x2FC12FC1, 0x794C7630, 0x01021994)
 )
-OUR_NAMES: Final = ("node_", "container_", "process_", "machine_", "cantal_", "lithos_", "verwalter_")
+OUR_NAMES: Final = ("node_", "container_", "process_", "machine_", "cantal_", "lithos_", "verwalter_", "manor_problem")
 OUR_LABELS: Final = frozenset({"instance", "job", "container", "sandbox", "process", "instance_name"})
 FALLS_BY_ROUNDING: Final = 1e-9  # tolerance for a different summation order
 
@@ -299,7 +300,7 @@ class Directory:
             refused["reserved name"] += 1
             return None
         ours = key.sample.startswith(("lithos_", "verwalter_"))  # their labels mean what ours do
-        renamed = {f"exported_{n}" if n in OUR_LABELS and not ours else n: text for n, text in key.labels.items()}
+        renamed = key.labels if ours else exported(key.labels, OUR_LABELS)
         labels = labels_of(key.sample, {**self._labels, **renamed})
         if not table.knows(labels):
             for owner, most in zip(self._owners, self._most, strict=True):

@@ -1,7 +1,7 @@
 """Container metrics from cgroups, with cAdvisor's names.
 
 cgroup v1, v2 and hybrid layouts are supported. The hierarchies are overlaid: one path is one container, and each metric
-comes from the hierarchy that has its file. The tables at the end map files to metrics.
+comes from the hierarchy that has its file. `cgroup_files.py` maps files to metrics.
 """
 
 from __future__ import annotations
@@ -9,30 +9,29 @@ from __future__ import annotations
 import os
 import re
 import select
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections import Counter
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
-from manor.cantal.promql.arrays import Labels
-from manor.cantal.sources.machine import RECEIVED, SENT, parse_net_dev, parse_pressure
+from manor.cantal.sources.cgroup_files import NETWORK, NO_NETWORK, ROOT, ROOT_MEMORY, GroupFile, files_of
+from manor.cantal.sources.container_images import Image, docker_image, lithos_image
 from manor.cantal.sources.readers import (
     NO_COLUMNS,
     NOT_A_NUMBER,
     SLOW,
     Descriptors,
-    FileSource,
-    Reading,
     SeriesWriter,
     SourceReader,
     Tick,
-    floats,
     text_of,
 )
-from manor.cantal.store.series import Columns, labels_of
-from manor.kernel.cgroups import Layout, parse_layout
+from manor.cantal.sources.sysfs import read_text
+from manor.cantal.store.series import Columns, JoinedColumns, labels_of
+from manor.kernel.cgroups import parse_layout
 from manor.kernel.mounts import parse_mount
 
 LISTED_EVERY: Final = 5  # ticks; directory mtimes are too coarse to reveal every change
@@ -41,6 +40,7 @@ DEPTH_MAX: Final = 32
 CONTROLLERS: Final = ("memory", "cpu", "cpuacct", "pids", "blkio", "name=systemd")
 UNITS: Final = (".service", ".scope")
 JOB: Final = "cadvisor"
+TASK_STATES: Final = {"running": "R", "sleeping": "SI", "stopped": "Tt", "uninterruptible": "D"}
 
 _LITHOS = re.compile(r"(?P<sandbox>[^:]+):(?P<process>[^:]+)\.(?P<number>\d+)\.scope")
 
@@ -57,11 +57,13 @@ class Container:
     pids: dict[int, float] = field(default_factory=dict)  # with their start, seconds since 1970
     started: float | None = None
     has_series: bool = False
+    image: Image = field(default_factory=Image)
 
     @property
     def labels(self) -> dict[str, str]:
         """Labels of the container's own series."""
-        return {"job": JOB, "id": self.id, "name": self.name, **self.lithos}
+        labels = {"job": JOB, "id": self.id, "name": self.name, "image": self.image.name, **self.lithos}
+        return {name: text_of(os.fsencode(value)) for name, value in labels.items() if value}
 
     @property
     def labels_of_members(self) -> dict[str, str]:
@@ -172,6 +174,9 @@ class Containers:
         self._trees: dict[str, tuple[Tree, tuple[GroupFile, ...]]] = {}
         self._order: tuple[str, ...] = ()  # controllers, as a process's group is looked up
         self._general = SeriesWriter()
+        self._root = Container("/", "", {})
+        self._usage = SeriesWriter()
+        self._usage_columns: dict[tuple[Container, Image, tuple[tuple[str, str, str], ...]], Columns] = {}
         self._columns = NO_COLUMNS
         self._foreign: frozenset[str] = frozenset()
         self._members: tuple[Container, ...] = ()
@@ -207,12 +212,17 @@ class Containers:
             file.seek(0)
             lines = file.read().decode("utf-8", "surrogateescape").splitlines()
         layout = parse_layout(map(parse_mount, lines))
-        for container in self.known.values():
+        for container in (self._root, *self.known.values()):
             self._close(container, tick)
         self.known = {}
         self.layout = layout.kind.value if layout.mounted else "none"
-        self._trees = {str(root): (Tree(self._seen_here(root)), _rows_of(layout, root)) for root in layout.hierarchies}
+        self._trees = {str(root): (Tree(self._seen_here(root)), files_of(layout, root)) for root in layout.hierarchies}
         self._order = (*(name for name in CONTROLLERS if name in layout.controllers), "")
+        self._open(self._root)
+        has_memory = "memory" in layout.controllers and layout.controllers["memory"] != layout.unified
+        has_memory |= any(os.path.exists(f"{tree.root}/memory.current") for tree, _ in self._trees.values())
+        for source in ROOT if has_memory else (*ROOT, ROOT_MEMORY):
+            self._root.feeds.append(SourceReader(source, os.fspath(self._proc_root), self._fds, self._root.labels))
 
     def _seen_here(self, mount_point: Path) -> Path:
         """Where the host's /sys is for us."""
@@ -226,13 +236,32 @@ class Containers:
         without = [container for container in self.known.values() if not container.has_series]
         room = self._most - (len(self.known) - len(without))
         for container in sorted(without, key=lambda one: not one.lithos)[: max(room, 0)]:
-            container.has_series = True
-            for tree, rows in self._trees.values():
-                for phase, row in enumerate(rows):
-                    source = row(container, self._device_name)
-                    directory = tree.root + container.id
-                    container.feeds.append(SourceReader(source, directory, self._fds, container.labels, phase))
+            container.image = self._find_image(container)
+            self._open(container)
         self.skipped = max(0, len(without) - max(room, 0))
+
+    def _open(self, container: Container) -> None:
+        container.has_series, labels = True, container.labels
+        for tree, rows in self._trees.values():
+            for phase, row in enumerate(rows):
+                source = row(container, self._device_name)
+                container.feeds.append(SourceReader(source, tree.root + container.id, self._fds, labels, phase))
+
+    def _find_image(self, container: Container) -> Image:
+        if not container.lithos:
+            return docker_image(self._sys_root.parent, container.id)
+        lists = (read_text(Path(tree.root + container.id, "cgroup.procs")) for tree, _ in self._trees.values())
+        return lithos_image(self._proc_root, container.pids or next(filter(None, lists), "").split())
+
+    def _follow_image(self, container: Container, tick: Tick) -> None:
+        """Relabel a container whose image has become known, or whose cgroup was reused for another release."""
+        restarted = container.network is None or container.network[0] not in container.pids
+        if container.pids and (restarted or (not container.image.name and tick.is_due(0))):
+            image = self._find_image(container)
+            if image.name and image != container.image:
+                self._close(container, tick)
+                container.image, container.started, self._members = image, None, ()
+                self._open(container)
 
     def _close(self, container: Container, tick: Tick) -> None:
         for feed in container.feeds:
@@ -255,8 +284,9 @@ class Containers:
 
     def scan(self, tick: Tick) -> None:
         """Read the controllers' files. Processes must already be assigned to their containers."""
-        members = tuple(container for container in self.known.values() if container.has_series)
+        members = tuple(container for container in (self._root, *self.known.values()) if container.has_series)
         for container in members:
+            self._follow_image(container, tick)
             container.feeds = [feed for feed in container.feeds if feed.scan(tick)]
             self.errors += sum(feed.failed is not None for feed in container.feeds)
             self._scan_network(container, tick)
@@ -267,11 +297,39 @@ class Containers:
             self._columns = Columns([labels_of(name, one.labels) for one in members for name in names])
             self._members = members
         values = [
-            (len(one.pids), tick.time_ms / 1000, NOT_A_NUMBER if one.started is None else one.started)
-            for one in members
+            (len(one.pids), tick.now() / 1000, NOT_A_NUMBER if one.started is None else one.started) for one in members
         ]
         numbers = np.array(values, np.float64).ravel()
         self._general.put(tick, self._columns, numbers, ~np.isnan(numbers))
+
+    def scan_usage(
+        self, tick: Tick, states: Mapping[int, str], file_systems: Mapping[str, tuple[str, os.statvfs_result]]
+    ) -> None:
+        """Add task states and disk space, given each process's state and the host's file systems by device."""
+        columns, values = {}, list[float]()
+        for container in self._members:
+            is_root = container is self._root
+            counts = Counter(states.values() if is_root else map(states.get, container.pids))
+            samples = {
+                ("tasks_state", "state", state): sum(counts[letter] for letter in letters)
+                for state, letters in TASK_STATES.items()
+            }
+            for device, (source, usage) in file_systems.items():
+                if (is_root and source != "tmpfs") or device == container.image.device:
+                    # A container's usage is that of its writable layer, and a read-only image has none.
+                    used = usage.f_blocks - usage.f_bfree if is_root else 0
+                    samples["fs_usage_bytes", "device", source] = used * usage.f_frsize
+                    samples["fs_limit_bytes", "device", source] = usage.f_blocks * usage.f_frsize
+                    samples["fs_inodes_total", "device", source] = usage.f_files
+                    samples["fs_inodes_free", "device", source] = usage.f_ffree
+            key = container, container.image, tuple(samples)
+            columns[key] = self._usage_columns.get(key) or Columns(
+                [labels_of(f"container_{name}", container.labels | {label: text}) for name, label, text in samples],
+                SLOW,
+            )
+            values += samples.values()
+        self._usage_columns = columns
+        self._usage.put(tick, JoinedColumns(list(columns.values())), np.array(values, np.float64))
 
     def _scan_network(self, container: Container, tick: Tick) -> None:
         """The interfaces of its oldest process, if it has a network of its own."""
@@ -301,226 +359,3 @@ def _namespace(proc_root: Path, pid: int | str) -> int | None:
         return os.stat(f"{proc_root}/{pid}/ns/net").st_ino
     except OSError:
         return None
-
-
-def _network_labels(interfaces: Sequence[bytes]) -> list[Labels | None]:
-    names = {"bytes": "bytes", "packets": "packets", "drop": "packets_dropped", "errs": "errors"}
-    columns = [("receive", column) for column in RECEIVED] + [("transmit", column) for column in SENT]
-    return [
-        labels_of(f"container_network_{way}_{names[column]}_total", interface=text_of(interface))
-        if column in names and interface != b"lo"
-        else None
-        for interface in interfaces
-        for way, column in columns
-    ]
-
-
-NETWORK: Final = FileSource(("net/dev",), parse_net_dev, _network_labels)
-NO_NETWORK: Final = FileSource((), lambda: Reading((), np.zeros(0)), lambda _shape: [])
-
-# -- files of a group --------------------------------------------------------------------------------------------------
-
-DeviceName = Callable[[str], str]
-GroupFile = Callable[[Container, DeviceName], FileSource]
-
-
-@dataclass(frozen=True)
-class Metric:
-    """One number: its name without `container_`, what it is divided by, further labels."""
-
-    name: str
-    over: float = 1.0
-    labels: Mapping[str, str] = field(default_factory=dict)
-
-    def series(self, **more: str) -> Labels:
-        return labels_of(f"container_{self.name}", self.labels, **more)
-
-
-def pairs(file: str, metrics: Mapping[str, Metric], period: int = 1) -> GroupFile:
-    """Lines of a name and a number, of which some are kept."""
-    by_name = {name.encode(): metric for name, metric in metrics.items()}
-    pattern = re.compile(rb"^(" + b"|".join(by_name) + rb") (\d+)$", re.MULTILINE)
-
-    def parse(text: bytes) -> Reading:
-        found = pattern.findall(text)
-        names = tuple(name for name, _ in found)
-        return Reading(names, np.array([float(number) / by_name[name].over for name, number in found]))
-
-    source = FileSource((file,), parse, lambda names: [by_name[name].series() for name in names], period)
-    return lambda _container, _device: source
-
-
-def single(file: str, metric: Metric, period: int = 1, *, unlimited: float = 0.0) -> GroupFile:
-    """A file that is one number; `max` and numbers too large to be meant (v1) are `unlimited`."""
-
-    def parse(text: bytes) -> Reading:
-        word = text.strip()
-        number = float("inf") if word == b"max" else float(word)
-        return Reading((), np.array([unlimited if number >= 2**60 or number < 0 else number / metric.over]))
-
-    source = FileSource((file,), parse, lambda _shape: [metric.series()], period, sparse=np.isnan(unlimited))
-    return lambda _container, _device: source
-
-
-def working_set(usage: str, inactive: str) -> GroupFile:
-    """Memory usage minus inactive page cache."""
-    pattern = re.compile(rb"^" + inactive.encode() + rb" (\d+)$", re.MULTILINE)
-
-    def parse(used: bytes, stat: bytes) -> Reading:
-        found = pattern.search(stat)
-        return Reading((), np.array([max(0.0, float(used) - float(found[1] if found else 0))]))
-
-    name = Metric("memory_working_set_bytes")
-    source = FileSource((usage, "memory.stat"), parse, lambda _shape: [name.series()], SLOW)
-    return lambda _container, _device: source
-
-
-def _weight(text: bytes) -> Reading:
-    """`cpu.weight` in the unit of v1."""
-    return Reading((), np.array([float(2 + (int(text) - 1) * 262142 // 9999)]))
-
-
-def _cpu_max(text: bytes) -> Reading:
-    """`QUOTA PERIOD`, QUOTA perhaps `max`."""
-    quota, period = text.split()
-    return Reading((), np.array([NOT_A_NUMBER if quota == b"max" else float(quota), float(period)]))
-
-
-def _fixed_row(file: str, parse: Callable[[bytes], Reading], *names: str) -> GroupFile:
-    found = [Metric(name).series() for name in names]
-    source = FileSource((file,), parse, lambda _shape: found, SLOW, sparse=True)
-    return lambda _container, _device: source
-
-
-_IO_WORDS: Final = {
-    b"rbytes": "fs_reads_bytes_total", b"wbytes": "fs_writes_bytes_total",
-    b"rios": "fs_reads_total", b"wios": "fs_writes_total",
-}  # fmt: skip
-_IO_V2 = re.compile(rb"(rbytes|wbytes|rios|wios)=(\d+)")
-_IO_V1 = re.compile(rb"^(\d+:\d+) (Read|Write) (\d+)$", re.MULTILINE)
-
-
-def _io(file: str, found_in: Callable[[bytes], Iterable[tuple[bytes, str, bytes]]]) -> GroupFile:
-    """Numbers by device. `found_in` gives device, name and number of each."""
-
-    def parse(text: bytes) -> Reading:
-        found = list(found_in(text))
-        return Reading(tuple((device, name) for device, name, _ in found), floats(number for _, _, number in found))
-
-    def row(_container: Container, device_name: DeviceName) -> FileSource:
-        def labels(shape: Sequence[tuple[bytes, str]]) -> list[Labels]:
-            return [Metric(name).series(device=device_name(device.decode())) for device, name in shape]
-
-        return FileSource((file,), parse, labels)
-
-    return row
-
-
-def _io_v2(text: bytes) -> Iterator[tuple[bytes, str, bytes]]:
-    for line in text.splitlines():
-        device, _, rest = line.partition(b" ")
-        for word, number in _IO_V2.findall(rest):
-            yield device, _IO_WORDS[word], number
-
-
-def _io_v1(kind: str) -> Callable[[bytes], Iterator[tuple[bytes, str, bytes]]]:
-    return lambda text: (
-        (device, f"fs_{'reads' if word == b'Read' else 'writes'}{kind}_total", n)
-        for device, word, n in _IO_V1.findall(text)
-    )
-
-
-def _pressure(resource: str) -> GroupFile:
-    names = {b"some": Metric(f"pressure_{resource}_waiting_seconds_total"),
-             b"full": Metric(f"pressure_{resource}_stalled_seconds_total")}  # fmt: skip
-    source = FileSource(
-        (f"{resource}.pressure",), parse_pressure, lambda shape: [names[n].series() for n in shape], SLOW
-    )
-    return lambda _container, _device: source
-
-
-def _faults(prefix: str) -> dict[str, Metric]:
-    return {
-        f"{prefix}{name}": Metric("memory_failures_total", labels={"failure_type": name, "scope": "hierarchy"})
-        for name in ("pgfault", "pgmajfault")
-    }
-
-
-_CPU_TOTAL = Metric("cpu_usage_seconds_total", 1e6, {"cpu": "total"})
-_PERIODS = {
-    "nr_periods": Metric("cpu_cfs_periods_total"),
-    "nr_throttled": Metric("cpu_cfs_throttled_periods_total"),
-}
-_THROTTLED = "cpu_cfs_throttled_seconds_total"
-
-V2: Final[tuple[GroupFile, ...]] = (
-    pairs(
-        "cpu.stat",
-        {
-            "usage_usec": _CPU_TOTAL,
-            "user_usec": Metric("cpu_user_seconds_total", 1e6),
-            "system_usec": Metric("cpu_system_seconds_total", 1e6),
-            "throttled_usec": Metric(_THROTTLED, 1e6),
-            **_PERIODS,
-        },
-    ),
-    single("memory.current", Metric("memory_usage_bytes")),
-    working_set("memory.current", "inactive_file"),
-    pairs("memory.stat", {"anon": Metric("memory_rss"), "file": Metric("memory_cache"), **_faults("")}, SLOW),
-    single("memory.swap.current", Metric("memory_swap"), SLOW),
-    single("memory.peak", Metric("memory_max_usage_bytes"), SLOW),
-    pairs("memory.events", {"oom_kill": Metric("oom_events_total")}),
-    single("memory.max", Metric("spec_memory_limit_bytes"), SLOW),
-    _fixed_row("cpu.max", _cpu_max, "spec_cpu_quota", "spec_cpu_period"),
-    _fixed_row("cpu.weight", _weight, "spec_cpu_shares"),
-    _io("io.stat", _io_v2),
-    single("pids.current", Metric("threads")),
-    single("pids.max", Metric("threads_max"), SLOW),
-    *map(_pressure, ("cpu", "memory", "io")),
-)
-
-_V1: Final[Mapping[str, tuple[GroupFile, ...]]] = {
-    "cpuacct": (
-        single("cpuacct.usage", Metric(_CPU_TOTAL.name, 1e9, _CPU_TOTAL.labels)),
-        pairs(
-            "cpuacct.stat",
-            {"user": Metric("cpu_user_seconds_total", 100), "system": Metric("cpu_system_seconds_total", 100)},
-        ),
-    ),
-    "cpu": (
-        pairs("cpu.stat", {"throttled_time": Metric(_THROTTLED, 1e9), **_PERIODS}),
-        single("cpu.cfs_quota_us", Metric("spec_cpu_quota"), SLOW, unlimited=NOT_A_NUMBER),
-        single("cpu.cfs_period_us", Metric("spec_cpu_period"), SLOW),
-        single("cpu.shares", Metric("spec_cpu_shares"), SLOW),
-    ),
-    "memory": (
-        single("memory.usage_in_bytes", Metric("memory_usage_bytes")),
-        working_set("memory.usage_in_bytes", "total_inactive_file"),
-        pairs(
-            "memory.stat",
-            {
-                "total_rss": Metric("memory_rss"),
-                "total_cache": Metric("memory_cache"),
-                "total_swap": Metric("memory_swap"),
-                **_faults("total_"),
-            },
-            SLOW,
-        ),
-        single("memory.max_usage_in_bytes", Metric("memory_max_usage_bytes"), SLOW),
-        pairs("memory.oom_control", {"oom_kill": Metric("oom_events_total")}),
-        single("memory.limit_in_bytes", Metric("spec_memory_limit_bytes"), SLOW),
-    ),
-    "blkio": (
-        _io("blkio.throttle.io_service_bytes_recursive", _io_v1("_bytes")),
-        _io("blkio.throttle.io_serviced_recursive", _io_v1("")),
-    ),
-    "pids": (single("pids.current", Metric("threads")), single("pids.max", Metric("threads_max"), SLOW)),
-}
-
-
-def _rows_of(layout: Layout, root: Path) -> tuple[GroupFile, ...]:
-    """The rows of the tables that apply to one hierarchy."""
-    if root == layout.unified:
-        return V2
-    here = [name for name, path in layout.controllers.items() if path == root]
-    return tuple(row for name in here for row in _V1.get(name, ()))

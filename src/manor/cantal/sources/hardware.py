@@ -21,7 +21,9 @@ import numpy as np
 
 from manor.cantal import exposition
 from manor.cantal.promql.arrays import Labels
+from manor.cantal.sources import sysfs
 from manor.cantal.sources.readers import NO_COLUMNS, SLOW, SeriesWriter, Tick
+from manor.cantal.sources.sysfs import read_text
 from manor.cantal.store.series import Columns, labels_of
 from manor.kernel.mounts import Mount, parse_mount
 
@@ -65,7 +67,9 @@ class FileSystems:
     def __init__(
         self, proc_root: Path, ignored: Ignored, statvfs: Callable[[str], os.statvfs_result] = os.statvfs
     ) -> None:
-        self._mounts = proc_root / "self" / "mountinfo"
+        self.by_device: dict[str, tuple[str, os.statvfs_result]] = {}  # major:minor -> source and usage
+        # Prefer init's view: systemd's sandboxing makes /usr, /etc and /boot read-only for the agent alone.
+        self._mounts = proc_root / ("1" if read_text(proc_root / "1/mountinfo") else "self") / "mountinfo"
         self._ignored = ignored
         self._statvfs = statvfs
         self._answers: dict[str, os.statvfs_result | None] = {}
@@ -89,6 +93,11 @@ class FileSystems:
             while self._asked and time.monotonic() < until:
                 time.sleep(0.001)
         self._answers = {target: answer for target, answer in list(self._answers.items()) if target in mounts}
+        self.by_device = {
+            mount.device: (mount.source, usage)
+            for target, mount in mounts.items()
+            if (usage := self._answers.get(target))
+        }
         for target, mount in mounts.items():
             asked = self._asked.get(target)
             hangs = asked is not None and time.monotonic() - asked > STATVFS_WITHIN_S
@@ -112,6 +121,10 @@ class FileSystems:
 def _space(mount: Mount, facts: os.statvfs_result | None) -> Iterator[Sample]:
     labels = {"device": mount.source, "mountpoint": mount.target, "fstype": mount.fstype}
     yield labels_of("node_filesystem_device_error", labels), float(facts is None)
+    # After an I/O error the kernel makes the superblock read-only and leaves the mount's own flags alone.
+    requested, effective = "ro" in mount.options, not {"ro", "emergency_ro"}.isdisjoint(mount.super_options)
+    yield labels_of("node_filesystem_readonly", labels), float(requested or effective)
+    yield labels_of("node_filesystem_forced_readonly", labels), float(effective and not requested)
     if facts is None:
         return
     for name, value in {
@@ -120,7 +133,6 @@ def _space(mount: Mount, facts: os.statvfs_result | None) -> Iterator[Sample]:
         "avail_bytes": facts.f_bavail * facts.f_frsize,
         "files": facts.f_files,
         "files_free": facts.f_ffree,
-        "readonly": "ro" in mount.options,
     }.items():
         yield labels_of(f"node_filesystem_{name}", labels), float(value)
 
@@ -128,21 +140,15 @@ def _space(mount: Mount, facts: os.statvfs_result | None) -> Iterator[Sample]:
 # -- files below /sys, and /proc/mdstat --------------------------------------------------------------------------------
 
 
-def _text(path: Path) -> str:
-    """Empty where there is nothing to read, as of an interface that is down."""
-    try:
-        return path.read_text("utf-8", "replace").strip()
-    except OSError:
-        return ""
-
-
 def interfaces(sys_root: Path, ignored: Ignored) -> Iterator[Sample]:
     for path in sorted(Path(sys_root, "class", "net").glob("*")):
         device = path.name
         if ignored(device) or not (path / "operstate").exists():
             continue
-        state = _text(path / "operstate")
-        facts = {name: _text(path / name) for name in ("address", "broadcast", "duplex", "ifalias")}
+        state = read_text(path / "operstate")
+        facts = {name: read_text(path / name) for name in ("address", "broadcast", "duplex", "ifalias")}
+        if flags := read_text(path / "flags"):
+            facts["adminstate"] = "up" if int(flags, 16) & 1 else "down"  # IFF_UP
         yield labels_of("node_network_info", facts, device=device, operstate=state), 1.0
         yield labels_of("node_network_up", device=device), float(state == "up")
         for name, file, times in (
@@ -151,55 +157,48 @@ def interfaces(sys_root: Path, ignored: Ignored) -> Iterator[Sample]:
             ("mtu_bytes", "mtu", 1),
             ("speed_bytes", "speed", 125_000),
         ):
-            text = _text(path / file)
+            text = read_text(path / file)
             if text.isdigit():  # a speed of -1 is an unknown one
                 yield labels_of(f"node_network_{name}", device=device), float(text) * times
 
 
-_ARRAY = re.compile(
-    r"^(md\S*) : (\w+)(.*)\n\s+(\d+) blocks(?:.*?\[(\d+)/(\d+)\])?([^\n]*(?:\n\s+[^\n]+)*)", re.MULTILINE
-)
-_PROGRESS = re.compile(r"(recovery|resync|check|reshape)\s*=\s*\S+\s*\((\d+)/\d+\)")
+_ARRAY = re.compile(r"^(md\S*) *: *(\w+)(.*)((?:\n[ \t]+\S.*)*)", re.MULTILINE)
+_PROGRESS = re.compile(r"(recovery|resync|check|reshape|repair) *= *(?:\S+ *\((\d+)/)?")  # or =DELAYED, =PENDING
 ARRAY_STATES: Final = {"recovery": "recovering", "reshape": "recovering", "resync": "resync", "check": "check"}
 
 
 def raid_arrays(text: str) -> Iterator[Sample]:
     """/proc/mdstat. Source: md(4)."""
-    for device, activity, members, blocks, required, active, rest in _ARRAY.findall(text):
-        progress = _PROGRESS.search(rest)
-        now = ARRAY_STATES[progress[1]] if progress else activity
+    for device, activity, members, details in _ARRAY.findall(text):
+        progress = _PROGRESS.search(details)
+        current = ARRAY_STATES.get(progress[1], "resync") if progress else activity
         for state in ("active", "inactive", "recovering", "resync", "check"):
-            yield labels_of("node_md_state", device=device, state=state), float(state == now)
-        count = members.count("[")
-        disks = {"active": int(active or count), "failed": members.count("(F)"), "spare": members.count("(S)")}
-        for state, number in disks.items():
-            yield labels_of("node_md_disks", device=device, state=state), float(number)
-        yield labels_of("node_md_disks_required", device=device), float(required or 0)
-        yield labels_of("node_md_blocks", device=device), float(blocks)
-        yield labels_of("node_md_blocks_synced", device=device), float(progress[2] if progress else blocks)
+            yield labels_of("node_md_state", device=device, state=state), float(state == current)
+        failed, spare = members.count("(F)"), members.count("(S)")
+        if activity == "inactive":
+            required = active = 0
+        elif counts := re.search(r"\[(\d+)/(\d+)\]", details):
+            required, active = map(int, counts.groups())
+        else:  # raid0 and linear
+            required = members.count("[") - spare
+            active = required - failed
+        for state, count in (("active", active), ("failed", failed), ("spare", spare)):
+            yield labels_of("node_md_disks", device=device, state=state), float(count)
+        size = re.search(r"(\d+) blocks", details)
+        blocks = float(size[1]) if size else 0.0
+        yield labels_of("node_md_disks_required", device=device), float(required)
+        yield labels_of("node_md_blocks", device=device), blocks
+        yield labels_of("node_md_blocks_synced", device=device), float(progress[2] or 0) if progress else blocks
 
 
-def _clean(name: str) -> str:
-    return re.sub(r"[^a-z0-9:_]", "_", name.lower()).strip("_")
-
-
-def sensors(sys_root: Path) -> Iterator[Sample]:
-    for path in sorted(Path(sys_root, "class", "hwmon").glob("hwmon*")):
-        name = _text(path / "name")
-        device = (path / "device").resolve() if (path / "device").exists() else None
-        chip = "_".join(filter(None, (_clean(device.parent.name), _clean(device.name)))) if device else _clean(name)
-        chip = chip or path.name
-        if name:
-            yield labels_of("node_hwmon_chip_names", chip=chip, chip_name=_clean(name)), 1.0
-        for file in sorted(path.glob("temp*_input")):
-            text = _text(file)
-            if text.lstrip("-").isdigit():
-                yield labels_of("node_hwmon_temp_celsius", chip=chip, sensor=file.name[:-6]), int(text) / 1000
-    for path in sorted(Path(sys_root, "class", "thermal").glob("thermal_zone*")):
-        text = _text(path / "temp")
-        if text.lstrip("-").isdigit():
-            zone = {"zone": path.name.removeprefix("thermal_zone"), "type": _text(path / "type")}
-            yield labels_of("node_thermal_zone_temp", zone), int(text) / 1000
+def udp_queues(proc_root: Path) -> Iterator[Sample]:
+    """Yield the bytes queued in all UDP sockets."""
+    for version, file in (("v4", "net/udp"), ("v6", "net/udp6")):
+        if lines := read_text(proc_root / file).splitlines():
+            sockets = [line.split(None, 5)[4].split(":") for line in lines[1:]]
+            for column, queue in enumerate(("tx", "rx")):
+                total = sum(int(sizes[column], 16) for sizes in sockets)
+                yield labels_of("node_udp_queues", ip=version, queue=queue), float(total)
 
 
 # -- the clock, the system ---------------------------------------------------------------------------------------------
@@ -212,13 +211,19 @@ class _Timex(ctypes.Structure):
         ("modes", ctypes.c_uint),
         *((name, ctypes.c_long) for name in ("offset", "freq", "maxerror", "esterror")),
         ("status", ctypes.c_int),
-        ("rest", ctypes.c_long * 40),
+        *((name, ctypes.c_long) for name in ("constant", "precision", "tolerance", "seconds", "fraction", "tick")),
+        *((name, ctypes.c_long) for name in ("ppsfreq", "jitter")),
+        ("shift", ctypes.c_int),
+        *((name, ctypes.c_long) for name in ("stabil", "jitcnt", "calcnt", "errcnt", "stbcnt")),
+        ("tai", ctypes.c_int),
+        ("padding", ctypes.c_int * 11),
     )
 
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 TIME_ERROR: Final = 5
 STA_NANO: Final = 0x2000
+SCALED_PPM: Final = 65_536e6  # frequencies are in parts per million, with 16 fractional bits
 
 
 def clock() -> Iterator[Sample]:
@@ -226,10 +231,26 @@ def clock() -> Iterator[Sample]:
     state = _LIBC.adjtimex(ctypes.byref(facts))
     if state >= 0:
         over = 1e9 if facts.status & STA_NANO else 1e6
-        yield labels_of("node_timex_offset_seconds"), facts.offset / over
-        yield labels_of("node_timex_sync_status"), float(state != TIME_ERROR)
-        yield labels_of("node_timex_maxerror_seconds"), facts.maxerror / 1e6
-        yield labels_of("node_timex_estimated_error_seconds"), facts.esterror / 1e6
+        for name, value in {
+            "sync_status": state != TIME_ERROR,
+            "status": facts.status,
+            "offset_seconds": facts.offset / over,
+            "maxerror_seconds": facts.maxerror / 1e6,
+            "estimated_error_seconds": facts.esterror / 1e6,
+            "frequency_adjustment_ratio": 1 + facts.freq / SCALED_PPM,
+            "loop_time_constant": facts.constant,
+            "tick_seconds": facts.tick / 1e6,
+            "tai_offset_seconds": facts.tai,
+            "pps_frequency_hertz": facts.ppsfreq / SCALED_PPM,
+            "pps_stability_hertz": facts.stabil / SCALED_PPM,
+            "pps_jitter_seconds": facts.jitter / over,
+            "pps_shift_seconds": facts.shift,
+            "pps_jitter_total": facts.jitcnt,
+            "pps_calibration_total": facts.calcnt,
+            "pps_error_total": facts.errcnt,
+            "pps_stability_exceeded_total": facts.stbcnt,
+        }.items():
+            yield labels_of(f"node_timex_{name}"), float(value)
     yield labels_of("node_time_seconds"), time.time()
 
 
@@ -242,7 +263,7 @@ OS_FACTS: Final = """
 def system(release: str) -> Iterator[Sample]:
     """`release` is the text of /etc/os-release."""
     names = platform.uname()
-    domain = _text(Path("/proc/sys/kernel/domainname"))
+    domain = read_text(Path("/proc/sys/kernel/domainname"))
     labels = {"sysname": names.system, "release": names.release, "version": names.version, "machine": names.machine}
     yield labels_of("node_uname_info", labels | {"nodename": names.node, "domainname": domain}), 1.0
     pairs = dict(word.split("=", 1) for word in shlex.split(release, comments=True) if "=" in word)
@@ -286,7 +307,9 @@ class TextFiles:
         except ValueError:
             return None
         tick.table.meanings |= meanings
-        return [(labels_of(one.name, one.labels), one.value) for one in samples]
+        return [
+            (labels_of(one.name, exposition.exported(one.labels, ("job", "instance"))), one.value) for one in samples
+        ]
 
 
 # -- the table ---------------------------------------------------------------------------------------------------------
@@ -299,17 +322,24 @@ class Hardware:
         self, proc_root: Path, sys_root: Path, text_files: Path, *, ignored_interface: Ignored, ignored_mount: Ignored
     ) -> None:
         files, file_systems = TextFiles(text_files), FileSystems(proc_root, ignored_mount)
-        release = _text(Path("/etc/os-release")) or _text(Path("/usr/lib/os-release"))
+        self.file_systems = file_systems
+        release = read_text(Path("/etc/os-release")) or read_text(Path("/usr/lib/os-release"))
         self._readers: tuple[tuple[str, Callable[[Tick], Iterable[Sample]], SlowWriter], ...] = tuple(
             (name, read, SlowWriter())
             for name, read in {
                 "filesystem": lambda _tick: file_systems.read(),
                 "netclass": lambda _tick: interfaces(sys_root, ignored_interface),
-                "mdadm": lambda _tick: raid_arrays(_text(proc_root / "mdstat") + "\n"),
-                "sensors": lambda _tick: sensors(sys_root),
+                "mdadm": lambda _tick: raid_arrays(read_text(proc_root / "mdstat") + "\n"),
+                "sensors": lambda _tick: sysfs.sensors(sys_root),
                 "clock": lambda _tick: clock(),
                 "system": lambda _tick: system(release),
                 "textfile": files.read,
+                "edac": lambda _tick: sysfs.edac(sys_root),
+                "bonding": lambda _tick: sysfs.bonding(sys_root),
+                "cpufreq": lambda _tick: sysfs.cpu_frequency(sys_root),
+                "powersupply": lambda _tick: sysfs.power_supplies(sys_root),
+                "disks": lambda _tick: sysfs.disks(proc_root, sys_root),
+                "udp_queues": lambda _tick: udp_queues(proc_root),
             }.items()
         )
 

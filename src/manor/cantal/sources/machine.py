@@ -117,15 +117,16 @@ _DISK = tuple(
 )
 _DISK_OVER = np.array([1000.0 if "seconds" in name else 1.0 for name in _DISK])
 _DISK_TIMES = np.array([SECTOR_BYTES if "bytes" in name else 1 for name in _DISK])
-_PARTITION = re.compile(rb"(z?ram|loop|fd|(h|s|v|xv)d[a-z]|nvme\d+n\d+p)\d+")
+PARTITION = re.compile(rb"(z?ram|loop|fd|(h|s|v|xv)d[a-z]|nvme\d+n\d+p)\d+")
 
 
 def parse_diskstats(text: bytes) -> Reading:
     rows = [line.split() for line in text.splitlines()]
-    rows = [row for row in rows if not _PARTITION.fullmatch(row[2])]
-    width = min(len(_DISK), len(rows[0]) - 3) if rows else 0
-    numbers = floats(word for row in rows for word in row[3 : 3 + width]).reshape(len(rows), width)
-    return Reading((tuple(row[2] for row in rows), width), (numbers * _DISK_TIMES[:width] / _DISK_OVER[:width]).ravel())
+    rows = [row for row in rows if not PARTITION.fullmatch(row[2])]
+    numbers = np.full((len(rows), len(_DISK)), np.nan)  # older kernels have fewer columns
+    for values, row in zip(numbers, rows, strict=True):
+        values[: len(row) - 3] = floats(row[3 : 3 + len(_DISK)])
+    return Reading((tuple(row[2] for row in rows), len(_DISK)), (numbers * _DISK_TIMES / _DISK_OVER).ravel())
 
 
 def _disk_labels(shape: tuple[Sequence[bytes], int]) -> list[Labels]:
@@ -247,7 +248,7 @@ MACHINE: Final[tuple[FileSource, ...]] = (
     FileSource(("meminfo",), parse_meminfo, _meminfo_labels),
     FileSource(("vmstat",), parse_pairs, _matching("node_vmstat_", r"(oom_kill|pgpg|pswp|pg.*fault).*")),
     *map(_pressure, ("cpu", "io", "memory", "irq")),
-    FileSource(("diskstats",), parse_diskstats, _disk_labels),
+    FileSource(("diskstats",), parse_diskstats, _disk_labels, sparse=True),
     FileSource(("net/netstat",), parse_netstat, _netstat_labels),
     FileSource(("net/snmp",), parse_netstat, _netstat_labels),
     FileSource(("net/snmp6",), parse_pairs, _snmp6_labels),

@@ -8,7 +8,8 @@
                 8, 8     value, and time it was set (seconds since 1970, or 0), doubles
 
 Entries are only appended, values change in place. So keys are parsed once, and afterwards a file is one read and a few
-operations on arrays. Source: `mmap_dict.py` and `multiprocess.py` of prometheus_client 0.18 and later.
+operations on arrays. Source: `mmap_dict.py` and `multiprocess.py` of prometheus_client. Files written
+before version 0.18 have no time, and older ones have no HELP either.
 """
 
 from __future__ import annotations
@@ -90,12 +91,14 @@ class Entries:
     offsets: Places = field(default_factory=lambda: np.zeros(0, np.intp))
     values: Floats = field(default_factory=lambda: np.zeros(0))
     times: Floats = field(default_factory=lambda: np.zeros(0))
+    value_bytes: int = 16  # 8 in files without timestamps
 
     def gather(self, data: bytes) -> None:
         """Read all values anew."""
         if len(self.offsets):
-            pairs = np.frombuffer(data, np.uint8)[self.offsets[:, None] + np.arange(16)].view(np.float64)
-            self.values, self.times = pairs[:, 0], pairs[:, 1]
+            doubles, index = np.frombuffer(data, np.float64, len(data) // 8), self.offsets // 8
+            self.values = doubles[index]
+            self.times = doubles[index + 1] if self.value_bytes == 16 else np.zeros(len(index))
 
 
 def used_bytes(data: bytes) -> int:
@@ -110,7 +113,7 @@ def used_bytes(data: bytes) -> int:
     return used
 
 
-def new_entries(data: bytes, start: int) -> list[tuple[bytes, int]]:
+def new_entries(data: bytes, start: int, value_bytes: int = 16) -> list[tuple[bytes, int]]:
     """Keys from `start` on, and where their values are. Raises Malformed."""
     found, at = [], start
     while at < len(data):
@@ -118,10 +121,10 @@ def new_entries(data: bytes, start: int) -> list[tuple[bytes, int]]:
             raise Malformed(f"an entry at byte {at} is cut off")
         length = int(_INTEGER.unpack_from(data, at)[0])
         value_at = (at + 4 + length) // 8 * 8 + 8
-        if length <= 0 or value_at + 16 > len(data):
+        if length <= 0 or value_at + value_bytes > len(data):
             raise Malformed(f"an entry at byte {at} has an impossible length")
         found.append((data[at + 4 : at + 4 + length], value_at))
-        at = value_at + 16
+        at = value_at + value_bytes
     return found
 
 
@@ -141,7 +144,8 @@ def parse_key(data: bytes) -> Key:
     if len(data) > KEY_BYTES_MAX:
         raise BadKey(f"a key of {len(data)} bytes; {KEY_BYTES_MAX} are allowed")
     try:
-        metric, sample, labels, help_ = json.loads(data)
+        metric, sample, labels, *rest = json.loads(data)
+        (help_,) = rest or [""]
     except (ValueError, TypeError, RecursionError) as error:
         raise BadKey("a key that is not a JSON list of metric, sample, labels and help") from error
     texts = (metric, sample, help_, *labels, *labels.values()) if isinstance(labels, dict) else (None,)
@@ -179,7 +183,14 @@ class Merged:
         """Parse what has been appended to a file. Returns what is wrong with single entries. Raises Malformed."""
         problems = []
         places, offsets = [], []
-        for raw, offset in new_entries(data, entries.used):
+        try:
+            appended = new_entries(data, entries.used, entries.value_bytes)
+        except Malformed:
+            if entries.used > HEADER_BYTES:
+                raise
+            entries.value_bytes = 8  # the format has no version, but only one entry size can fit
+            appended = new_entries(data, entries.used, entries.value_bytes)
+        for raw, offset in appended:
             try:
                 places.append(self._place(parse_key(raw), entries.kind))
             except BadKey as error:

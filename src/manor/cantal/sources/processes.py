@@ -33,6 +33,7 @@ PPID, UTIME, STIME, THREADS, START, VSIZE, RSS, START_STACK, ARG_START = (
 FIELDS_MIN: Final = ARG_START + 1  # since Linux 3.5
 CHOSEN_EVERY: Final = 5  # ticks
 CPU_MARKS: Final = 6  # of those: processes are compared by the CPU time of the last minute
+TURNOVER: Final = 8  # how often the set of processes with series may be replaced within the retention
 CONTAINER_EVERY: Final = 30  # ticks
 COMMAND_LINE_BYTES_MAX: Final = 4096
 ALWAYS: Final = frozenset({"lithos_tree", "verwalter"})  # and this agent
@@ -125,7 +126,9 @@ class _Read(NamedTuple):
 class Processes:
     """Follows all processes of one machine. One thread."""
 
-    def __init__(self, root: Path, fds: Descriptors, most: int = 200) -> None:
+    def __init__(self, root: Path, fds: Descriptors, most: int = 200, retention_ticks: int = 1800) -> None:
+        self._admissions = float(most)  # a token bucket for processes that get new series
+        self._admissions_per_round = most * TURNOVER * CHOSEN_EVERY / max(1, retention_ticks)
         self.table = Table((), np.zeros((0, FIELDS_MIN), np.int64))
         self.looked_at: list[Process] = []  # in this tick: at their second one, or running another program
         self.gone: list[Process] = []  # in this tick
@@ -142,6 +145,7 @@ class Processes:
         self.gone, self.looked_at = [], []
         seconds, self._fresh = self._fresh, []
         read = self._read_stats(tick)
+        read_at = tick.now()
         alive, before, changed = read.alive, np.array(read.before, np.intp), np.array(read.changed, np.intp)
         found = parse_stats(read.texts)
         if len(found.good) != len(read.texts):  # unparsable ones are rediscovered at the next tick
@@ -163,7 +167,7 @@ class Processes:
         self.table = Table(tuple(alive), numbers)
         if tick.is_due(0, CHOSEN_EVERY):
             self._choose()
-        self._series.scan(tick, self.table, [p for p in self._chosen if self._known.get(p.pid) is p])
+        self._series.scan(tick, self.table, [p for p in self._chosen if self._known.get(p.pid) is p], read_at)
 
     def _recognise(self, process: Process, found: Stats, place: int, boot_time_s: float, tick: Tick) -> Process:
         """Update a process from its stat file, detecting PID reuse and exec."""
@@ -264,10 +268,23 @@ class Processes:
             wanted[row] = None
         own = os.getpid()
         always = [one for one in processes if one.pid == own or (one.name in ALWAYS and one.container is not None)][:3]
-        chosen = dict.fromkeys([*always, *(processes[row] for row in wanted)])
-        before = [one for one in self._chosen if one in self._known.values()] if len(chosen) < self._most else []
+        chosen = dict.fromkeys([*always, *self._admit([processes[row] for row in wanted])])
+        before = [one for one in self._chosen if self._known.get(one.pid) is one]
         room = max(0, self._most - len(chosen))
         self._chosen = [*chosen, *[one for one in before if one not in chosen][:room]]
+
+    def _admit(self, ranked: list[Process]) -> list[Process]:
+        """Rate-limit new series, which outlive their process and could otherwise fill the store."""
+        if not self._chosen:
+            return ranked
+        self._admissions = min(self._most, self._admissions + self._admissions_per_round)
+        admitted = set(self._chosen)
+        for process in ranked:
+            reserve = self._most // 2 if len(process.cpu_marks) < 2 else 0  # kept for those that survive a round
+            if process not in admitted and self._admissions >= reserve + 1:
+                self._admissions -= 1
+                admitted.add(process)
+        return [process for process in ranked if process in admitted]
 
     # -- /v1/processes -------------------------------------------------------------------------------------------------
 
@@ -338,7 +355,7 @@ class _Series:
         self._columns = self._fd_columns = NO_COLUMNS
         self._disk: dict[Process, tuple[float, tuple[float, float]]] = {}  # by process: CPU time then, bytes
 
-    def scan(self, tick: Tick, table: Table, chosen: Sequence[Process]) -> None:
+    def scan(self, tick: Tick, table: Table, chosen: Sequence[Process], read_at: int) -> None:
         rows = {process: row for row, process in enumerate(table.processes)}
         numbers = table.numbers[[rows[process] for process in chosen]]
         keys = [(process, process.name, process.container) for process in chosen]
@@ -354,7 +371,7 @@ class _Series:
         values[:, 4] = [process.started for process in chosen]
         values[:, 5:7] = self._disk_bytes(chosen, values[:, 0])
         flat = values.ravel()
-        self._outlet.put(tick, self._columns, flat, ~np.isnan(flat))
+        self._outlet.put(tick, self._columns, flat, ~np.isnan(flat), read_at)
         if tick.is_due(1):
             counts = np.array([_open_files(f"{self._root}/{process.pid}/fd") for process in chosen], np.float64)
             self._open_files.put(tick, self._fd_columns, counts, ~np.isnan(counts))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -18,10 +18,11 @@ import numpy as np
 from manor.cantal.promql.arrays import STALE_BITS, Floats, Labels, Mask
 from manor.cantal.store.series import NO_IDS, Columns, Ids, SeriesTable
 
-READ_BYTES: Final = 4096  # what most files of /proc fit in; longer ones are remembered
+READ_BYTES: Final = 4096  # what most files of /proc fit in
 READ_BYTES_MAX: Final = 16 << 20
 KEPT_SHARE: Final = 0.8  # of the limit on open files; the rest is for sockets and whatever is opened briefly
 SLOW: Final = 5  # ticks between two readings of what changes slowly
+ALIGNED_WITHIN_MS: Final = 5  # wake-up jitter is rounded away, because evenly spaced samples are faster to query
 ENDED: Final = np.array([STALE_BITS], np.uint64).view(np.float64)[0]
 NOT_A_NUMBER: Final = float("nan")
 
@@ -46,13 +47,12 @@ class Descriptors:
 class CachedFile:
     """One file. `read` gives its present content or raises OSError (ESRCH, ENODEV when what it is about is gone)."""
 
-    __slots__ = ("_descriptors", "_expected", "_fd", "path")
+    __slots__ = ("_descriptors", "_fd", "path")
 
     def __init__(self, path: str, descriptors: Descriptors) -> None:
         self.path = path
         self._descriptors = descriptors
         self._fd = -1
-        self._expected = READ_BYTES
 
     def read(self) -> bytes:
         if self._fd >= 0:
@@ -73,26 +73,34 @@ class CachedFile:
             self._descriptors.give_back()
 
     def _read(self, fd: int) -> bytes:
-        data = os.pread(fd, self._expected, 0)
-        while len(data) == self._expected and self._expected < READ_BYTES_MAX:
-            # a text made by the kernel may end at a line before the buffer is full, so ask until nothing comes
-            self._expected *= 4
-            data = os.pread(fd, self._expected, 0)
-        return data
+        data = os.pread(fd, READ_BYTES, 0)
+        if len(data) < READ_BYTES // 2:
+            return data
+        # The kernel returns only the whole lines that fit into a page, so a short read is not yet the end.
+        content = bytearray(data)
+        while len(content) < READ_BYTES_MAX and (data := os.pread(fd, 16 * READ_BYTES, len(content))):
+            content += data
+        return bytes(content)
 
 
 class Tick:
     """The samples collected by one scan."""
 
-    def __init__(self, table: SeriesTable, number: int, time_ms: int) -> None:
+    def __init__(self, table: SeriesTable, number: int, time_ms: int, clock: Callable[[], int] | None = None) -> None:
         self.table = table
         self.number = number  # counts passes from 1
         self.time_ms = time_ms
+        self.now = clock or (lambda: time_ms)
+        self._read_at: list[int] = []
         self._ids: list[Ids] = []
         self._values: list[Floats] = []
         self._ended: list[Ids] = []
 
-    def put(self, ids: Ids, values: Floats) -> None:
+    def put(self, ids: Ids, values: Floats, read_at: int | None = None) -> None:
+        """Add samples that were read at `read_at` (Unix ms), by default just now."""
+        if not len(ids):
+            return
+        self._read_at.append(self.now() if read_at is None else read_at)
         self._ids.append(ids)
         self._values.append(values)
 
@@ -107,9 +115,32 @@ class Tick:
 
     def found(self) -> tuple[Ids, Floats]:
         """Return all ids and values, stale markers first."""
+        return self._row(range(len(self._ids)), np.concatenate([NO_IDS, *self._ended]))
+
+    def rows(self, after: int, tolerance_ms: int) -> Iterator[tuple[int, Ids, Floats]]:
+        """Group the samples into store rows by the time they were read. Timestamps are later than `after`.
+
+        A scan normally yields one row. If it stalls for more than `tolerance_ms`, the later samples start a new one.
+        """
+        groups: list[tuple[int, list[int]]] = []
+        now = self.now()
+        for batch in sorted(range(len(self._ids)), key=self._read_at.__getitem__):
+            read_at = min(self._read_at[batch], now)
+            if 0 <= read_at - self.time_ms <= ALIGNED_WITHIN_MS:
+                read_at = self.time_ms
+            if not groups or read_at - groups[-1][0] > tolerance_ms:
+                groups.append((max(read_at, after + 1), []))
+            groups[-1][1].append(batch)
         ended = np.concatenate([NO_IDS, *self._ended])
-        ids = np.concatenate([ended, *self._ids])
-        values = np.concatenate([np.full(len(ended), ENDED), *self._values])
+        if len(ended) and len(groups) > 1:
+            ended = ended[~np.isin(ended, np.concatenate(self._ids), kind="table")]
+        for time_ms, batches in groups:
+            yield time_ms, *self._row(batches, ended)
+            ended = NO_IDS
+
+    def _row(self, batches: Sequence[int], ended: Ids) -> tuple[Ids, Floats]:
+        ids = np.concatenate([ended, *(self._ids[batch] for batch in batches)])
+        values = np.concatenate([np.full(len(ended), ENDED), *(self._values[batch] for batch in batches)])
         known = ids >= 0
         return (ids, values) if known.all() else (ids[known], values[known])
 
@@ -123,7 +154,10 @@ class SeriesWriter:
         self._columns = NO_COLUMNS
         self._present: Mask | None = None
 
-    def put(self, tick: Tick, columns: Columns, values: Floats, present: Mask | None = None) -> None:
+    def put(
+        self, tick: Tick, columns: Columns, values: Floats, present: Mask | None = None, read_at: int | None = None
+    ) -> None:
+        read_at = tick.now() if read_at is None else read_at
         ids = columns.ids(tick.table)
         changed = columns is not self._columns or (
             present is not self._present
@@ -133,7 +167,7 @@ class SeriesWriter:
         if changed:
             tick.end(np.setdiff1d(self._ids(tick), kept, assume_unique=True))
             self._columns, self._present = columns, present
-        tick.put(kept, values if present is None else values[present])
+        tick.put(kept, values if present is None else values[present], read_at)
 
     def end(self, tick: Tick) -> None:
         """Mark all series stale."""
@@ -210,6 +244,7 @@ class SourceReader:
             return True
         try:
             texts = [file.read() for file in self._files]
+            read_at = tick.now()
         except OSError as error:
             if error.errno in GONE:
                 self.close(tick)
@@ -230,7 +265,7 @@ class SourceReader:
                 fell = self._last - numbers
                 numbers = np.where(self._steady & (fell > 0) & (fell < STEADY_WITHIN), self._last, numbers)
             self._last = numbers
-        self._outlet.put(tick, self._columns, numbers, ~np.isnan(numbers) if source.sparse else None)
+        self._outlet.put(tick, self._columns, numbers, ~np.isnan(numbers) if source.sparse else None, read_at)
         return True
 
     def close(self, tick: Tick) -> None:

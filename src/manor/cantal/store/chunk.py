@@ -6,6 +6,7 @@ resizing them.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -22,9 +23,7 @@ Scalar = TypeVar("Scalar", bound=np.generic)
 Block: TypeAlias = tuple[Floats, Mask | None]
 
 CHUNK_TICKS: Final = 60
-BLOCK_COLUMNS: Final = (
-    256  # unpacked together: small enough that one series is read in 0.5 ms, large enough to pack well
-)
+BLOCK_COLUMNS: Final = 256  # compressed together: few enough to unpack in 0.5 ms, enough to compress well
 FIRST_COLUMNS: Final = 256
 
 
@@ -44,7 +43,11 @@ class OpenRows:
 
     def read(self, wanted: Ids, ticks: slice, values: Floats, present: Mask) -> None:
         """Copy these ticks of the wanted series (ascending ids) into matrices of series x ticks."""
-        _, here, there = np.intersect1d(self.ids, wanted, assume_unique=True, return_indices=True)
+        if not len(wanted):
+            return
+        at = np.minimum(wanted.searchsorted(self.ids), len(wanted) - 1)
+        here = (wanted[at] == self.ids).nonzero()[0]
+        there = at[here]
         values[there] = self.values[ticks, here].T
         present[there] = self.present[ticks, here].T
 
@@ -127,9 +130,23 @@ class SealedChunk:
     number: int  # names the chunk in the cache of unpacked blocks, and its file
 
     @cached_property
-    def _by_id(self) -> tuple[NDArray[np.intp], Ids]:
+    def _by_id(self) -> tuple[NDArray[np.intp] | None, Ids]:
+        """The column of each id, and the sorted ids. Only chunks loaded from disk can be out of order."""
+        if (self.ids[1:] > self.ids[:-1]).all():
+            return None, self.ids
         order = np.argsort(self.ids, kind="stable")
         return order, self.ids[order]
+
+    def read_one(self, series: int, ticks: slice, unpacked: BlockReader) -> Block:
+        """Return one series' samples without copying. `read` has too much overhead per chunk for that."""
+        order, sorted_ids = self._by_id
+        ids = sorted_ids.data
+        at = bisect_left(ids, series)
+        if at == len(ids) or ids[at] != series:
+            return np.zeros(ticks.stop - ticks.start), np.zeros(ticks.stop - ticks.start, bool)
+        block, column = divmod(at if order is None else int(order[at]), BLOCK_COLUMNS)
+        values, present = unpacked(self, block)
+        return values[column, ticks], None if present is None else present[column, ticks]
 
     def read(self, wanted: Ids, ticks: slice, values: Floats, present: Mask, unpacked: BlockReader) -> None:
         """As `OpenRows.read`; `unpacked` gives a block's samples, perhaps from memory."""
@@ -138,7 +155,7 @@ class SealedChunk:
             return
         at = np.minimum(np.searchsorted(sorted_ids, wanted), len(sorted_ids) - 1)
         found = np.flatnonzero(sorted_ids[at] == wanted)
-        columns = order[at[found]]
+        columns = at[found] if order is None else order[at[found]]
         for block in distinct(columns // BLOCK_COLUMNS).tolist():
             inside = columns // BLOCK_COLUMNS == block
             numbers, there = unpacked(self, block)

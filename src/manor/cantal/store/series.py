@@ -7,9 +7,10 @@ refreshes them whenever series have expired.
 from __future__ import annotations
 
 import sys
+from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -48,6 +49,13 @@ def _text(text: str) -> str:
     return text if text.isascii() else text.encode("utf-8", "replace").decode()
 
 
+_Postings: TypeAlias = "int | array[int]"  # most label values belong to one series, which needs no array
+
+
+def _listed(postings: _Postings | None) -> Sequence[int]:
+    return (postings,) if isinstance(postings, int) else postings or ()
+
+
 class SeriesTable:
     """Series by id and ids by labels. One writer, many readers."""
 
@@ -61,11 +69,11 @@ class SeriesTable:
         self._constant = tuple((constant or {}).items())
         self._by_id: list[Labels | None] = []
         self._ids: dict[Labels, int] = {}
-        self._owners: dict[int, tuple[Hashable, ...]] = {}
+        self._owners: list[tuple[Hashable, ...]] = []  # by id
         self._period = np.ones(1024, np.int32)
         self._free: list[int] = []
         self._resting: deque[list[int]] = deque()
-        self._having: dict[str, dict[str, list[int]]] = defaultdict(dict)  # label -> text -> ids
+        self._having: dict[str, dict[str, _Postings]] = defaultdict(dict)  # the inverted index: label -> value -> ids
         self._remembered: dict[Matcher, tuple[tuple[int, int], Mask]] = {}
         self._grown = 0  # how many series ever came
 
@@ -86,8 +94,8 @@ class SeriesTable:
                 self.refused["full"] += 1
                 return REFUSED
             known = self._add(labels)
+            self._owners[known] = owners
             if owners:
-                self._owners[known] = owners
                 self.owned.update(owners)
         self._period[known] = period
         return known
@@ -114,20 +122,22 @@ class SeriesTable:
         else:
             new = len(self._by_id)
             self._by_id.append(labels)
+            self._owners.append(())
             if new >= len(self._period):
                 self._period = np.concatenate([self._period, np.ones(len(self._period), np.int32)])
         for name, text in labels:
-            if (ids := self._having[name].get(text)) is not None:
+            ids = self._having[name].get(text)
+            if isinstance(ids, array):
                 ids.append(new)
             else:
-                self._having[name][text] = [new]
+                self._having[name][text] = new if ids is None else array("i", (ids, new))
         self._grown += 1
         self._ids[labels] = new
         return new
 
     def _shared(self, pair: tuple[str, str]) -> tuple[str, str]:
         """The same pair as another series has it, if there is one: most pairs are on thousands."""
-        having = self._having[pair[0]].get(pair[1])
+        having = _listed(self._having[pair[0]].get(pair[1]))
         labels = self._by_id[having[0]] if having else None
         return next((one for one in labels if one == pair), pair) if labels else pair
 
@@ -163,15 +173,17 @@ class SeriesTable:
         test = matcher.test()
         having = self._having.get(matcher.name, {})
         if matcher.how is Matching.EQUAL and matcher.text:
-            lists = [having.get(matcher.text, [])]
+            lists = [having.get(matcher.text)]
             positive = True
         else:  # a series without the label has the text ""
             positive = not test("")
             lists = [ids for text, ids in list(having.items()) if test(text) is positive]
         mask = np.zeros(len(self._by_id), bool) if positive else self._all()
+        matched = array("i")
         for ids in lists:
-            places = np.array(ids, np.intp)
-            mask[places[places < len(mask)]] = positive
+            matched.extend(_listed(ids))
+        places = np.frombuffer(matched, np.int32)
+        mask[places[places < len(mask)]] = positive
         if len(self._remembered) >= REMEMBERED_MATCHERS_MAX:
             self._remembered.clear()
         self._remembered[matcher] = (state, mask)
@@ -179,7 +191,21 @@ class SeriesTable:
 
     def texts(self, name: str) -> list[str]:
         """Return all values of a label."""
-        return [text for text, ids in list(self._having.get(name, {}).items()) if ids]
+        return list(self._having.get(name, ()))
+
+    def label_names(self) -> list[str]:
+        return list(self._having)
+
+    def values_among(self, name: str, selected: Mask) -> Iterator[str]:
+        """Yield the values that a label has on the selected series. `selected` is indexed by id."""
+        flags, size = selected.data, len(selected)
+        for value, ids in self._having.get(name, {}).copy().items():
+            if any(one < size and flags[one] for one in _listed(ids)):
+                yield value
+
+    def cardinalities(self, name: str) -> dict[str, int]:
+        """Return the number of series for each value of a label."""
+        return {value: len(_listed(ids)) for value, ids in self._having.get(name, {}).copy().items()}
 
     def all_ids(self) -> Ids:
         return np.flatnonzero(self._all()).astype(np.int32)
@@ -195,12 +221,12 @@ class SeriesTable:
             touched.update(dict.fromkeys(labels))
             self._by_id[one] = None
             del self._ids[labels]
-            for owner in self._owners.pop(one, ()):
+            for owner in self._owners[one]:
                 self.owned[owner] -= 1
                 if not self.owned[owner]:
                     del self.owned[owner]
         for name, text in touched:
-            left = [i for i in self._having[name][text] if i not in gone]
+            left = array("i", (i for i in _listed(self._having[name][text]) if i not in gone))
             if left:
                 self._having[name][text] = left
             else:

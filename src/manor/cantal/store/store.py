@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from threading import Lock
 from typing import Final, NamedTuple
 
@@ -26,6 +26,8 @@ SERIES_MAX: Final = 200_000  # if the configuration says nothing else
 PERIODS_UNTIL_STALE: Final = 5  # as Prometheus, whose 5 minutes are made for one scrape a minute
 CACHED_BYTES_MAX: Final = 16 << 20
 READ_BYTES_MAX: Final = 32 << 20  # unpacked at once for a query
+READ_SINGLY_MAX: Final = 8
+PRUNED_ABOVE_SERIES: Final = 256
 SAMPLES_MAX: Final = 50_000_000  # read for one query
 
 
@@ -116,6 +118,9 @@ class Store:
         for chunk in full:
             number, self._next_number = self._next_number, self._next_number + 1
             packed = seal(chunk, number)
+            previous = self.contents().sealed[-1:]
+            if previous and np.array_equal(previous[0].ids, packed.ids):
+                packed = replace(packed, ids=previous[0].ids)  # share the array
             with self._lock:
                 moved = next((c for c in self._chunks if isinstance(c, OpenRows) and c.values is chunk.values), None)
                 if moved is None:
@@ -202,29 +207,68 @@ class View:
         else:  # one more: older than 5 periods is too old, not just as old
             patience = self.table.periods(ids).astype(np.int64) * self._interval_ms * PERIODS_UNTIL_STALE + 1
         back = int(patience.max(initial=0)) if back_ms is None else back_ms
-        begin = max(int(np.searchsorted(self._all_times, first - back, side="right")), self._hidden)
-        ticks = slice(begin, max(begin, int(np.searchsorted(self._all_times, last, side="right"))))
+        ticks = self._ticks(first - back, last)
+        if len(ids) > PRUNED_ABOVE_SERIES:  # skip series that ended earlier, such as those of dead processes
+            stored = self._stored_in(chunk for chunk, _ in self._overlapping(ticks))[ids]
+            ids, patience = ids[stored], patience[stored]
         self._samples_left -= len(ids) * (ticks.stop - ticks.start)
         if self._samples_left < 0:
             raise QueryFailed("query processing would load too many samples into memory in query execution")
         return Selected(self.table.labels(ids.tolist()), patience, self, ids, ticks)
+
+    def series_between(self, matchers: Sequence[Matcher], start: int, end: int) -> Ids:
+        """Return the matching series that have a sample in this period. Only the chunks at its edges are read."""
+        ids = self.table.matching(matchers)
+        overlapping = list(self._overlapping(self._ticks(start - 1, end)))
+        found = self._stored_in(chunk for chunk, part in overlapping if part.stop - part.start == len(chunk.times))
+        for chunk, part in overlapping[:1] + overlapping[1:][-1:]:
+            undecided = ids[self._stored_in([chunk])[ids] & ~found[ids]]
+            for batch in np.array_split(undecided, len(undecided) // 4096 + 1):
+                shape = (len(batch), part.stop - part.start)
+                values, present = np.zeros(shape), np.zeros(shape, bool)
+                self._read_chunk(chunk, batch, part, values, present)
+                found[batch] = present.any(axis=1)
+        return ids[found[ids]]
+
+    def _ticks(self, after: int, until: int) -> slice:
+        begin = max(int(self._all_times.searchsorted(after, "right")), self._hidden)
+        return slice(begin, max(begin, int(self._all_times.searchsorted(until, "right"))))
+
+    def _overlapping(self, ticks: slice) -> Iterator[tuple[SealedChunk | OpenRows, slice]]:
+        """Yield the chunks that hold these ticks, each with its part of them."""
+        start, stop = ticks.start, ticks.stop
+        for chunk in self._chunks if start < stop else ():
+            size = len(chunk.times)
+            if start < size and stop > 0:
+                yield chunk, slice(start if start > 0 else 0, stop if stop < size else size)
+            start, stop = start - size, stop - size
+
+    def _stored_in(self, chunks: Iterable[SealedChunk | OpenRows]) -> Mask:
+        stored = np.zeros(self.table.capacity, bool)
+        for chunk in chunks:
+            stored[chunk.ids] = True
+        return stored
+
+    def _read_chunk(self, chunk: SealedChunk | OpenRows, ids: Ids, part: slice, values: Floats, present: Mask) -> None:
+        if isinstance(chunk, OpenRows):
+            chunk.read(ids, part, values, present)
+        else:
+            chunk.read(ids, part, values, present, self._cache.read)
 
     def read(self, ids: Ids, ticks: slice) -> Samples:
         """Samples of these (ascending) ids at ticks counted from the first of the first chunk."""
         shape = (len(ids), ticks.stop - ticks.start)
         values: Floats = np.zeros(shape)
         present: Mask = np.zeros(shape, bool)
-        start = 0
-        for chunk in self._chunks:
-            end = start + len(chunk.times)
-            first, last = max(ticks.start, start), min(ticks.stop, end)
-            if first < last:
-                into = slice(first - ticks.start, last - ticks.start)
-                inside = slice(first - start, last - start)
-                if isinstance(chunk, OpenRows):
-                    chunk.read(ids, inside, values[:, into], present[:, into])
-                else:
-                    chunk.read(ids, inside, values[:, into], present[:, into], self._cache.read)
+        start, few = 0, list(enumerate(ids.tolist())) if len(ids) <= READ_SINGLY_MAX else None
+        for chunk, part in self._overlapping(ticks):
+            end = start + part.stop - part.start
+            if few and isinstance(chunk, SealedChunk):
+                for row, series in few:
+                    values[row, start:end], there = chunk.read_one(series, part, self._cache.read)
+                    present[row, start:end] = True if there is None else there
+            else:
+                self._read_chunk(chunk, ids, part, values[:, start:end], present[:, start:end])
             start = end
         return Samples(self._all_times[ticks], values, None if present.all() else present)
 
@@ -243,4 +287,12 @@ class Selected:
         at_once = max(1, READ_BYTES_MAX // (9 * max(1, self.ticks.stop - self.ticks.start)))
         for first in range(0, len(self.ids), at_once):
             rows = slice(first, min(first + at_once, len(self.ids)))
-            yield rows, self.view.read(self.ids[rows], self.ticks)
+            yield rows, _without_empty_ticks(self.view.read(self.ids[rows], self.ticks))
+
+
+def _without_empty_ticks(samples: Samples) -> Samples:
+    """Drop the ticks that belong to other sources. What remains is usually dense, which evaluates faster."""
+    if samples.present is None or (used := samples.present.any(axis=0)).all():
+        return samples
+    present = samples.present.compress(used, axis=1)
+    return Samples(samples.times[used], samples.values.compress(used, axis=1), None if present.all() else present)
