@@ -19,6 +19,7 @@ BENCHMARKS = (
     "cantal_scan",
     "cantal_history",
     "cantal_queries",
+    "cantal_alerts",
     "gossip_agents",
     "gossip_simulated",
     "verwalter_failover",

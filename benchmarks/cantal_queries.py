@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks import children
+from benchmarks.cantal_scan import cpu_s
 from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
 from benchmarks.ports import free_ports
 from manor.cantal.store.directory import StorageDirectory
@@ -47,7 +48,7 @@ def run(size: Size) -> Iterable[Row]:
             children.ours("cantal-agent"), "--port", str(ports[0]), "--storage-dir", str(directory / "cantal"),
             "--config-dir", str(directory / "config"), "--interval", "60000",
         ]  # fmt: skip
-        with children.running(agent, log=directory / "agent.log"):
+        with children.running(agent, log=directory / "agent.log") as ours:
             children.wait_until(partial(has_all, ports[0], columns, end_ms), "the agent has its history")
             if prometheus is None or promtool is None:
                 for what, (query, step) in QUESTIONS.items():
@@ -59,13 +60,19 @@ def run(size: Size) -> Iterable[Row]:
                 f"--web.listen-address=127.0.0.1:{ports[1]}", "--storage.tsdb.retention.time=1y",
             ]  # fmt: skip
             (directory / "prometheus.yml").write_text("global: {}\n")
-            with children.running(peer, log=directory / "prometheus.log"):
+            with children.running(peer, log=directory / "prometheus.log") as theirs:
                 children.wait_until(partial(has_all, ports[1], columns, end_ms), "prometheus has its history")
                 for what, (query, step) in QUESTIONS.items():
+                    repeats = runs * (30 if what.startswith("one series") else 1)
+                    for port in ports:
+                        ask(port, query, times, step)  # warm both servers' caches
+                    before = {server.pid: cpu_s(server.pid) for server in (ours, theirs)}
                     ours_s, theirs_s = in_turn(
-                        runs, *(partial(seconds, partial(ask, port, query, times, step)) for port in ports)
+                        repeats, *(partial(seconds, partial(ask, port, query, times, step)) for port in ports)
                     )
                     yield Row(what, 1000 * ours_s, "ms", "prometheus", 1000 * theirs_s)
+                    ours_ms, theirs_ms = (1000 * (cpu_s(pid) - was) / (repeats + 1) for pid, was in before.items())
+                    yield Row("  the server's CPU time for it", ours_ms, "ms", "prometheus", theirs_ms)
 
 
 def store_history(directory: Path, values: np.ndarray[tuple[int, int], np.dtype[np.float64]], times: list[int]) -> None:

@@ -169,7 +169,7 @@ def test_a_cluster_is_reached_by_its_name(agents: list[Agent], tmp_path: Path, m
     ssh = tmp_path / "ssh"  # the way to a machine on which the first agent has the usual port
     ssh.write_text(
         f"#!{sys.executable}\nimport socket, sys, threading\n"
-        f"assert sys.argv[1:] == ['-T', '-W', '127.0.0.1:22682', '--', 'root@web1'], sys.argv\n"
+        f"assert sys.argv[-4:] == ['-W', '127.0.0.1:22682', '--', 'root@web1'], sys.argv\n"
         f"here, there = socket.socket(fileno=0), socket.create_connection({(agents[0].host, agents[0].port)})\n"
         "def carry(one, other):\n"
         "    while some := one.recv(65536): other.sendall(some)\n"

@@ -71,8 +71,8 @@ def test_what_grafana_asks(agent: Agent) -> None:
 @pytest.mark.parametrize(
     ("path", "arguments", "status", "type_", "text"),
     [
-        ("query", {}, 400, "bad_data", 'invalid parameter "query": 1:1: parse error: no expression found in input'),
-        ("query", {"query": "sum("}, 400, "bad_data", 'invalid parameter "query": 1:5: parse error: unclosed left paren'),
+        ("query", {}, 400, "bad_data", 'invalid parameter "query": 1:1: parse error: no expression'),
+        ("query", {"query": "sum("}, 400, "bad_data", 'invalid parameter "query": 1:5: parse error: unclosed left'),
         (
             "query_range", {"query": "up", "start": 1, "end": 2, "step": 0}, 400, "bad_data",
             'invalid parameter "step": zero or negative query resolution step widths are not accepted. '

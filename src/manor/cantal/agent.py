@@ -40,7 +40,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     from manor.cantal import agent_config  # deferred to keep --help fast
 
     if options.check_config:
-        problems = agent_config.read_directory(options.config_dir).problems
+        directory = agent_config.read_directory(options.config_dir, keep_history_ms=options.keep_history)
+        problems = directory.problems
+        for warning in directory.warnings:
+            print(warning, file=sys.stderr)
         print("\n".join(problems), end="\n" if problems else "")
         return 1 if problems else 0
     from manor.cantal.agent_process import AgentProcess

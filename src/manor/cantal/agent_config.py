@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -10,18 +11,21 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from manor.cantal.alerting.config import AlertsConfig
+from manor.cantal.alerting.rules import RuleFile, load_rules
 from manor.cantal.collector import ScanOptions
 from manor.cantal.gossip.settings import GossipSettings
 from manor.cantal.integrations.runner import KINDS
 from manor.cantal.promql.syntax import BadQuery, compile_regex
 from manor.cantal.store.store import SERIES_MAX
 from manor.config.dialect import CANTAL
-from manor.config.errors import ConfigError
+from manor.config.errors import ConfigError, visible
 from manor.config.loader import load_file
 from manor.config.units import Check, Duration, Length, Range
 
 log = logging.getLogger(__name__)
 
+RULE_SUFFIXES: Final = (".yaml", ".yml", ".rules")
 SILENT_SUFFIXES: Final = ("~", ".bak")
 
 
@@ -84,18 +88,26 @@ class ConfigDirectory(msgspec.Struct, frozen=True):
     exchange: dict[str, Any] = {}  # integration configs by file name
     problems: tuple[str, ...] = ()  # one line each, with file, line and column
     loaded_at: float = 0.0
+    alerts: AlertsConfig | None = None
+    rules: dict[str, RuleFile] = {}  # by path within the directory
+    warnings: tuple[str, ...] = ()
 
 
-def read_directory(path: Path, previous: ConfigDirectory | None = None) -> ConfigDirectory:
+def read_directory(
+    path: Path, previous: ConfigDirectory | None = None, keep_history_ms: int = 3_600_000
+) -> ConfigDirectory:
     """Load all files. An invalid file keeps its `previous` contents."""
     previous = previous or ConfigDirectory()
     agent, exchange = AgentConfig(), dict[str, Any]()
     problems: list[str] = []
+    alerts, rules, warnings = None, dict[str, RuleFile](), list[str]()
     for file in _files(path):
         kind = next((type_ for ending, type_ in KINDS.items() if file.name.endswith(ending)), None)
         try:
             if file.name == "agent.yaml":
                 agent = load_file(file, AgentConfig, CANTAL).value
+            elif file.name == "alerts.yaml":
+                alerts = load_file(file, AlertsConfig, CANTAL).value
             elif kind is not None:
                 exchange[file.name] = load_file(file, kind, CANTAL).value
             else:
@@ -104,9 +116,23 @@ def read_directory(path: Path, previous: ConfigDirectory | None = None) -> Confi
             problems += str(error).splitlines()
             if file.name == "agent.yaml":
                 agent = previous.agent
+            elif file.name == "alerts.yaml":
+                alerts = previous.alerts
             elif file.name in previous.exchange:
                 exchange[file.name] = previous.exchange[file.name]
-    return ConfigDirectory(agent, exchange, tuple(problems), time.time())
+    for file in _files(path / "rules") if os.path.isdir(path / "rules") else ():
+        name = f"rules/{visible(file.name)}"
+        if file.suffix not in RULE_SUFFIXES:
+            warnings.append(f"{path / name}: warning: ignored; rule files end in {', '.join(RULE_SUFFIXES)}")
+            continue
+        try:
+            rules[name], found = load_rules(file, keep_history_ms)
+            warnings += found
+        except ConfigError as error:
+            problems += str(error).splitlines()
+            if name in previous.rules:
+                rules[name] = previous.rules[name]
+    return ConfigDirectory(agent, exchange, tuple(problems), time.time(), alerts, rules, tuple(warnings))
 
 
 def _files(path: Path) -> Iterable[Path]:

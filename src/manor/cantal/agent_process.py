@@ -11,15 +11,17 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from manor import VERSION
 from manor.cantal import addresses, agent_config
+from manor.cantal.alerting.config import AlertsConfig
+from manor.cantal.alerts_api import AlertsApi
 from manor.cantal.api import AgentApi
 from manor.cantal.collector import Collector, CollectorOptions, Sample
-from manor.cantal.fanout.cluster import Cluster, Identity
+from manor.cantal.fanout.cluster import Cluster, Identity, Member
 from manor.cantal.fanout.messages import TargetStatus
 from manor.cantal.fanout.node import Worker, metadata
 from manor.cantal.gossip.transport import open_socket
@@ -38,6 +40,9 @@ from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import TOKENS_FILE, Tokens
+
+if TYPE_CHECKING:
+    from manor.cantal.alerting.service import Alerting
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +72,7 @@ class AgentProcess:
         self._host_name = host_name
         self._name = options.node_name or host_name
         self._started = int(time.time() * 1000)
-        self._directory = agent_config.read_directory(options.config_dir)
+        self._directory = agent_config.read_directory(options.config_dir, keep_history_ms=options.keep_history)
         self._begun_with = self._directory.agent
         self._tell_problems()
         self._keys = ClusterKeys.read(options.cluster_key_file) if options.cluster_key_file is not None else None
@@ -88,6 +93,8 @@ class AgentProcess:
         )
         self._machine_id = options.override_machine_id or read_machine_id(options.storage_dir)
         self._membership: Membership | None = None
+        self._alerting: Alerting | None = None
+        self._down: list[str] = []  # peers; a copy that the scan thread can read
         self._running: list[Running] = []
         self._tasks: list[asyncio.Task[Any]] = []
         self._end: asyncio.Future[int]
@@ -107,12 +114,13 @@ class AgentProcess:
             identity,
             self._collector.store,
             self._worker,
-            members=lambda: self._membership.members() if self._membership is not None else [],
+            members=self._members,
             keys=self._peer_keys,
             processes=self._processes,
         )
         self._exchange = Integrations(self._collector.store, self._options.interval)
         self._cluster.handlers["targets"] = lambda _: self._targets()
+        self._cluster.handlers["alerts"] = lambda _: b""  # until alerting starts
         self._service = self._make_service()
         try:
             await self._bind()
@@ -125,6 +133,7 @@ class AgentProcess:
             elif self._options.join:
                 log.warning("gossip.off: `--join` does nothing without `--cluster-name`")
             self._spawn(self._watch())
+            self._configure_alerting()
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(number, self._stop)
             loop.add_signal_handler(signal.SIGHUP, self._reload)
@@ -175,6 +184,7 @@ class AgentProcess:
         """Ready after the first tick; the watchdog is fed only while ticks complete."""
         last = 0
         while True:
+            self._down = self._membership.down() if self._membership is not None else []
             tick = self._collector.last_tick
             if tick is not None and tick.number != last:
                 if not last:
@@ -191,6 +201,28 @@ class AgentProcess:
             log.warning("agent.open host=%s: the API is exposed without authentication", self._options.host)
         elif self._options.cluster_name is not None:
             log.warning("agent.no_key: with tokens but without a cluster key nodes cannot query each other")
+
+    def _members(self) -> list[Member]:
+        return self._membership.members() if self._membership is not None else []
+
+    # -- alerting ------------------------------------------------------------------------------------------------------
+
+    def _configure_alerting(self) -> None:
+        directory = self._directory
+        if directory.alerts is not None or directory.rules or self._alerting is not None:
+            self._start_alerting().configure(directory.alerts or AlertsConfig(), directory.rules)
+
+    def _start_alerting(self) -> Alerting:
+        """Start on first use, so that an agent without rules, receivers or readers spends nothing on alerting."""
+        if self._alerting is None:
+            from manor.cantal.alerting.service import Alerting
+
+            address = next(iter(self._own_addresses()), f"{self._host_name}:{self._options.port}")
+            self._alerting = Alerting(self._cluster, self._members, f"http://{address}", self._options.cluster_name)
+            self._collector.scanner.own.append(self._alerting.samples)
+            self._collector.scanner.others.append(self._alerting.scan)
+            self._spawn(self._alerting.run())
+        return self._alerting
 
     # -- HTTP ----------------------------------------------------------------------------------------------------------
 
@@ -219,6 +251,7 @@ class AgentProcess:
             now_ms=lambda: int(time.time() * 1000),
         ).mount(service)
         StatusApi(self._collector.store, vars(self._options), lambda: self._directory).mount(service)
+        AlertsApi(self._start_alerting).mount(service)
         service.pages(single_page_application(APPLICATION))
         return service
 
@@ -300,9 +333,12 @@ class AgentProcess:
 
     def _reload(self) -> None:
         """Reload configuration, keys and tokens independently. An invalid file keeps its previous settings."""
-        self._directory = agent_config.read_directory(self._options.config_dir, self._directory)
+        self._directory = agent_config.read_directory(
+            self._options.config_dir, self._directory, self._options.keep_history
+        )
         self._tell_problems()
         self._exchange.use(self._directory.exchange)
+        self._configure_alerting()
         agent = self._directory.agent
         if later := [name for name in AT_START if getattr(agent, name) != getattr(self._begun_with, name)]:
             log.warning("agent.restart_needed for=%s: these settings apply after a restart", ",".join(later))
@@ -331,7 +367,7 @@ class AgentProcess:
             self._service.tokens = Tokens.read(self._options.api_token_file)
 
     def _tell_problems(self) -> None:
-        for problem in self._directory.problems:
+        for problem in (*self._directory.problems, *self._directory.warnings):
             log.warning("config.problem %s", problem)
 
     # -- status and self-monitoring ------------------------------------------------------------------------------------
@@ -384,6 +420,7 @@ class AgentProcess:
             "sealed": membership is not None and self._keys is not None,
             "duplicate_machine_id": membership.core.duplicate_address if membership is not None else None,
             "config_errors": list(self._directory.problems),
+            "config_warnings": list(self._directory.warnings),
             "defects": [
                 {"pid": one.pid, "path": one.path, "reason": one.reason, "since": one.since}
                 for one in list(scanner.programs.defects.values())
@@ -410,6 +447,8 @@ class AgentProcess:
             return
         for state, count in self._membership.states().items():
             yield labels_of("cantal_peers", job, state=state), float(count)
+        for peer in self._down:
+            yield labels_of("cantal_peer_down", job, peer=peer), 1.0
         shell = self._membership.shell.counts
         for direction, packets, size in (
             ("sent", shell.sent, shell.sent_bytes),

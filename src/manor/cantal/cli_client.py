@@ -41,6 +41,9 @@ class Agent:
         self._client = client
         self._as_json: bool = options.json
 
+    def set_timeout(self, seconds: float) -> None:
+        self._client = replace(self._client, answer_within_s=seconds)
+
     def get(self, path: str) -> Any:
         return self._client.get(path)
 

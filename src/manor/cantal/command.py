@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection
 from manor.ports import CANTAL_PORT
 
+TEST_ALERT_WITHIN_S: Final = 70.0  # longer than the agent waits for a receiver
 POINTS: Final = 60  # per sparkline
 
 
@@ -80,6 +82,8 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
     ask.add_argument("--step", type=parse_duration, metavar="DURATION", help=f"resolution (default: range/{POINTS})")
     listed = command("series", series, "list metrics, or the series that match selectors")
     listed.add_argument("selectors", nargs="*", metavar="SELECTOR", help='series selector, like `{job="node"}`')
+    active = command("alerts", alerts, "list pending and firing alerts, or send a test notification")
+    active.add_argument("action", nargs="?", choices=["test"], help="send a test alert to every receiver")
     known = command("peers", peers, "list the cluster's members")
     known.add_argument("--forget", metavar="NAME", help="remove a dead or left node from the cluster")
     known.add_argument("--leave", action="store_true", help="make the queried node leave the cluster")
@@ -160,6 +164,32 @@ def series(options: argparse.Namespace, agent: Agent) -> int:
     }
     rows = [[name, type_, counts.get(name, ""), text] for name, (type_, text) in sorted(families.items())]
     print(table(["METRIC", "TYPE", "SERIES", "HELP"], rows))
+    return 0
+
+
+def alerts(options: argparse.Namespace, agent: Agent) -> int:
+    if options.action == "test":
+        agent.set_timeout(TEST_ALERT_WITHIN_S)
+        outcome = agent.send("POST", "/v1/alerts/test", {})
+        if not agent.has_shown(outcome):
+            print(
+                table(
+                    ["RECEIVER", "RESULT"], [[one["receiver"], one["error"] or "sent"] for one in outcome["receivers"]]
+                )
+            )
+        return 0 if outcome["ok"] else 1
+    data = agent.prometheus("alerts", [])
+    if data is None:
+        return 0
+    rows = []
+    for alert in data["alerts"]:
+        labels, age = (
+            alert["labels"],
+            _span(1000 * (time.time() - datetime.fromisoformat(alert["activeAt"]).timestamp())),
+        )
+        known = [labels.pop(name, "-") for name in ("alertname", "severity", "instance")]
+        rows.append([alert["state"], *known, age, alert["annotations"].get("summary") or format_series(labels)])
+    print(table(["STATE", "ALERT", "SEVERITY", "NODE", "AGE", "SUMMARY"], sorted(rows)) if rows else "no alerts")
     return 0
 
 

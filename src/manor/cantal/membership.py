@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 
 ADDRESSES_EVERY_S: Final = 60.0
 SAVE_EVERY_S: Final = 60.0
+UNCONFIRMED_IS_DOWN_S: Final = 120.0
 JOIN_TRIES: Final = 10
 JOIN_AGAIN_S: Final = 3.0
 RESOLVE_WITHIN_S: Final = 5.0
@@ -217,6 +218,19 @@ class Membership:
             name = record.node_name or record.host_name
             found.append(Member(record.id.hex(), name, address, state.name.lower(), now - table.since[slot]))
         return found
+
+    def down(self) -> list[str]:
+        """Name the dead peers, and the saved ones that have not been heard from since this agent started."""
+        table, now = self.core.members, asyncio.get_running_loop().time()
+        names = {
+            self._name(table.directory.ids[slot])
+            for slot in table.gone
+            if (state := table.ranks[slot] & STATE_MASK) == State.DEAD
+            or (state == State.UNCONFIRMED and now - table.since[slot] > UNCONFIRMED_IS_DOWN_S)
+        }
+        if names:  # a reinstalled machine has its old name and a new id
+            names -= {self.core.record.node_name, *(one.name for one in self.members() if one.available)}
+        return sorted(names)
 
     def document(self) -> tuple[bytes, str]:
         """Return `/v1/peers` and its ETag, which ignores constantly changing fields."""

@@ -107,7 +107,8 @@ class Cluster:
     ) -> None:
         self.counts: Counter[str] = Counter()  # node requests by result
         self.handlers: dict[str, Callable[[NodeRequest], Any]] = {}  # request kinds that are served on the event loop
-        self._identity = identity
+        self.rewrite: Callable[[Expression], Expression] = lambda expression: expression  # for recording rules
+        self.identity = identity
         self._store = store
         self._worker = worker
         self._members = members
@@ -133,23 +134,24 @@ class Cluster:
         """Evaluate PromQL across the cluster. Raises QueryFailed, QueryTimeout or BadQuery."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
+        expression = self.rewrite(expression)
         members, notes = self._asked(lambda name: may_match(expression, name))
         expression = resolve_at_modifiers(expression, steps.start, steps.end)
         if not members:
             answer = await self._worker.run(
                 lambda check: node.evaluate(
                     self._store, expression, steps,
-                    lookback=lookback, subquery_step=self._identity.interval_ms, check=check,
+                    lookback=lookback, subquery_step=self.identity.interval_ms, check=check,
                 ),
                 deadline,
                 inline=node.is_cheap(self._store, expression, steps, lookback),
             )  # fmt: skip
             return ClusterResult(answer)
-        question = NodeRequest(kind="steps", lookback=lookback, subquery_step=self._identity.interval_ms)
+        question = NodeRequest(kind="steps", lookback=lookback, subquery_step=self.identity.interval_ms)
         if isinstance(expression, Selector) and expression.range_ms is not None:
             return await self._raw(expression, steps, question, members, notes, deadline)
         plan = Plan()
-        Evaluation(NoLocalData(), steps, subquery_step_ms=self._identity.interval_ms, known=plan.known).answer(
+        Evaluation(NoLocalData(), steps, subquery_step_ms=self.identity.interval_ms, known=plan.known).answer(
             expression
         )
         parts = list(plan.parts)
@@ -162,7 +164,7 @@ class Cluster:
             }
             evaluation = Evaluation(
                 NoLocalData(), steps,
-                subquery_step_ms=self._identity.interval_ms, known=MergedResults(merged).known, check=check,
+                subquery_step_ms=self.identity.interval_ms, known=MergedResults(merged).known, check=check,
             )  # fmt: skip
             return evaluation.answer(expression)
 
@@ -198,10 +200,15 @@ class Cluster:
         answers, missing = await self._gather(question, members, asyncio.get_running_loop().time() + timeout_s)
         return [one.answer.data for one in answers], missing
 
+    async def request(self, member: Member, request: NodeRequest) -> Any:
+        """Return one member's `data` for a non-PromQL request, or None if it fails."""
+        response = await self._ask(request, member, math.inf)
+        return response.answer.data if isinstance(response, DecodedResponse) else None
+
     def _asked(self, allowed: Callable[[str], bool]) -> tuple[list[Member], Annotations]:
         """Select the members to contact. Of two with the same name, the lower id wins."""
         notes = Annotations()
-        names = {self._identity.name: self._identity.id}
+        names = {self.identity.name: self.identity.id}
         found = []
         for member in sorted(self._members(), key=lambda one: one.id):
             if not allowed(member.name):
@@ -222,7 +229,7 @@ class Cluster:
         missing = [
             Missing(one.id, one.name, one.state, f"{one.state} for {one.state_age_s:.0f} s")
             for one in members
-            if not one.available and one.state_age_s < self._identity.keep_history_s
+            if not one.available and one.state_age_s < self.identity.keep_history_s
         ]
         silent = [one for one in members if one.available and self._silent_until.get(one.id, 0) > now]
         missing += [Missing(one.id, one.name, one.state, "did not answer a moment ago") for one in silent]
@@ -284,7 +291,7 @@ class Cluster:
         headers, nonce, keys = {"Content-Type": CONTENT_TYPE}, b"", self._keys()
         if keys is not None:
             headers["Authorization"] = sign(
-                keys, method="POST", path=PATH, body=body, node_id=self._identity.id, to=member.id, now=time.time()
+                keys, method="POST", path=PATH, body=body, node_id=self.identity.id, to=member.id, now=time.time()
             )
             nonce = bytes.fromhex(headers["Authorization"].split(":")[1])
         reason, result = "", "failed"
@@ -332,7 +339,7 @@ class Cluster:
         question, skew = self._by_own_clock(question)
         own = await self._own_answer(msgspec.structs.replace(question, relay=()), deadline)
         if skew:
-            text = f"the clock of {self._identity.name} differs by {skew / 1000:.1f} s"
+            text = f"the clock of {self.identity.name} differs by {skew / 1000:.1f} s"
             own = msgspec.structs.replace(own, warnings=(*own.warnings, text))
         known = {one.id: one for one in self._members()}
         behind = [known[one] for one in question.relay if one in known]
@@ -347,7 +354,7 @@ class Cluster:
     def _by_own_clock(self, question: NodeRequest) -> tuple[NodeRequest, int]:
         """Shift the requested times by the clock skew between the requester and this node."""
         skew = int(time.time() * 1000) - question.now
-        if abs(skew) <= self._identity.interval_ms or question.kind not in ("steps", "samples"):
+        if abs(skew) <= self.identity.interval_ms or question.kind not in ("steps", "samples"):
             return question, 0
         parts = tuple(
             msgspec.structs.replace(part, start=part.start + skew, end=part.end + skew) for part in question.parts

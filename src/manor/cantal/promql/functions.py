@@ -80,7 +80,7 @@ def label_replace(vector: Vector, to: str, template: str, source: str, pattern: 
 
     def changed(labels: Labels) -> str | None:
         found = matching.fullmatch(dict(labels).get(source, ""))
-        return None if found is None else _expanded(template, found)
+        return None if found is None else expand_groups(template, found)
 
     return _relabelled(vector, to, changed)
 
@@ -111,7 +111,7 @@ def _relabelled(vector: Vector, to: str, text: Callable[[Labels], str | None]) -
 _REFERENCE = re.compile(r"\$(?:\$|\{(\w+)\}|(\w+))")
 
 
-def _expanded(template: str, found: Any) -> str:
+def expand_groups(template: str, found: Any) -> str:
     """`$1`, `${1}`, `${name}`; the longest name counts, an unknown one is empty."""
 
     def text(reference: re.Match[str]) -> str:

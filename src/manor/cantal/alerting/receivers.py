@@ -1,0 +1,136 @@
+"""Format and send notifications: to Alertmanager's API v2, to webhooks in its format (version 4), and by Apprise."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+
+from manor import VERSION
+from manor.cantal.alerting.alerts import Alert
+from manor.cantal.alerting.config import Receiver
+from manor.cantal.alerting.template_functions import explore_link
+from manor.cantal.integrations.integration import post
+from manor.cantal.prometheus_json import rfc3339
+from manor.cantal.promql.operators import format_labels
+
+HTTP_TIMEOUT_S: Final = 10.0
+APPRISE_TIMEOUT_S: Final = 60.0
+ALERTMANAGER_RESEND_S: Final = 60.0
+LISTED_MAX: Final = 50  # alerts in a text message
+
+
+class DeliveryFailed(Exception):
+    """A receiver did not accept a notification. The message has no secrets."""
+
+
+@dataclass(frozen=True)
+class Notification:
+    """One message. The alerts' times are Unix times."""
+
+    alerts: Sequence[Alert]
+    external_url: str
+    external_labels: Mapping[str, str]
+    sender: str
+
+    def for_alertmanager(self) -> list[dict[str, Any]]:
+        """A firing alert expires unless it is sent again, so it cannot outlive the cluster."""
+        return [self._encode(alert, time.time() + 4 * ALERTMANAGER_RESEND_S) for alert in self.alerts]
+
+    def for_webhook(self) -> dict[str, Any]:
+        alerts = [
+            self._encode(alert, None)
+            | {"status": alert.state, "fingerprint": hashlib.sha256(repr(alert.labels).encode()).hexdigest()[:16]}
+            for alert in self.alerts
+        ]
+
+        def common(field: str) -> dict[str, str]:
+            return dict(sorted(set.intersection(*(set(alert[field].items()) for alert in alerts))))
+
+        return {
+            "version": "4",
+            "receiver": "cantal",
+            "status": "firing" if any(alert.state == "firing" for alert in self.alerts) else "resolved",
+            "groupKey": "{}:" + format_labels(tuple(sorted(self.external_labels.items()))),
+            "groupLabels": self.external_labels,
+            "commonLabels": common("labels"),
+            "commonAnnotations": common("annotations"),
+            "externalURL": self.external_url,
+            "truncatedAlerts": 0,
+            "alerts": alerts,
+        }
+
+    def as_text(self) -> tuple[str, str]:
+        """Return a title and a body. The link comes first, because chat services truncate long messages."""
+        alerts = sorted(self.alerts, key=lambda alert: alert.state)
+        counts = ", ".join(f"{state.upper()}:{n}" for state, n in Counter(alert.state for alert in alerts).items())
+        names = ", ".join(dict.fromkeys(dict(alert.labels)["alertname"] for alert in alerts))
+        where = f" ({', '.join(self.external_labels.values())})" if self.external_labels else ""
+        lines = [f"{self.external_url}/ (reported by {self.sender})", ""]
+        for alert in alerts[:LISTED_MAX]:
+            labels, notes = dict(alert.labels), dict(alert.annotations)
+            name, summary = labels.pop("alertname"), notes.pop("summary", "")
+            lines.append(f"{alert.state.upper()} {name}: {summary} {format_labels(tuple(labels.items()))}")
+            lines += [f"  {name}: {text}" for name, text in notes.items()]
+        if len(alerts) > LISTED_MAX:
+            lines.append(f"... and {len(alerts) - LISTED_MAX} more; `cantal alerts` lists them")
+        return " ".join(f"[{counts}] {names[:120]}{where}".split()), "\n".join(lines)
+
+    def _encode(self, alert: Alert, expires_at: float | None) -> dict[str, Any]:
+        return {
+            "labels": {**self.external_labels, **dict(alert.labels)},
+            "annotations": alert.annotations,
+            "startsAt": rfc3339(alert.fired_at),
+            "endsAt": rfc3339(alert.resolved_at or expires_at),
+            "generatorURL": self.external_url + explore_link(alert.expr),
+        }
+
+
+async def send(receiver: Receiver, notification: Notification) -> None:
+    """Deliver one notification. Raises DeliveryFailed."""
+    timeout_s = APPRISE_TIMEOUT_S if receiver.apprise else HTTP_TIMEOUT_S
+    try:
+        async with asyncio.timeout(timeout_s):
+            await (_send_by_apprise if receiver.apprise else _post_json)(receiver, notification)
+    except TimeoutError:
+        raise DeliveryFailed(f"no response within {timeout_s:g} s") from None
+    except (aiohttp.ClientError, OSError, ValueError) as error:  # many of their messages quote the URL
+        is_safe = isinstance(error, aiohttp.ClientConnectorError | FileNotFoundError | PermissionError)
+        raise DeliveryFailed(str(error) if is_safe else type(error).__name__) from None
+
+
+async def _post_json(receiver: Receiver, notification: Notification) -> None:
+    body = msgspec.json.encode(notification.for_webhook() if receiver.webhook else notification.for_alertmanager())
+    headers = {"Content-Type": "application/json", "User-Agent": f"cantal/{VERSION}"}
+    async with (
+        aiohttp.ClientSession() as session,
+        await post(session, receiver.url, body, headers, receiver) as response,
+    ):
+        if response.status >= 300:
+            raise DeliveryFailed(f"status {response.status} {response.reason}")
+
+
+async def _send_by_apprise(receiver: Receiver, notification: Notification) -> None:
+    """Use a child process: the library's memory is returned afterwards, and a hung send can be killed."""
+    title, body = notification.as_text()
+    is_firing = any(alert.state == "firing" for alert in notification.alerts)
+    pipe = asyncio.subprocess.PIPE
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-m", f"{__package__}.apprise_sender", stdin=pipe, stderr=pipe
+    )
+    try:
+        _, errors = await child.communicate(msgspec.json.encode([receiver.url, title, body, is_firing]))
+    finally:
+        if child.returncode is None:
+            child.kill()
+            await child.wait()
+    if child.returncode:
+        raise DeliveryFailed(errors.decode(errors="replace").strip().rpartition("\n")[2][:300] or "Apprise failed")
