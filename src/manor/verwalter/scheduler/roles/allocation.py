@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from manor.verwalter.scheduler.roles import pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
@@ -28,6 +28,7 @@ class Allocator:
     budget: Budget
     ports: PortBook
     majority: bool
+    _with_rules: list[str] = field(default_factory=list, init=False)  # the roles that use `not-with`
 
     def count(self, this: RoleRound) -> None:
         """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
@@ -40,6 +41,9 @@ class Allocator:
         state, daemons = this.state, this.role.daemons
         state.place = {key: slots for key, slots in state.place.items() if key in daemons}
         state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
+        self._with_rules[:] = (
+            name for name, one in self.rounds.items() if any(d.placement.not_with for d in one.role.daemons.values())
+        )
         return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
 
     def _settle_count(self, this: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
@@ -172,7 +176,8 @@ class Allocator:
         found: dict[str, str] = {}
         mine = {role, f"{role}/{key}"}
         rules = self.rounds[role].role.daemons[key].placement.not_with
-        for other, this in self.rounds.items():
+        for other in self.rounds if rules else self._with_rules:
+            this = self.rounds[other]
             for name, slots in this.state.place.items():
                 if (other, name) == (role, key) or name not in this.role.daemons:
                     continue
