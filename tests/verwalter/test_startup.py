@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import json
 import re
 import signal
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 
 from manor.verwalter import metadata
 from manor.verwalter.config_check import find_problems
-from tests.verwalter.cluster import ALONE, running_cluster, until
+from tests.verwalter.cluster import ALONE, Cluster, running_cluster, until, with_sandbox
 
 
 def test_invalid_promql_is_reported_with_its_position(tmp_path):
@@ -62,3 +63,22 @@ def test_sighup_during_startup_and_an_impure_scheduler_after_it(tmp_path):
         cluster.write("a", "scheduler/v1/main.py", "import os\ndef scheduler(_): return {'pid': os.getpid()}\n")
         until(lambda: "scheduler_impure" in cluster.status("a")["errors"], "the purity check")
         assert cluster.status("a")["scheduler"]["rounds"] < 100
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_a_dead_lithos_and_a_pending_sandbox_change_are_reported(tmp_path):
+    cluster = Cluster(tmp_path, ["a"], ALONE)
+    with_sandbox(cluster)
+    instance = {"name": "site/web-a.0", "image": "", "config": "", "state": "ready", "since": 0, "pending": "changed"}
+    no_such_pid = 2**22 + 1
+    (tmp_path / "a/run").mkdir()
+    (tmp_path / "a/run/status.json").write_text(
+        json.dumps({"written": 0, "boot_id": "", "master": no_such_pid, "instances": [instance]})
+    )
+    try:
+        cluster.start()
+        until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
+        assert cluster.ask("a", "nodes")[1]["a"]["report"]["instances"]["site/web-a.0"]["error"] == "changed"
+    finally:
+        cluster.close()

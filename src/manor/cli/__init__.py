@@ -20,6 +20,7 @@ SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, su
     "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
     "demo": ("manor.demo.main:main", "run a demo cluster on this machine"),
     "package": ("manor.cli.build_package:main", "build the Debian package for nodes"),
+    "encrypt": ("manor.cli.encrypt:main", "encrypt a secret for a role in the default sandbox"),
 }
 
 

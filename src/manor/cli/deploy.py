@@ -1,63 +1,45 @@
-"""`manor deploy`: bring a change to all machines. Start reading here.
+"""`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
-build what changed -> deliver what is missing -> write the release -> start the update -> follow it to its end
+build -> assemble the release (`release.py`) -> deliver images -> start the update -> follow it to its end
 """
 
 from __future__ import annotations
 
 import argparse
+import graphlib
 import itertools
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.clusters import Cluster, act
 from manor.cli.logs import NODES_AT_ONCE, read_output
-from manor.cli.project import FILE, NoProject, ProjectRole, choose_cluster, find_project, wanted_roles
+from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.push import way_into
+from manor.cli.release import DeployFailed, Release, declare_role, release_of
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display, open_display
-from manor.delivery.push import Options, push, read_release
-from manor.delivery.source import find_source
+from manor.delivery.push import Options, encode_release, push
+from manor.delivery.retry import retrying
 from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
-from manor.lithos.process_config import read_container
 from manor.verwalter.api.output_page import OutputLine
+from manor.verwalter.health.client import fetch_problems
 
 POLL_S: Final = 0.5
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 SEEN_POLL_S: Final = 0.1
 FIRST_RELEASE_WITHIN_S: Final = 180.0
+ROLLBACK_WITHIN_S: Final = 180.0
 LAST_LINES: Final = 10
 INTERRUPTED: Final = 130
 BUILD_TIMEOUT_S: Final = 3600.0
-
-
-class Failed(ManorError):
-    """site: v20261217.2 did not become healthy and was turned back: ..."""
-
-
-@dataclass(slots=True)
-class Release:
-    """One role on its way."""
-
-    name: str
-    role: ProjectRole
-    image: Path
-    image_name: str
-    metadata: dict[str, Any]
-    version: str = ""
-    begun: float = field(default_factory=time.monotonic)
-
-    @property
-    def sandbox(self) -> str:
-        return self.role.sandbox or self.name
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -69,7 +51,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"manor deploy: {error}", file=sys.stderr)
         return error.exit_status
     except KeyboardInterrupt:
-        print("manor deploy: the update goes on; the same command follows it again", file=sys.stderr)
+        print("manor deploy: interrupted; the update continues, run the same command to follow it", file=sys.stderr)
         return INTERRUPTED
     finally:
         display.close()
@@ -80,20 +62,20 @@ def _parser() -> argparse.ArgumentParser:
         prog="manor deploy", description="Build, deliver and roll out what changed, and follow it."
     )
     add = parser.add_argument
-    add("roles", metavar="ROLE", nargs="*", help=f"(default: all roles of {FILE})")
-    add("--version", metavar="V", help="(default: vDATE.N)")
-    add("--no-build", action="store_true", help="use the images that are there")
-    add("--no-follow", action="store_true", help="return when the updates have begun")
-    add("--rollback", action="store_true", help="return to the version before, without building")
-    add("--cluster", metavar="NAME", help=f"(default: that of {FILE})")
-    add("--json", action="store_true", help="one JSON object a line")
+    add("roles", metavar="ROLE", nargs="*", help=f"roles to deploy (default: all roles of {FILE})")
+    add("--version", metavar="V", help="name of the new release, such as v1.4.0 (default: vYYYYMMDD.N)")
+    add("--no-build", action="store_true", help="deploy the images as last built")
+    add("--no-follow", action="store_true", help="exit once the updates have started")
+    add("--rollback", action="store_true", help="roll back to the version that served before, or undo a running update")
+    add("--cluster", metavar="NAME", help=f"a stored cluster or USER@HOST (default: from {FILE})")
+    add("--json", action="store_true", help="print progress as JSON, one object per line")
     return parser
 
 
 def deploy(options: argparse.Namespace, display: Display) -> int:
     found = find_project(Path.cwd())
     if found is None:
-        raise NoProject(f"no {FILE} is here or above; copy the one of an example")
+        raise NoProject(f"{FILE} not found in this directory or its parents")
     directory, project = found
     cluster = choose_cluster(options.cluster or project.cluster)
     roles = wanted_roles(project, options.roles)
@@ -102,12 +84,18 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
         present = agent.get("/v1/roles")
         targets = {name: previous_version(name, present.get(name) or {}) for name in roles}
         for name, version in targets.items():
-            roll_back(agent, name, version, (present.get(name) or {}).get("update"), display)
+            if "rollback_to" in present[name]:
+                _act(agent, name, action="rollback", version=version)
+                display.node(name, f"rolling back to {version}")
+            else:
+                roll_back(agent, name, version, present[name].get("update"), display)
         return follow_all(cluster, agent, targets, display, follow=not options.no_follow)
     if not options.no_build:
-        build(directory, [role.image for role in roles.values()], display)
+        build(directory, [image for role in roles.values() for image in (role.image, *role.images.values())], display)
     releases = [release_of(directory, name, role) for name, role in roles.items()]
     present = agent.get("/v1/roles")
+    for one in releases:
+        declare_role(agent, one, present.get(one.name) or {}, display)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
     if not changed:
         running = {name: target for name in roles if (target := update_target(present.get(name) or {})) is not None}
@@ -118,7 +106,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
         one.version = version
-        deliver(cluster, one, display)
+    deliver_all(cluster, agent, changed, present, display)
     for one in changed:
         begin(agent, one, display)
     return follow_all(cluster, agent, {one.name: one.version for one in changed}, display, follow=not options.no_follow)
@@ -128,7 +116,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
 
 
 def build(directory: Path, images: Sequence[str], display: Display) -> None:
-    """By vagga, which does nothing for an image that is up to date."""
+    """Build the images with vagga, which skips those that are up to date."""
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
         return
@@ -149,45 +137,20 @@ def build(directory: Path, images: Sequence[str], display: Display) -> None:
                     display.node("build", last[:100])
         status = running.wait(BUILD_TIMEOUT_S)
     if status:
-        raise Failed(f"the build has failed (`vagga _build {' '.join(containers)}` shows it): {last}")
+        raise DeployFailed(f"the build has failed (`vagga _build {' '.join(containers)}` shows it): {last}")
     display.node("build", "ready")
 
 
-def release_of(directory: Path, name: str, role: ProjectRole) -> Release:
-    image = directory / role.image if "/" in role.image else directory / ".vagga" / role.image
-    if not image.exists():
-        raise Failed(f"{name}: there is no image {image}; leave out --no-build, or name another in {FILE}")
-    source = find_source(image)
-    image_name = source.name or image.name
-    if role.release is not None:
-        metadata = read_release(directory / role.release, image_name)
-    else:
-        metadata = all_processes(source.root, image_name)
-    return Release(name, role, image, image_name, metadata)
-
-
-def all_processes(root: Path, image_name: str) -> dict[str, Any]:
-    """The release of an image that has no other: each file in its /config is a daemon or command of that name."""
-    found: dict[str, Any] = {}
-    for path in sorted((root / "config").glob("*.yaml")):
-        config = f"/config/{path.name}"
-        kind = "commands" if read_container(root, config).value.kind == "Command" else "daemons"
-        found.setdefault(kind, {})[path.stem] = {"config": config, "image": image_name}
-    if not found:
-        raise Failed(f"{image_name}: there is no /config/*.yaml in the image, which says how to run it")
-    return found
-
-
 def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
-    """Is it another than what runs, or what is just being rolled out?
+    """Whether the release differs from the one that is running or being rolled out.
 
-    A node compares for us: what it has already under a version it accepts once more, anything else is a conflict.
+    The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
     """
     current = update_target(present) or present.get("version")
     if not current:
         return True
     try:
-        agent.send("PUT", f"/v1/delivery/runtime/{release.name}/{current}", release.metadata)
+        agent.send("PUT", f"/v1/delivery/runtime/{release.name}/{current}", encode_release(release.metadata))
     except Refused as error:
         if error.status == 409:
             return True
@@ -196,39 +159,75 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
 
 
 def next_version(present: Mapping[str, Any], now: datetime) -> str:
-    """vDATE.N, the next one for all roles."""
+    """The next `vDATE.N` that no role has used."""
     prefix = f"v{now:%Y%m%d}."
-    known = [v for role in present.values() for v in [*(role.get("versions") or []), role.get("version") or ""]]
+    known = [role.get("version") or "" for role in present.values()]
+    for key in ("versions", "failed_versions", "bad_versions"):
+        known += [version for role in present.values() for version in role.get(key) or ()]
     numbers = [int(v.removeprefix(prefix)) for v in known if v.startswith(prefix) and v[len(prefix) :].isdecimal()]
     return f"{prefix}{max(numbers, default=0) + 1}"
 
 
-def deliver(cluster: Cluster, release: Release, display: Display) -> None:
-    """Images first, the release last: no scheduler sees a version before its images are there."""
+def deliver_all(
+    cluster: Cluster, agent: Client, releases: Sequence[Release], present: Mapping[str, Any], display: Display
+) -> None:
+    """Releases of roles linked by `with` arrive in quick succession, the one with the migrations first."""
+    graph = {one.name: (present.get(one.name) or {}).get("with") or () for one in releases}
+    if not any(graph.values()):
+        for one in releases:
+            deliver(cluster, one, display)
+        return
+    order = list(graphlib.TopologicalSorter(graph).static_order())
+    for one in releases:
+        deliver(cluster, one, display, publish=False)
+    for one in sorted(releases, key=lambda one: order.index(one.name)):
+        deliver(cluster, one, display)
+    for one in releases:
+        seen_release(agent, one)
+
+
+def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
+    """Send the images, then the release: no scheduler sees a version before its images have arrived."""
     agent, way = way_into(cluster)
-    options = Options(
-        image=release.image, sandbox=release.sandbox, name=release.image_name, way=way,
-        role=release.name, version=release.version, metadata=release.metadata,
-    )  # fmt: skip
-    if push(options, agent, display):
-        raise Failed(f"{release.name}: the image was not delivered everywhere")
+    others = [(name, path, None) for name, path in release.other_images.items() if name != release.image_name]
+    for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):
+        options = Options(
+            image=path, sandbox=release.sandbox, name=name, way=way,
+            role=release.name, version=release.version, metadata=metadata,
+        )  # fmt: skip
+        if push(options, agent, display):
+            raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
 
 # --- roll out ---------------------------------------------------------------------------------------------------------
 
 
 def begin(agent: Client, release: Release, display: Display) -> None:
-    """A first version starts by itself, and so does one of a role with `version: latest`."""
-    present = seen_release(agent, release)
-    if update_target(present) != release.version and present.get("version") not in (None, release.version):
-        start_update(agent, release.name, release.version, display)
+    """Start the update, unless it starts by itself. A rollback that is still running is waited for."""
+    deadline, refusal, was_rolling_back = time.monotonic() + ROLLBACK_WITHIN_S, None, False
+    while True:
+        present = seen_release(agent, release)
+        if update_target(present) == release.version or present.get("version") in (None, release.version):
+            return
+        if refusal is not None and (not was_rolling_back or time.monotonic() > deadline):
+            raise refusal
+        was_rolling_back = (present.get("update") or {}).get("direction") == "backward"
+        try:
+            start_update(agent, release.name, release.version, display)
+        except DeployFailed as error:
+            refusal = error
+        else:
+            return
+        if was_rolling_back:
+            display.node(release.name, "waiting for the rollback to finish")
+            time.sleep(POLL_S)
 
 
 def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
-    """The role, once its scheduler has seen the release: the leader reads what is new a moment after it has come."""
+    """Wait until the scheduler lists the release, and return the role."""
     deadline = time.monotonic() + SEEN_WITHIN_S
     while True:
-        role: dict[str, Any] = agent.get("/v1/roles").get(release.name) or {}
+        role: dict[str, Any] = retrying(lambda: agent.get("/v1/roles")).get(release.name) or {}
         listed = [*(role.get("versions") or ()), *(role.get("bad_versions") or ())]
         if not listed or release.version in listed or time.monotonic() > deadline:
             return role
@@ -237,11 +236,11 @@ def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
 
 def start_update(agent: Client, role: str, version: str, display: Display) -> None:
     _act(agent, role, action="start_update", version=version)
-    display.node(role, f"update to {version} begins")
+    display.node(role, f"starting the update to {version}")
 
 
 def roll_back(agent: Client, role: str, version: str, update: Mapping[str, Any] | None, display: Display) -> None:
-    """An update that is under way turns back."""
+    """Roll back with an older or custom scheduler, which has no `rollback` action."""
     if update is None:
         start_update(agent, role, version, display)
     elif update.get("direction", "forward") == "forward":
@@ -251,11 +250,15 @@ def roll_back(agent: Client, role: str, version: str, update: Mapping[str, Any] 
 def _act(agent: Client, role: str, **action: str) -> None:
     answer = act(agent, role=role, **action)
     if not answer.get("ok", True):
-        raise Failed(f"{role}: {answer.get('error')}")
+        raise DeployFailed(f"{role}: {answer.get('error')}")
 
 
 def previous_version(name: str, role: Mapping[str, Any]) -> str:
-    """Where an update under way came from, else the newest older one that was neither turned back nor unusable."""
+    """The rollback target. If the scheduler names none: the source of the update, or the newest older good version."""
+    if "rollback_to" in role:
+        if role["rollback_to"] is None:
+            raise DeployFailed(f"{name}: no version has served before {role.get('version')}; nothing was rolled back")
+        return str(role["rollback_to"])
     if role.get("update"):
         return str(role["update"]["from"])
     versions, present = role.get("versions") or [], role.get("version")  # the newest first
@@ -263,7 +266,7 @@ def previous_version(name: str, role: Mapping[str, Any]) -> str:
     unfit = {*(role.get("failed_versions") or ()), *(role.get("bad_versions") or ())}
     good = next((version for version in older if version not in unfit), None)
     if good is None:
-        raise Failed(f"{name}: there is no good version before {present}")
+        raise DeployFailed(f"{name}: there is no good version before {present}")
     return str(good)
 
 
@@ -273,7 +276,7 @@ def update_target(role: Mapping[str, Any]) -> str | None:
 
 
 def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display, *, follow: bool) -> int:
-    """Until every role runs its version; raises Failed when one was turned back or does not come up."""
+    """Wait until every role runs its version. Raises DeployFailed if one is rolled back or does not come up."""
     if not follow:
         return 0
     left = dict(targets)
@@ -288,7 +291,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
             state = progress(roles.get(name) or {}, version)
             display.node(name, state.text, state.percent)
             if state.failure is not None:
-                raise Failed(f"{name}: {state.failure}{last_words(agent, name, roles[name], version)}")
+                raise DeployFailed(f"{name}: {state.failure}{last_log_lines(agent, name, roles[name], version)}")
             if state.done:
                 del left[name]
         if time.monotonic() - began > FIRST_RELEASE_WITHIN_S and not any(
@@ -296,22 +299,19 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         ):
             name = next(iter(left))
             role = roles.get(name) or {}
-            raise Failed(f"{name}: does not come up{troubles(agent, role)}{last_words(agent, name, role, left[name])}")
+            details = describe_problems(agent, role, name) + last_log_lines(agent, name, role, left[name])
+            raise DeployFailed(f"{name}: does not come up{details}")
         time.sleep(POLL_S)
     display.done({"roles": dict(targets)})
     return 0
 
 
-def troubles(agent: Client, role: Mapping[str, Any]) -> str:
-    """Why its configuration was refused, or its instances were not started."""
-    found = [f"{node}: {text}" for node, text in sorted((role.get("failed") or {}).items())]
-    for node, one in agent.get("/v1/nodes").items():
-        instances = (one["report"] or {}).get("instances") or {}
-        found += [
-            f"{node} {name}: {instance['error']}"
-            for name, instance in instances.items()
-            if name.startswith(f"{role.get('sandbox')}/") and instance.get("error")
-        ]
+def describe_problems(agent: Client, role: Mapping[str, Any], name: str | None = None) -> str:
+    """What the role waits for and the cluster's problems with it, as indented lines for an error."""
+    found = [f"waits for {role['waits_for']}"] if role.get("waits_for") else []
+    for problem in retrying(lambda: fetch_problems(agent)).problems:
+        if problem.role == (name or role.get("sandbox")) or (problem.role is None and problem.severity == "critical"):
+            found.append(f"{problem.message}; {problem.remedy}")
     return "".join(f"\n    {text}" for text in found[:LAST_LINES])
 
 
@@ -324,27 +324,38 @@ class Progress:
 
 
 def progress(role: Mapping[str, Any], version: str) -> Progress:
-    """What the cluster says of a role, in words."""
+    """Summarize a role of `/v1/roles` for the progress display."""
     update = role.get("update")
     ready, wanted = role.get("ready", 0), role.get("wanted", 0)
     failed = (role.get("failed_versions") or {}).get(version)
     if failed or (update and update.get("direction") == "backward" and update.get("from") != version):
-        reason = (failed or update or {}).get("reason") or "somebody said so"
-        return Progress("turned back", failure=f"{version} was turned back: {reason}")
+        reason = (failed or update or {}).get("reason") or "at an operator's request"
+        return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
+    if why := (role.get("bad_versions") or {}).get(version):
+        return Progress("refused", failure=f"{version} cannot be used: {why}")
     node, error = next(iter((role.get("failed") or {}).items()), ("", ""))
     trouble = f"; {node}: {error}" if error else ""
+    trouble += "".join(f"; {daemon}: {why}" for daemon, why in (role.get("unplaced_reasons") or {}).items())
+    trouble += f"; {role['error']}" if role.get("error") and role.get("version") else ""
     if update:
         waits = f", waits for {update['waits_for']}" if update.get("waits_for") else ""
         return Progress(f"{update.get('step') or 'updating'} to {version}{waits}{trouble}", update.get("percent"))
     if role.get("version") != version:
         return Progress(f"waits for {version} to begin{trouble}")
-    if ready < wanted or not wanted:
+    missing = "".join(
+        f"; `{daemon}` is declared, but {why}" for daemon, why in (role.get("missing_daemons") or {}).items()
+    )
+    if role.get("waits_for"):
+        return Progress(f"waits for {role['waits_for']}{trouble}")
+    if missing and not wanted:
+        return Progress("nothing to run", failure=f"nothing runs{missing}")
+    if ready < wanted or (not wanted and "rollback_to" not in role):
         return Progress(f"{ready} of {wanted} ready{trouble}", 100 * ready // max(1, wanted))
-    return Progress(f"{version}, {ready} of {wanted} ready", 100, done=True)
+    return Progress(f"{version}, {ready} of {wanted} ready{missing}", 100, done=True)
 
 
-def last_words(agent: Client, name: str, role: Mapping[str, Any], version: str) -> str:
-    """What its processes wrote last on all nodes, for an error; only those that failed where that is known."""
+def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: str) -> str:
+    """The last output of the role's processes on all nodes, for an error; only of the failed ones, if known."""
     entries = (role.get("failed_versions") or {}).get(version, {}).get("entries") or [""]
 
     def ask(place: tuple[str, str]) -> list[tuple[str, OutputLine]]:

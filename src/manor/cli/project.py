@@ -31,6 +31,7 @@ class ProjectRole(msgspec.Struct, frozen=True, kw_only=True):
     image: str  # a container of vagga.yaml, or the directory of an image
     release: str | None = None  # a file: daemons and commands, each with its `config`; default: every file in /config
     sandbox: str | None = None
+    images: dict[str, str] = {}  # daemon or command -> its own image, instead of `image`
 
 
 class Project(msgspec.Struct, frozen=True, kw_only=True):

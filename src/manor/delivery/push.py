@@ -85,7 +85,20 @@ def _release(options: Options, image: str) -> bytes | None:
         raise BadUsage("`--metadata` needs `--role` and `--version`")
     check_role_version(options.role, options.version)
     document = read_release(options.metadata, image) if isinstance(options.metadata, Path) else dict(options.metadata)
-    return yaml.safe_dump(document, sort_keys=True, allow_unicode=True).encode()
+    return encode_release(document)
+
+
+def encode_release(document: Mapping[str, Any]) -> bytes:
+    """YAML that a node reads back unchanged."""
+    return yaml.dump(document, Dumper=_ReleaseDumper, sort_keys=True, allow_unicode=True).encode()
+
+
+class _ReleaseDumper(yaml.SafeDumper):
+    """Quotes strings such as `08` and `1e3`, which are numbers in YAML 1.2 but not to PyYAML."""
+
+    def represent_scalar(self, tag: str, value: Any, style: str | None = None) -> yaml.ScalarNode:
+        looks_numeric = tag.endswith(":str") and value.lstrip("+-.")[:1].isdigit()
+        return super().represent_scalar(tag, value, '"' if looks_numeric else style)
 
 
 def read_release(file: Path, image: str) -> dict[str, Any]:
@@ -139,14 +152,22 @@ class _Push:
 
     def _targets(self, nodes: Mapping[str, Any]) -> list[str]:
         sandbox = self.options.sandbox
-        having = [host for host, one in nodes.items() if sandbox in ((one["report"] or {}).get("sandboxes") or {})]
+        reports = {host: one["report"] or {} for host, one in nodes.items()}
+        having = [
+            host
+            for host, one in reports.items()
+            if one.get("default_sandbox") or sandbox in (one.get("sandboxes") or {})
+        ]
         for host in self.options.nodes:
             if host not in having:
                 raise BadUsage(
                     f"`{host}` has no sandbox `{sandbox}`; nodes that have it: {', '.join(having) or 'none'}"
                 )
         if not having:
-            raise BadUsage(f"no node has the sandbox `{self.options.sandbox}`; define it in /etc/lithos/sandboxes")
+            raise BadUsage(
+                f"no node has the sandbox `{sandbox}`; define it in /etc/lithos/sandboxes, "
+                "or run `manor setup --default-sandbox`"
+            )
         if self.options.nodes:
             return list(self.options.nodes)
         off = [host for host in having if nodes[host].get("state") == "dead"]

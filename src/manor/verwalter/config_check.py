@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.cantal.query_client import query_problem
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import ConfigError, load_file
@@ -16,7 +15,8 @@ from manor.verwalter.metadata import read_tree
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.pipeline import template_problems
 from manor.verwalter.scheduler.engines import SchedulerLoadFailed, engine_of, read_sources
-from manor.verwalter.scheduler.roles.declaration import Declaration, Role, Scaled
+from manor.verwalter.scheduler.roles.declaration import Declaration
+from manor.verwalter.scheduler.roles.query_check import promql_problems
 from manor.verwalter.scheduler.runner import Runner
 from manor.verwalter.settings import Settings, read_settings
 
@@ -73,20 +73,6 @@ def scheduler_problems(directory: Path, settings: Settings) -> Iterator[str]:
         document = load_file(directory / "roles.yaml", Declaration, VERWALTER)
         for name, role in document.value.roles.items():
             yield from (f"{document.at('roles', name, *path)}: {text}" for path, text in promql_problems(role))
-
-
-def promql_problems(role: Role) -> Iterator[tuple[tuple[str, ...], str]]:
-    """A role's invalid queries, by option path. The daemon still loads such a file: only that query fails."""
-    queries: dict[tuple[str, ...], str] = {
-        ("daemons", name, "instances", "autoscale", "metric"): daemon.instances.autoscale.metric
-        for name, daemon in role.daemons.items()
-        if isinstance(daemon.instances, Scaled)
-    }
-    if role.update.health is not None:
-        queries["update", "health", "metric"] = role.update.health.metric
-    for path, query in queries.items():
-        if problem := query_problem(query):
-            yield path, f"invalid PromQL: {problem}"
 
 
 def warnings(config_dir: Path) -> Iterator[str]:

@@ -12,6 +12,7 @@ export type Responses = {
   "/v1/schedule": Envelope
   "/v1/schedules": Array<StoredSchedule>
   "/v1/diff": Diff
+  "/v1/default-sandbox": DefaultSandbox
   "/v1/variables": Record<string, Record<string, unknown>>
   "/v1/decisions": Decisions
   "/v1/history": Array<RoundSummary>
@@ -96,6 +97,13 @@ export type Decisions = {
   truncated: boolean
   unreachable: Array<string>
   has_led: boolean
+}
+
+export type DefaultSandbox = {
+  roles_from_releases?: boolean
+  config?: string | null
+  public_key?: string | null
+  own_sandboxes?: Array<string>
 }
 
 export type Deployment = {
@@ -269,6 +277,7 @@ export type NodeReport = {
   sandboxes?: Record<string, Sandbox>
   instances?: Record<string, Instance> | null
   jobs?: Record<string, Job>
+  default_sandbox?: boolean
   state_format?: number
 }
 

@@ -12,6 +12,7 @@ from manor import VERSION
 from manor.http.routes import Route
 from manor.verwalter import models
 from manor.verwalter.api.output_page import OutputPage
+from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import Round
 
@@ -36,6 +37,7 @@ OPERATIONS: Final = {
     "/v1/schedule": Operation("The current schedule, or a stored one", Envelope, "node hash"),
     "/v1/schedules": Operation("Stored schedules", list[models.StoredSchedule], "node"),
     "/v1/diff": Operation("Difference between two schedules", models.Diff, "node from to"),
+    "/v1/default-sandbox": Operation("The default sandbox, and its public key for secrets", DefaultSandbox, "node"),
     "/v1/variables": Operation("Template variables of each role on a node", dict[str, dict[str, Any]], "node"),
     "/v1/decisions": Operation(
         "Search the rounds of all leaders", models.Decisions, "since until role host text idle last"

@@ -10,10 +10,12 @@ from typing import Any, Final
 import msgspec
 
 from manor import VERSION
+from manor.config.errors import ConfigError
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.verwalter import models
 from manor.verwalter.api.history import parse_count
+from manor.verwalter.default_sandbox import DefaultSandbox, describe_default_sandbox
 from manor.verwalter.election.leader_election import Electing
 from manor.verwalter.election.node import Node
 from manor.verwalter.render.deployer import Deployer
@@ -129,6 +131,12 @@ class QueryHandlers:
     def _schedule_or_empty(self) -> ScheduleData:
         envelope = self._node.transport.stable or self._node.transport.last_known
         return {} if envelope is None else envelope.data
+
+    def default_sandbox(self, _request: Request) -> DefaultSandbox:
+        try:
+            return describe_default_sandbox(self._node.settings)
+        except (ConfigError, OSError) as error:
+            raise HttpProblem(500, f"cannot read lithos' configuration: {error}") from error
 
     def variables(self, _request: Request) -> dict[str, Any]:
         """Return the variables that each role's templates get on this node."""

@@ -67,6 +67,7 @@ def routes(parts: Parts, monitor: HealthMonitor | None = None) -> tuple[Route, .
         Route("GET", "/v1/schedule", here(queries.download)),
         Route("GET", "/v1/schedules", here(blocking(queries.schedules))),
         Route("GET", "/v1/diff", here(blocking(queries.diff))),
+        Route("GET", "/v1/default-sandbox", here(blocking(queries.default_sandbox))),
         Route("GET", "/v1/variables", here(queries.variables)),
         Route("GET", "/v1/decisions", history.decisions),
         Route("GET", "/v1/history", leader(blocking(queries.history))),

@@ -25,7 +25,8 @@ class ImageStore:
         return {} if lithos is None else lithos.sandboxes
 
     def place(self, sandbox: str) -> Place | None:
-        return self.sandboxes.get(sandbox)
+        lithos = self._reporter().lithos
+        return None if lithos is None else lithos.place(sandbox)
 
     def missing(self) -> list[tuple[str, str]]:
         """The sandbox and name of each scheduled image that is not here."""

@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import logging
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -55,6 +56,19 @@ class LithosHere:
 
     status_file: Path
     sandboxes: Mapping[str, Place]
+    configs: Mapping[str, lithos.SandboxConfig] = field(default_factory=dict)
+    default: lithos.SandboxConfig | None = None  # the default sandbox, with `@{role}` in its paths
+    own_files: frozenset[str] = frozenset()  # sandboxes that never use the default, even while their file is invalid
+
+    def place(self, sandbox: str) -> Place | None:
+        """Where a sandbox's images are, or will be once a new role gets its first one."""
+        if sandbox in self.own_files or self.default is None or not lithos.is_plain_name(sandbox):
+            return self.sandboxes.get(sandbox)
+        return _place_of(self.default.for_role(sandbox))
+
+
+def _place_of(config: lithos.SandboxConfig) -> Place:
+    return Place(Path(config.image_dir), config.image_dir_levels)
 
 
 def find_lithos(master: Path) -> LithosHere | None:
@@ -64,18 +78,33 @@ def find_lithos(master: Path) -> LithosHere | None:
     if not master.exists():
         return None
     places = lithos.Places.of(lithos.read_master(master).value, master)
-    sandboxes: dict[str, Place] = {}
+    configs: dict[str, lithos.SandboxConfig] = {}
     names: list[str] = []
     with contextlib.suppress(OSError):  # no sandboxes yet
-        names = lithos.sandbox_names(places.sandboxes)
+        names = lithos.active_sandbox_names(places)
     for name in names:
         try:
-            config = lithos.read_sandbox(places.sandboxes / f"{name}.yaml").value
+            configs[name] = lithos.sandbox_of(places, name).value
         except ConfigError as error:
             log.warning("lithos.sandbox_unreadable sandbox=%s reason=%s", name, str(error).splitlines()[0])
-            continue
-        sandboxes[name] = Place(Path(config.image_dir), config.image_dir_levels)
-    return LithosHere(places.runtime / "status.json", sandboxes)
+    default = None
+    with contextlib.suppress(ConfigError):  # missing, or logged above for each role that uses it
+        default = lithos.read_default_sandbox(places.default_sandbox).value
+    sandboxes = {name: _place_of(config) for name, config in configs.items()}
+    own_files = frozenset(name for name in names if places.sandbox_file(name).exists())
+    return LithosHere(places.runtime / "status.json", sandboxes, configs, default, own_files)
+
+
+def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
+    """A sandbox's named volumes and the space left for them, as far as they can be read."""
+    facts: dict[str, Any] = {}
+    with contextlib.suppress(OSError):
+        if config.volumes_dir is not None:
+            facts["volumes"] = lithos.volume_names(config)
+            directory = Path(config.volumes_dir)
+            existing = next(path for path in (directory, *directory.parents) if path.exists())
+            facts["free_gib"] = shutil.disk_usage(existing).free >> 30  # coarse: each change triggers a round
+    return facts
 
 
 def images_of(place: Place) -> list[str]:
@@ -132,6 +161,7 @@ class Reporter:
         self._images_at = float("-inf")
         self._sent_at = float("-inf")
         self._sent_to: str | None = None
+        self._dead_master: int | None = None  # its pid, at the previous check
         self._sent: bytes = b""
 
     def machine(self, values: Mapping[str, Any]) -> tuple[dict[str, Any], str | None]:
@@ -185,6 +215,7 @@ class Reporter:
             if now - self._images_at >= IMAGES_EVERY_S:
                 self._images_at = now
                 await asyncio.to_thread(self._look_at_images)
+                self._check_master()
                 look_every_s = MAKE_EVERY_S if watches is not None and self._is_watched(watches) else LOOK_EVERY_S
             self._look_at_status()
             if self.woken.is_set() or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
@@ -214,6 +245,7 @@ class Reporter:
             errors=node.errors.document(),
             machine=deployer.machine,
             sandboxes=self._sandboxes,
+            default_sandbox=self.lithos is not None and self.lithos.default is not None,
             instances=None
             if self.lithos is None
             else {
@@ -223,7 +255,7 @@ class Reporter:
                     restarts=one.restarts,
                     image=one.image,
                     address=one.address,
-                    error=one.error,
+                    error=one.error or one.pending,
                 )
                 for one in (status.instances if status is not None else ())
             },
@@ -235,13 +267,26 @@ class Reporter:
 
     def _look_at_images(self) -> None:
         self.look_for_lithos()
-        places = self.lithos.sandboxes if self.lithos is not None else {}
+        configs = self.lithos.configs if self.lithos is not None else {}
         self._sandboxes = {
             name: Sandbox(
-                images={image: self._image_id(name, image) for image in images_of(place)}, incoming=self._incoming(name)
+                images={image: self._image_id(name, image) for image in images_of(_place_of(config))},
+                incoming=self._incoming(name),
+                **_volume_facts(config),
             )
-            for name, place in places.items()
+            for name, config in configs.items()
         }
+
+    def _check_master(self) -> None:
+        """A dead lithos_tree leaves a status.json that looks healthy. It takes two checks, to let a restart pass."""
+        before, self._dead_master = self._dead_master, None
+        if self._status is not None:
+            try:
+                os.close(os.pidfd_open(self._status.master))
+            except OSError as error:
+                self._dead_master = self._status.master if isinstance(error, ProcessLookupError) else None
+        text = "lithos_tree is not running, so containers are not supervised; see `systemctl status lithos` there"
+        self._node.errors.set("config", text if before and before == self._dead_master else None, "lithos_tree")
 
     def _is_watched(self, watches: Watches) -> bool:
         """Whether we are told when lithos replaces its status."""

@@ -76,15 +76,15 @@ def answer_instances(instances: Mapping[str, Any], role: str, daemon: str) -> li
 
 
 def resolve_addresses(variables: Mapping[str, Any], address_of: Callable[[str], str | None]) -> dict[str, Any]:
-    """Replace `@{ROLE/DAEMON}` by its address, and `@{@}` by `@`, in the `variables` of daemons and commands."""
-
-    def resolve(text: str) -> str:
-        return ADDRESS_OF.sub(lambda found: address_of(found[1]) or UNKNOWN_ADDRESS, text).replace("@{@}", "@")
+    """Apply `resolve_text` to the `variables` of a role's daemons and commands."""
 
     def resolve_entry(entry: Any) -> Any:
         if not isinstance(entry, dict) or not isinstance(entry.get("variables"), dict):
             return entry
-        values = {name: resolve(one) if isinstance(one, str) else one for name, one in entry["variables"].items()}
+        values = {
+            name: resolve_text(one, address_of) if isinstance(one, str) else one
+            for name, one in entry["variables"].items()
+        }
         return {**entry, "variables": values}
 
     found = dict(variables)
@@ -92,3 +92,8 @@ def resolve_addresses(variables: Mapping[str, Any], address_of: Callable[[str], 
         if isinstance(found.get(kind), dict):
             found[kind] = {name: resolve_entry(entry) for name, entry in found[kind].items()}
     return found
+
+
+def resolve_text(text: str, address_of: Callable[[str], str | None]) -> str:
+    """Replace `@{ROLE/DAEMON}` by its address, and `@{@}` by `@`."""
+    return ADDRESS_OF.sub(lambda found: address_of(found[1]) or UNKNOWN_ADDRESS, text).replace("@{@}", "@")

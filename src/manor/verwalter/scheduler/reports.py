@@ -76,6 +76,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     sandboxes: dict[str, Sandbox] = {}
     instances: dict[str, Instance] | None = None  # None: there is no lithos
     jobs: dict[str, Job] = {}
+    default_sandbox: bool = False  # it accepts images for roles that have no sandbox file
     state_format: int = 1  # the newest STATE_FORMAT that the node would understand as leader
 
 

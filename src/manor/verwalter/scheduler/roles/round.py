@@ -249,7 +249,8 @@ class _Round:
             if not self.majority and this.role.in_minority == "keep":
                 self.parts[name] = self._as_before(name, None)
         only_parent = self.parents[0].hash if len(self.parents) == 1 else None
-        volumes.confirm_pins(self.cluster.volumes, self.nodes, only_parent, self.document["partition"]["total"])
+        members = self.document["partition"].get("total", len(self.nodes))
+        volumes.confirm_pins(self.cluster.volumes, self.nodes, only_parent, members)
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (

@@ -1,0 +1,228 @@
+"""Assemble a role's release for `manor deploy` from its images and release file, and check it before delivery."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from manor.cli.project import FILE, ProjectRole
+from manor.config import nodes
+from manor.config.dialect import LITHOS, VERWALTER
+from manor.config.errors import ConfigError, ManorError
+from manor.config.loader import load, parse
+from manor.config.plain_data import core_value
+from manor.delivery.progress import Display
+from manor.delivery.push import read_release
+from manor.delivery.source import find_source
+from manor.http.client import Client, Refused
+from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig, read_container
+from manor.lithos.validation.resolve import resolve_instance
+from manor.lithos.validation.results import SourceFile
+from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.verwalter.render.protocol import resolve_text
+from manor.verwalter.scheduler.roles.declaration import Role
+from manor.verwalter.scheduler.roles.query_check import promql_problems
+from manor.verwalter.scheduler.roles.releases import declaration_problems, declared_role
+from manor.verwalter.scheduler.versions import Version, read_versions
+
+IMAGE_CONFIG: Final = "/config/image.yaml"  # generated from the config of an OCI image
+ENABLE: Final = "manor setup --default-sandbox"
+
+
+class DeployFailed(ManorError):
+    """A release could not be built, was refused, or was rolled back."""
+
+
+@dataclass(slots=True)
+class Release:
+    """One role's next version. `metadata` becomes `runtime/ROLE/VERSION.yaml`."""
+
+    name: str
+    role: ProjectRole
+    image: Path
+    image_name: str
+    metadata: dict[str, Any]
+    version: str = ""
+    begun: float = field(default_factory=time.monotonic)
+    other_images: dict[str, Path] = field(default_factory=dict)  # by name
+
+    @property
+    def sandbox(self) -> str:
+        return self.role.sandbox or self.name
+
+    def root_of(self, image_name: str) -> Path | None:
+        """The root directory of one of its images; None for an image that is delivered by other means."""
+        path = self.image if image_name == self.image_name else self.other_images.get(image_name)
+        return None if path is None else find_source(path).root
+
+    def contents(self) -> Version:
+        """The metadata as the scheduler reads it. Raises DeployFailed."""
+        versions = read_versions({"v0": self.metadata})
+        if versions.bad:
+            raise DeployFailed(f"{self.role.release}: {versions.bad['v0']}")
+        return versions.usable["v0"]
+
+
+def release_of(directory: Path, name: str, role: ProjectRole) -> Release:
+    """Raises DeployFailed, ConfigError."""
+    image_name, image = _find_image(directory, name, role.image)
+    metadata = {} if role.release is None else read_release(directory / role.release, image_name)
+    declares = isinstance(metadata.get("role"), dict)
+    if role.release is None or (declares and not metadata.keys() & {"daemons", "commands"}):
+        metadata |= all_processes(find_source(image).root, image_name, name)
+    release = Release(name, role, image, image_name, metadata)
+    for process, reference in role.images.items():
+        _add_process(release, process, *_find_image(directory, name, reference))
+    _add_volumes_and_ports(release)
+    if declares and role.release is not None:
+        metadata["role"] = _read_declaration(directory / role.release, release.contents())
+    return release
+
+
+def _find_image(directory: Path, role: str, reference: str) -> tuple[str, Path]:
+    image = directory / reference if "/" in reference else directory / ".vagga" / reference
+    if not image.exists():
+        raise DeployFailed(f"{role}: there is no image {image}; leave out --no-build, or name another in {FILE}")
+    return find_source(image).name or image.name, image
+
+
+def all_processes(root: Path, image_name: str, role: str = "image") -> dict[str, Any]:
+    """A daemon or command for each file in the image's /config. A lone `image.yaml` is named after the role."""
+    configs = {path.stem: f"/config/{path.name}" for path in sorted((root / "config").glob("*.yaml"))}
+    if not configs:
+        raise DeployFailed(f"{image_name}: there is no /config/*.yaml in the image, which says how to run it")
+    own = {name: config for name, config in configs.items() if config != IMAGE_CONFIG}
+    found: dict[str, Any] = {}
+    for name, config in (own or {role: IMAGE_CONFIG}).items():
+        found.setdefault(_kind(root, config), {})[name] = {"config": config, "image": image_name}
+    return found
+
+
+def _kind(root: Path, config: str) -> str:
+    return "commands" if read_container(root, config).value.kind == "Command" else "daemons"
+
+
+def _processes(release: Release) -> Iterator[tuple[str, dict[str, Any]]]:
+    for kind in ("daemons", "commands"):
+        yield from ((name, one) for name, one in (release.metadata.get(kind) or {}).items() if isinstance(one, dict))
+
+
+def _add_process(release: Release, name: str, image_name: str, image: Path) -> None:
+    """Give a daemon or command an image of its own, and add it to the release if it is not listed."""
+    release.other_images[image_name] = image
+    root = find_source(image).root
+    only_generated = not (root / f"config/{name}.yaml").exists() and (root / IMAGE_CONFIG[1:]).exists()
+    config = IMAGE_CONFIG if only_generated else f"/config/{name}.yaml"
+    process = dict(_processes(release)).get(name)
+    if process is None:
+        kind, process = _kind(root, config), {}
+        release.metadata[kind] = {**(release.metadata.get(kind) or {}), name: process}
+    process.update(image=image_name, config=process.get("config") or config)
+
+
+def _add_volumes_and_ports(release: Release) -> None:
+    """Copy from the container configs what the scheduler needs to know; it cannot look into images."""
+    for name, process in _processes(release):
+        if (root := release.root_of(str(process["image"]))) is None:
+            continue
+        with contextlib.suppress(ConfigError):  # lithos reports it if the process is ever scheduled
+            config = read_container(root, str(process.get("config") or f"/config/{name}.yaml")).value
+            if config.named_volumes:
+                process["named_volumes"] = sorted(config.named_volumes)
+            if config.exposed_ports:
+                process["exposed_ports"] = [f"{port}/{protocol}" for port, protocol in config.exposed_ports]
+
+
+def _read_declaration(file: Path, contents: Version) -> Any:
+    """The `role:` section with its scalars as written, so that `3.10` stays `3.10`. Raises ConfigError."""
+    parsed = parse(file.read_bytes(), str(file), VERWALTER)
+    assert isinstance(parsed.root, nodes.Mapping)
+    parsed.root = next(value for key, value in parsed.root.entries if key.text == "role")
+    document = parsed.load(Role)
+    if problems := [*declaration_problems(document.value, contents), *promql_problems(document.value)]:
+        raise ConfigError([document.problem(*problem) for problem in problems])
+    return core_value(document.root, [], typed=False)
+
+
+def fetch_default_sandbox(agent: Client) -> DefaultSandbox:
+    try:
+        found: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return DefaultSandbox()  # an older node
+    return found
+
+
+def declare_role(agent: Client, release: Release, present: Mapping[str, Any], display: Display) -> None:
+    """Let the release declare its role, unless the cluster's own scheduler does. Raises DeployFailed."""
+    name, declares = release.name, isinstance(release.metadata.get("role"), dict)
+    is_scheduled = bool(present.get("version") or present.get("title"))  # and not merely left over on some node
+    if is_scheduled and present.get("declared_by") != "release":
+        if declares:
+            display.say(f"{name}: roles.yaml declares this role, so `role:` in {release.role.release} is ignored")
+        return
+    default = fetch_default_sandbox(agent)
+    if not default.roles_from_releases:
+        problem = (
+            f"{name}: the cluster has no such role; add it to roles.yaml, or let releases declare roles: `{ENABLE}`"
+        )
+        if declares:
+            raise DeployFailed(problem)
+        display.say(problem)  # a custom scheduler may list a role only once it has a release
+        return
+    if release.sandbox != name:
+        raise DeployFailed(f"{name}: only a role in roles.yaml may use another sandbox; remove `sandbox` from {FILE}")
+    if not declares:
+        release.metadata["role"] = {}
+    if default.config is not None and name not in default.own_sandboxes:
+        sandbox = load(default.config.encode(), "default-sandbox.yaml", SandboxConfig, LITHOS).value
+        check_sandbox(release, sandbox.for_role(name), display)
+
+
+def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) -> None:
+    """Apply lithos' own rules here, so that nothing is delivered that the nodes would refuse. Raises DeployFailed."""
+    errors = []
+    for name, entry in _entries(release):
+        if (root := release.root_of(entry.image)) is None:
+            continue
+        config = read_container(root, entry.config)
+        instance = InstanceName.parse(f"{release.name}/{'cmd.' if entry.kind == 'Command' else ''}{name}.0")
+        for finding in resolve_instance(instance, entry, sandbox, config.value, root)[1]:
+            line = f"{config.at(*finding.path) if finding.file is SourceFile.CONTAINER else name}: {finding.text}"
+            if finding.warning:
+                display.say(f"warning: {line}")
+            else:
+                errors.append(f"\n    {line}")
+    if errors:
+        raise DeployFailed(
+            f"{release.name} cannot run in the default sandbox:{''.join(errors)}\nTo allow more, an administrator "
+            f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{release.name}.yaml and edits it."
+        )
+
+
+def _entries(release: Release) -> Iterator[tuple[str, ProcessEntry]]:
+    """The lithos entries that the release will become, with stand-ins for addresses and allocated ports."""
+    contents = release.contents()
+    role = declared_role(contents.role, contents.daemons, contents.commands)
+    for name, one in contents.daemons.items():
+        ports = {variable: str(span.first) for variable, span in role.daemons[name].ports.items()}
+        yield (
+            name,
+            ProcessEntry(image=one.image, config=one.config, variables=_resolved(role.daemons[name].variables) | ports),
+        )
+    for name, one in contents.commands.items():
+        yield (
+            name,
+            ProcessEntry(
+                kind="Command", image=one.image, config=one.config, variables=_resolved(role.commands[name].variables)
+            ),
+        )
+
+
+def _resolved(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: resolve_text(text, lambda _: None) for name, text in variables.items()}

@@ -1,0 +1,33 @@
+"""What a deployer needs to know about this node's default sandbox: its limits, and the public key for secrets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from manor.lithos import process_config as lithos
+from manor.verwalter.settings import Settings
+
+
+class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
+    """The sandbox of roles that have no sandbox file."""
+
+    roles_from_releases: bool = False
+    config: str | None = None  # the text of default-sandbox.yaml; null if the node has none
+    public_key: str | None = None  # an age recipient
+    own_sandboxes: list[str] = []  # those that have a file
+
+
+def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
+    """Raises ConfigError or OSError if lithos' configuration exists but cannot be read."""
+    master = Path(settings.lithos.master)
+    if not master.exists():
+        return DefaultSandbox(roles_from_releases=settings.roles_from_releases)
+    places = lithos.Places.of(lithos.read_master(master).value, master)
+    return DefaultSandbox(
+        roles_from_releases=settings.roles_from_releases,
+        config=places.default_sandbox.read_text() if places.default_sandbox.exists() else None,
+        public_key=places.default_public_key.read_text().strip() if places.default_public_key.exists() else None,
+        own_sandboxes=lithos.sandbox_names(places.sandboxes) if places.sandboxes.exists() else [],
+    )

@@ -1,0 +1,221 @@
+"""`manor deploy` against scripted API responses: versions, progress, failures and rollback."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+from urllib.parse import parse_qsl, urlsplit
+
+import msgspec
+import pytest
+
+from manor.cli import clusters, deploy, logs, project
+from manor.cli.clusters import Cluster, ClusterFile
+from manor.config.errors import ManorError
+from manor.delivery.progress import LinesDisplay
+from manor.delivery.push import read_release
+from manor.http.client import Client, NoConnection, Refused
+from manor.verwalter.models import Problem, Problems
+
+
+def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
+    role = {"version": "v1", "versions": ["v1"]}
+    answers = [role, role, {"version": "v1", "versions": ["v2", "v1"]}]
+    agent = cast(Client, SimpleNamespace(get=lambda _: {"site": answers.pop(0)}))
+    release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v2")
+    assert deploy.seen_release(agent, release)["versions"] == ["v2", "v1"]
+    assert answers == []
+
+
+def test_versions_count_up_within_a_day() -> None:
+    now = datetime(2026, 12, 17, tzinfo=UTC)
+    assert deploy.next_version({}, now) == "v20261217.1"
+    present = {"site": {"version": "v20261217.2", "versions": ["v20261217.9", "v20261216.30"]}, "db": {"version": None}}
+    assert deploy.next_version(present, now) == "v20261217.10"
+
+
+@pytest.mark.parametrize(
+    ("role", "expected"),
+    [
+        ({}, deploy.Progress("waits for v2 to begin")),
+        ({"version": "v2", "ready": 1, "wanted": 4}, deploy.Progress("1 of 4 ready", 25)),
+        (
+            {"version": "v2", "ready": 0, "wanted": 4, "failed": {"a": "no user id"}},
+            deploy.Progress("0 of 4 ready; a: no user id", 0),
+        ),
+        ({"version": "v2", "ready": 4, "wanted": 4}, deploy.Progress("v2, 4 of 4 ready", 100, done=True)),
+        (
+            {
+                "version": "v1",
+                "update": {"from": "v1", "to": "v2", "step": "share 20%", "waits_for": "hold until 9:17"},
+            },
+            deploy.Progress("share 20% to v2, waits for hold until 9:17"),
+        ),
+    ],
+)
+def test_progress_in_words(role: Mapping[str, Any], expected: deploy.Progress) -> None:
+    assert deploy.progress(role, "v2") == expected
+
+
+def test_an_update_that_turns_back_has_failed() -> None:
+    role = {"version": "v1", "update": {"from": "v1", "to": "v2", "direction": "backward", "reason": "4 failures"}}
+    assert deploy.progress(role, "v2").failure == "v2 was rolled back: 4 failures"
+
+
+def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clusters, "ASK_AGAIN_S", 0.0)
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    others: list[NoConnection | Client] = [NoConnection("all restart"), Client("b")]
+
+    def any_agent(_: Cluster) -> Client:
+        found = others.pop(0)
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    def get(agent: Client, _: str) -> Any:
+        if agent.url == "a":
+            raise NoConnection("it is off")
+        return {"site": {"version": "v2", "ready": 1, "wanted": 1}}
+
+    monkeypatch.setattr(Cluster, "any_agent", any_agent)
+    monkeypatch.setattr(Client, "get", get)
+    cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
+    assert deploy.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    others[:] = [NoConnection("for good")] * 3
+    monkeypatch.setattr(clusters, "BACK_WITHIN_S", 0.0)
+    with pytest.raises(NoConnection, match="for good"):
+        deploy.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True)
+
+
+def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_path: Path) -> None:
+    role = project.ProjectRole(image="./image")
+    with pytest.raises(deploy.DeployFailed, match="there is no /config/"):
+        (tmp_path / "image/config").mkdir(parents=True)
+        deploy.release_of(tmp_path, "site", role)
+    for name, kind in {"web": "Daemon", "clean": "Command"}.items():
+        (tmp_path / f"image/config/{name}.yaml").write_text(f"kind: {kind}\nexecutable: /bin/true\n")
+    assert deploy.release_of(tmp_path, "site", role).metadata == {
+        "commands": {"clean": {"config": "/config/clean.yaml", "image": "image"}},
+        "daemons": {"web": {"config": "/config/web.yaml", "image": "image"}},
+    }
+
+
+def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch, capsys):
+    monkeypatch.setattr(deploy, "FIRST_RELEASE_WITHIN_S", 0.0)
+    role = {"nodes": [], "failed": {"node1": "`lithos_switch`: exit status 1; no such image"}}
+    problems = [
+        Problem(kind="x", severity="critical", role=name, since=0, message=f"{name} fails", remedy="fix it")
+        for name in ("other", "site")
+    ]
+    responses = {"/v1/roles": {"site": role}, "/v1/problems": Problems(at=0, problems=problems)}
+    monkeypatch.setattr(Client, "get", lambda _, path, *_into: responses[path])
+    cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
+    with pytest.raises(deploy.DeployFailed) as caught:
+        deploy.follow_all(cluster, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True)
+    assert str(caught.value).splitlines() == ["site: does not come up", "    site fails; fix it"]
+    assert "site: waits for v1 to begin; node1: `lithos_switch`: exit" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("running", "before"), [("v5", "v2"), ("v2", "v1"), ("v0", "v2")])
+def test_a_rollback_returns_to_what_was_good(running: str, before: str) -> None:
+    """Not to a version between that was rolled back, or that no scheduler could use."""
+    role: dict[str, Any] = {
+        "version": running, "versions": ["v6", "v5", "v4", "v3", "v2", "v1"],
+        "failed_versions": {"v6": {}, "v4": {}}, "bad_versions": {"v3": "no daemons"},
+    }  # fmt: skip
+    if running == "v0":  # no longer listed
+        role["failed_versions"] = {"v6": {}, "v5": {}, "v4": {}}
+    assert deploy.previous_version("site", role) == before
+    role["versions"] = ["v6", running]
+    with pytest.raises(ManorError, match="there is no good version before"):
+        deploy.previous_version("site", role)
+
+
+def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Just then it is needed most; another update would be refused."""
+    update = {"from": "v1", "to": "v2", "direction": "forward"}
+    answers = [
+        {"version": "v1", "versions": ["v2", "v1"], "update": update},
+        {"version": "v1", "update": update | {"direction": "backward"}, "ready": 3, "wanted": 4},
+        {"version": "v1", "ready": 4, "wanted": 4, "failed_versions": {"v2": {}}},
+    ]
+    said: list[Any] = []
+    monkeypatch.setattr(Client, "get", lambda *_: {"site": answers.pop(0)})
+    monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
+    found = Path(), project.Project(roles={"site": project.ProjectRole(image="")})
+    monkeypatch.setattr(deploy, "find_project", lambda _: found)
+    assert deploy.main(["--rollback"]) == 0
+    assert said == [{"role": "site", "action": "revert"}]
+    assert answers == []
+
+
+def test_only_a_conflict_says_that_a_release_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+    release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v2")
+    answers: list[Refused | None] = [None, Refused("other metadata", 409, {}), Refused("a full disk", 507, {})]
+
+    def send(*_: object) -> None:
+        if (answer := answers.pop(0)) is not None:
+            raise answer
+
+    monkeypatch.setattr(Client, "send", send)
+    assert [deploy.differs(Client("a"), release, {"version": "v1"}) for _ in range(2)] == [False, True]
+    with pytest.raises(Refused, match="a full disk"):
+        deploy.differs(Client("a"), release, {"version": "v1"})
+
+
+@pytest.mark.parametrize("text", ["daemons: [web]\n", "commands: web\n"])
+def test_a_release_of_another_shape_is_told_with_its_place(tmp_path: Path, text: str) -> None:
+    file = tmp_path / "site.yaml"
+    file.write_text(text)
+    with pytest.raises(ManorError, match=rf"^{file}:1:1: .* mapping"):
+        read_release(file, "image")
+
+
+def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Others of the role go on writing, and the update may be over before anybody asks."""
+    why = {"reason": "migrate failed: exit status 1", "entries": ["migrate"]}
+    role = {"version": "v1", "nodes": ["a", "b"], "failed_versions": {"v2": why}}
+    assert deploy.progress(role, "v2").failure == "v2 was rolled back: migrate failed: exit status 1"
+    said = {"a": [(2, "Traceback"), (2, "RuntimeError: \x1b[2Jno such table")], "b": [(1, "older")]}
+
+    def get(_agent: Client, path: str, into: type[logs.OutputPage]) -> logs.OutputPage:
+        question = dict(parse_qsl(urlsplit(path).query))
+        assert (urlsplit(path).path, question["process"]) == ("/v1/logs/output/site", "migrate")
+        lines = [{"at": at, "instance": "site/cmd.migrate", "text": text} for at, text in said[question["node"]]]
+        return msgspec.convert({"lines": lines, "next": ""}, into)
+
+    monkeypatch.setattr(Client, "get", get)
+    assert deploy.last_log_lines(Client("a"), "site", role, "v2").splitlines() == [
+        "",
+        "    b site/cmd.migrate: older",
+        "    a site/cmd.migrate: Traceback",
+        "    a site/cmd.migrate: RuntimeError: no such table",
+    ]
+
+
+def test_a_misspelt_daemon_fails_at_once_and_a_pending_migration_is_not_success():
+    role = {"version": "v1", "rollback_to": None, "ready": 0, "wanted": 0}
+    assert deploy.progress(role, "v1").done, "a role with cron jobs only"
+    assert not deploy.progress(role | {"ready": 1, "wanted": 1, "waits_for": "migrate"}, "v1").done
+    misspelt = deploy.progress(role | {"missing_daemons": {"wbe": "version v1 has only `web`"}}, "v1")
+    assert misspelt.failure == "nothing runs; `wbe` is declared, but version v1 has only `web`"
+
+
+@pytest.mark.parametrize("direction", ["backward", "forward"])
+def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, direction):
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    role = {"version": "v1", "versions": ["v3"], "update": {"from": "v1", "to": "v2", "direction": direction}}
+    responses = [{"ok": False, "error": "busy"}] * 3 + [{"ok": True}]
+    agent = SimpleNamespace(get=lambda _: {"site": role}, send=lambda *_: responses.pop(0))
+    release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3")
+    with pytest.raises(ManorError, match="busy") if direction == "forward" else contextlib.nullcontext():
+        deploy.begin(agent, release, LinesDisplay())
+    assert len(responses) == (3 if direction == "forward" else 0)

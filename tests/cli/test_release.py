@@ -1,0 +1,95 @@
+"""Assembling a release from images and a release file, and the checks before anything is delivered."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli.project import ProjectRole
+from manor.cli.release import DeployFailed, declare_role, release_of
+from manor.config.errors import ConfigError
+from manor.config.loader import load_data
+from manor.delivery.progress import LinesDisplay
+from manor.delivery.push import encode_release
+from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
+from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.verwalter.scheduler.roles.releases import declared_role
+
+RUN = "executable: /bin/true\n"
+ENABLED = DefaultSandbox(roles_from_releases=True, config=DEFAULT_SANDBOX_TEXT)
+
+
+def assemble(directory, text=None, web=""):
+    files = {
+        "app/config/web.yaml": RUN + web,
+        "app/config/migrate.yaml": RUN + "kind: Command\n",
+        "app/config/image.yaml": RUN,
+        "pg/config/image.yaml": RUN + "expose: [5432]\nvolumes: {/data: !Volume {name: pgdata}}\n",
+        "release.yaml": text or "",
+    }
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(content)
+    return release_of(
+        directory, "shop", ProjectRole(image="./app", images={"db": "./pg"}, release=text and "release.yaml")
+    )
+
+
+def declare(release, default=ENABLED, **present):
+    declare_role(SimpleNamespace(get=lambda *_: default), release, present, LinesDisplay())
+    return release.metadata.get("role")
+
+
+def test_volumes_and_ports_come_from_the_images(tmp_path):
+    assert assemble(tmp_path).metadata["daemons"] == {
+        "web": {"image": "app", "config": "/config/web.yaml"},
+        "db": {
+            "image": "pg",
+            "config": "/config/image.yaml",
+            "named_volumes": ["pgdata"],
+            "exposed_ports": ["5432/tcp"],
+        },
+    }
+    assert list(release_of(tmp_path, "shop", ProjectRole(image="./pg")).metadata["daemons"]) == ["shop"]
+
+
+@pytest.mark.parametrize(("start", "end"), [("", "\n"), ("\ufeff", "\r\n")])
+def test_the_scheduler_reads_the_declaration_as_written(tmp_path, start, end):
+    lines = [
+        "role:",
+        "  title: ~",
+        "  daemons:",
+        "    db: &a {instances: 2}",
+        "    web: {<<: *a, variables: {v: 3.10, z: 08, e: 😀}}",
+        "  commands: {migrate: {before-deploy: TRUE}}",
+    ]
+    on_the_node = load_data(encode_release(assemble(tmp_path, start + end.join(lines)).metadata), "v1.yaml")
+    role = declared_role(on_the_node["role"], (), ())
+    assert (role.title, role.daemons["web"].instances, role.commands["migrate"].before_deploy) == (None, 2, True)
+    assert role.daemons["web"].variables == {"v": "3.10", "z": "08", "e": "😀"}
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("daemons: {wbe: {}}", "2:18: the release has no `wbe`"),
+        ("template: mine/v1", "2:13: a release may not set `template`"),
+        ("update: {health: {metric: 'sum(', max: 1}}", "2:29: invalid PromQL"),
+        ("commands: {migrate: {after: [bd]}}", "2:31: no daemon `bd`"),
+    ],
+)
+def test_a_mistake_in_the_declaration_has_its_position(tmp_path, line, error):
+    with pytest.raises(ConfigError, match=f"release.yaml:{error}"):
+        assemble(tmp_path, f"role:\n  {line}\n")
+
+
+def test_only_a_role_that_the_cluster_does_not_declare_gets_a_declaration(tmp_path):
+    assert declare(assemble(tmp_path)) == {}
+    assert declare(assemble(tmp_path), version="v1", declared_by="release") == {}
+    assert declare(assemble(tmp_path), title="shop") is None
+    with pytest.raises(DeployFailed, match="manor setup --default-sandbox"):
+        declare(assemble(tmp_path, "role: {}"), DefaultSandbox())
+
+
+def test_what_exceeds_the_default_sandbox_is_refused_with_the_line_to_add(tmp_path):
+    with pytest.raises(DeployFailed, match=r"/config/web.yaml:2:\d+: .*`readonly-paths: \{ /etc: "):
+        declare(assemble(tmp_path, web="volumes: {/mnt: !Readonly /etc}\n"))

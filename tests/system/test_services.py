@@ -1,0 +1,184 @@
+"""A project that declares its own role, deployed to real nodes by an unprivileged login with a `deployer` token."""
+
+import hashlib
+import http.client
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Address
+from pathlib import Path
+
+import pytest
+import yaml
+
+from manor.demo.wait import wait_until
+from manor.kernel.namespaces import in_network_namespace
+from manor.ports import VERWALTER_PORT
+from tests.demo.machines import machines
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(900)]
+
+MANOR = Path(sys.executable).with_name("manor")
+ACCOUNT = """
+useradd --create-home --password '*' deploy
+cp -r /root/.ssh /home/deploy/ && chown -R deploy: /home/deploy
+echo 'deploy ALL=(verwalter) NOPASSWD: /usr/bin/rsync' > /etc/sudoers.d/deploy
+"""
+RELEASE = """
+role:
+  update: {batch: 2}
+  daemons:
+    web: {instances: 2}
+    db: {}
+  commands:
+    migrate: {before-deploy: true, after: [db]}
+"""
+
+
+def config(script, **options):
+    return yaml.safe_dump({"executable": "/bin/sh", "arguments": ["-ec", script], "writable-root": True, **options})
+
+
+def server(script, port, **options):
+    return config(f"{script}; exec /bin/busybox httpd -f -p {port}", expose=[port], readiness={"tcp": port}, **options)
+
+
+class Project:
+    def __init__(self, cluster, directory, token):
+        self.cluster, self.directory = cluster, directory
+        self.agent = cluster.agent("node1", VERWALTER_PORT, token, answer_within_s=60)
+        ssh = [*cluster.ssh, "-o", f"ControlPath={cluster.directory}/deploy-%h"]  # not root's shared connection
+        self.environment = os.environ | {
+            "XDG_CONFIG_HOME": str(directory / "config"), "MANOR_SSH_COMMAND": " ".join(ssh), "VERWALTER_TOKEN": token,
+        }  # fmt: skip
+        (directory / "release.yaml").write_text(RELEASE)
+        secret = self.manor("encrypt", "shop", "--cluster", "deploy@node1", input="hunter2")
+        assert secret.returncode == 0, secret.stderr
+        db = server("cd /data; echo $PASSWORD >> starts", 5432, **{"secret-environ": {"PASSWORD": secret.stdout}})
+        self.db = self.image(db=db + "volumes: {/data: !Volume {name: data}}\n")
+
+    def manor(self, *words, input=""):
+        return subprocess.run(
+            [MANOR, *words], cwd=self.directory, env=self.environment, input=input, capture_output=True, text=True
+        )
+
+    def image(self, **configs):
+        root = self.directory / f"image.{hashlib.sha256(repr(configs).encode()).hexdigest()[:8]}"
+        for name in ("bin", "config"):
+            (root / name).mkdir(parents=True)
+        shutil.copy(shutil.which("busybox"), root / "bin/busybox")
+        (root / "bin/sh").symlink_to("busybox")
+        for name, text in configs.items():
+            (root / f"config/{name}.yaml").write_text(text)
+        return f"./{root.name}"
+
+    def deploy(self, page, worker="exec /bin/busybox sleep 9999", more=""):
+        image = self.image(
+            web=server(f"echo -n {page} > index.html", 80) + more,
+            worker=config(worker, **{"restart-timeout": 0.2}),
+            migrate=config("/bin/busybox wget -q -O /dev/null http://db:5432/starts", kind="Command"),
+        )
+        shop = {"image": image, "images": {"db": self.db}, "release": "release.yaml"}
+        (self.directory / "manor.yaml").write_text(yaml.safe_dump({"cluster": "deploy@node1", "roles": {"shop": shop}}))
+        return self.manor("deploy")
+
+    def client(self, node, daemon, port):
+        """A function that fetches a path from a service's virtual IP, as a program on that node would."""
+        number = self.agent.get("/v1/schedule")["data"]["network"]["services"][f"shop/{daemon}"]["number"]
+
+        def fetch(path="/"):
+            connection = http.client.HTTPConnection(str(IPv4Address("10.213.0.0") + number), port, timeout=30)
+            in_network_namespace(f"/proc/{self.cluster.record.running[node].pid}/ns/net", connection.connect)
+            connection.request("GET", path)
+            with connection.getresponse() as response:
+                return response.read().decode()
+
+        return fetch
+
+    def role(self):
+        return self.agent.get("/v1/roles")["shop"]
+
+    def migrations(self):
+        return [
+            job["status"] for node in self.agent.get("/v1/nodes").values() for job in node["report"]["jobs"].values()
+        ]
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    with machines(2) as cluster:
+        admin = {"XDG_CONFIG_HOME": str(tmp_path_factory.mktemp("admin")), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
+        subprocess.run([MANOR, "setup", *cluster.names], env=os.environ | admin, check=True)
+        cluster.run("node1", "sh", "-ec", ACCOUNT)
+        created = cluster.run(
+            "node1", "verwalter-ctl", "token", "create", "ci", "--role=deployer", "--file=/etc/manor/tokens.yaml"
+        )
+        token = re.search(r"\bci\.\S+", created)[0]
+        wait_until(
+            "the token works",
+            lambda: cluster.agent("node1", VERWALTER_PORT, token).get("/v1/roles") == {},
+            within_s=120,
+        )
+        project = Project(cluster, tmp_path_factory.mktemp("shop"), token)
+        first = project.deploy("first")
+        assert first.returncode == 0, first.stdout + first.stderr
+        yield project
+
+
+@pytest.mark.case("svc-08")
+def test_a_new_project_runs_in_the_default_sandbox_which_refuses_host_paths(project):
+    role, cluster = project.role(), project.cluster
+    assert (role["declared_by"], role["ready"]) == ("release", 4)
+    assert project.client("node2", "db", 5432)("/starts") == "hunter2\n"
+    holders = [name for name in cluster.names if cluster.file(name, "/var/lib/manor/volumes/shop/data").exists()]
+    assert holders == [role["volumes"]["data"]]
+    refused = project.deploy("host path", more="volumes: {/srv: !Persistent {path: /uploads}}\n")
+    assert refused.returncode == 1
+    assert "writable-paths: { /uploads: " in refused.stderr and "/etc/lithos/sandboxes/shop.yaml" in refused.stderr
+    assert project.role()["versions"] == role["versions"]
+
+
+@pytest.mark.case("svc-02")
+def test_a_deploy_under_load_fails_no_request_and_leaves_the_database_running(project):
+    migrations, stop = project.migrations().count("done"), threading.Event()
+
+    def load(fetch):
+        pages = set()
+        while not stop.wait(0.02):
+            pages.add(fetch())
+        return pages
+
+    def old_instances_are_gone():
+        return sum(node["instances"] for node in project.agent.get("/v1/nodes").values()) == 4
+
+    clients = [project.client(name, "web", 80) for name in project.cluster.names]
+    before = clients[0]()
+    with ThreadPoolExecutor() as pool:
+        loads = [pool.submit(load, client) for client in clients]
+        try:
+            done = project.deploy("second")
+            assert done.returncode == 0, done.stdout + done.stderr
+            wait_until("the old instances have exited", old_instances_are_gone, within_s=120)
+        finally:
+            stop.set()
+    assert [one.result() for one in loads] == [{before, "second"}] * 2
+    assert project.client("node1", "db", 5432)("/starts") == "hunter2\n"
+    assert project.migrations().count("done") == migrations + 1
+    assert "nothing has changed" in project.manor("deploy").stdout
+
+
+@pytest.mark.case("svc-03")
+def test_a_crashing_worker_rolls_everything_back_and_a_fix_succeeds_at_once(project):
+    good, fetch = project.role()["version"], project.client("node2", "web", 80)
+    failed = project.deploy("broken", worker="echo ImportError: celery; exit 1")
+    assert failed.returncode == 1
+    assert "was rolled back" in failed.stderr and "ImportError: celery" in failed.stderr
+    fixed = project.deploy("fixed")
+    assert fixed.returncode == 0, fixed.stdout + fixed.stderr
+    assert f"shop: back on {good}" in str(project.agent.get("/v1/logs/changes"))
+    wait_until("only the fix serves", lambda: {fetch() for _ in range(20)} == {"fixed"}, within_s=120)
+    assert project.role()["rollback_to"] == good
