@@ -1,4 +1,4 @@
-"""A cantal and a verwalter of their own on free ports of loopback, as one machine has them."""
+"""Starts a real cantal and verwalter on free loopback ports."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.cantal.agent_runner import free_port
+from manor.http.client import Client
+from tests.cantal.agent_runner import free_port, wait_until
 
 BIN = Path(sys.executable).parent
 DEADLINE_S = 120.0
@@ -69,4 +70,5 @@ def one_machine(directory: Path) -> Iterator[tuple[str, str]]:
             log=directory / "verwalter.txt",
         ) as verwalter,
     ):
+        wait_until(lambda: Client(verwalter).ask("GET", "/v1/history/last").status == 200, what="the first round")
         yield cantal, verwalter

@@ -1,13 +1,15 @@
-"""The web pages: their tests are written in TypeScript, beside them; a real browser visits a made-up cluster."""
+"""Runs the web UI's tests, which are in web/tests: Chromium against a mock server and against real agents."""
 
 from __future__ import annotations
 
+import gzip
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from manor.http.static_files import APPLICATION
 from tests.cantal.agent_runner import Agent, introduce, running, wait_until
 from tests.web.browser_tests import run
 from tests.web.real_agents import one_machine
@@ -30,7 +32,7 @@ def test_the_pages_in_a_browser() -> None:
 @pytest.mark.case("manor-15")
 def test_a_page_of_another_site_can_change_nothing(tmp_path: Path) -> None:
     with one_machine(tmp_path) as agents:
-        run("--test", "web/tests/foreign.test.ts", AGENTS=" ".join(agents))
+        run("--test", "web/tests/csrf.test.ts", AGENTS=" ".join(agents))
 
 
 @pytest.mark.alone("browser")
@@ -51,6 +53,25 @@ def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
             wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), what="all know all")
             addresses = " ".join(f"http://{agent.address}" for agent in agents)
             assert agents[2].process is not None
-            run("--test", "web/tests/alone.test.ts", AGENTS=addresses, HOSTILE=hostile, LAST=str(agents[2].process.pid))
+            run(
+                "--test",
+                "web/tests/standalone-cantal.test.ts",
+                AGENTS=addresses,
+                HOSTILE=hostile,
+                LAST=str(agents[2].process.pid),
+            )
         finally:
             sleeping.kill()
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.alone("browser")
+def test_the_web_ui_during_an_incident() -> None:
+    run("--test", "web/tests/incident.test.ts")
+
+
+@pytest.mark.system
+def test_scripts_and_styles_stay_under_90_kb() -> None:
+    files = [path for path in APPLICATION.rglob("*") if path.suffix in (".js", ".css")]
+    assert 0 < sum(len(gzip.compress(path.read_bytes())) for path in files) < 90_000

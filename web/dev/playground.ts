@@ -1,6 +1,6 @@
-/** The playground's server for the made-up cluster: every button does to it what the demo's does to real nodes. */
+/** A mock of the demo's playground API, acting on the simulated cluster. */
 import type { Playground as State, PlaygroundEvent } from "../src/api/playground.ts"
-import { wave } from "./numbers.ts"
+import { wave } from "./metrics.ts"
 import type { World } from "./world.ts"
 
 type Action = {
@@ -64,7 +64,7 @@ export class Playground {
         name: "ship-broken",
         group: "Ship",
         title: "Ship a broken version",
-        text: () => "Its workers never become ready; watch it turn back by itself",
+        text: () => "Its workers never become ready; watch it roll back by itself",
         whyNot: () => null,
         steps: [
           [0, "release v1.4 is on every node"],
@@ -115,7 +115,7 @@ export class Playground {
       },
       {
         name: "bring-back",
-        group: "Mend",
+        group: "Repair",
         title: "Bring everything back",
         text: () => "Power and network for all nodes",
         whyNot: () => (this.cut || isOff() ? null : "nothing is missing"),
@@ -127,12 +127,12 @@ export class Playground {
     ]
   }
 
-  readonly routes: [string, RegExp, (request: { ask: URLSearchParams }, ...parts: string[]) => unknown][] = [
+  readonly routes: [string, RegExp, (request: { params: URLSearchParams }, ...parts: string[]) => unknown][] = [
     ["GET", /^\/playground\/state$/, () => this.state()],
     [
       "GET",
       /^\/playground\/events$/,
-      ({ ask }) => ({ events: this.events.filter((event) => event.number > Number(ask.get("after") ?? 0)) }),
+      ({ params }) => ({ events: this.events.filter((event) => event.number > Number(params.get("after") ?? 0)) }),
     ],
     ["POST", /^\/playground\/actions\/(.+)$/, (_, name) => this.press(name!)],
   ]

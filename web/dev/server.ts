@@ -1,4 +1,4 @@
-/** A made-up cluster with the paths of verwalter, cantal and the playground, for `npm run dev` and for the tests.
+/** A mock of the APIs of verwalter, cantal and the playground, for `npm run dev` and for the tests.
 
     node dev/server.ts [--port 8300] [--nodes 100] [--processes 1000] [--hostile] [--cantal]
 */
@@ -8,8 +8,8 @@ import { createServer, type IncomingMessage, type Server, type ServerResponse } 
 import type { AddressInfo } from "node:net"
 import { extname, join } from "node:path"
 import { parseArgs } from "node:util"
-import type { Explanation, Round, RoundInFull } from "../src/api/verwalter.ts"
-import { METRICS, sample, series } from "./numbers.ts"
+import type { Caller, Decisions, Explanation, OutputLine, OutputPage, Round } from "../src/api/types.ts"
+import { METRICS, sample, series } from "./metrics.ts"
 import { Playground } from "./playground.ts"
 import { HOSTILE, World, idOf } from "./world.ts"
 
@@ -33,16 +33,19 @@ class Refused extends Error {
   }
 }
 
-type Request = { ask: URLSearchParams; body: any }
+type Request = { params: URLSearchParams; body: any }
 type Route = [method: string, path: RegExp, answer: (request: Request, ...parts: string[]) => unknown]
 
-export type Setting = { world: World; playground?: boolean; alone?: boolean; token?: string }
+export type Setting = { world: World; playground?: boolean; alone?: boolean; token?: string; viewer?: boolean }
 
-export class MadeUp {
+const isWithin = (at: number, params: URLSearchParams) =>
+  at >= Number(params.get("since")) && at <= Number(params.get("until") ?? Infinity)
+
+export class MockServer {
   readonly world: World
-  readonly refused = new Map<string, number>() // beginning of a path -> status it is refused with
-  readonly asked: string[] = []
-  readonly lines: { at: number; instance: string; text: string }[] = []
+  readonly refused = new Map<string, number>() // path prefix -> status; 0 closes the connection
+  readonly delayed = new Map<string, Promise<unknown>>() // path -> what its responses wait for
+  readonly lines: (OutputLine & { node: string })[] = []
   url = ""
   private readonly setting: Setting
   private readonly playground: Playground | null
@@ -69,7 +72,7 @@ export class MadeUp {
   private async serve(request: IncomingMessage, response: ServerResponse): Promise<void> {
     const url = new URL(request.url!, "http://here")
     const path = decodeURIComponent(url.pathname)
-    this.asked.push(`${request.method} ${request.url}`)
+    await this.delayed.get(path)
     try {
       const status = [...this.refused].find(([start]) => path.startsWith(start))?.[1]
       if (status === 0) return void request.socket.destroy()
@@ -81,11 +84,11 @@ export class MadeUp {
         this.setting.token === undefined ||
         request.headers.cookie === `manor=${this.setting.token}` ||
         request.headers.authorization === `Bearer ${this.setting.token}`
-      if (!signedIn && !/login|playground|whoami/.test(path)) throw new Refused(401, "a token is needed")
+      if (!signedIn && !/health|login|playground|whoami/.test(path)) throw new Refused(401, "a token is needed")
       const text = await body(request)
       const form = request.headers["content-type"]?.startsWith("application/x-www-form")
-      const ask = form ? new URLSearchParams(text) : url.searchParams
-      const found = this.answer(request.method!, path, { ask, body: text === "" || form ? null : JSON.parse(text) })
+      const params = form ? new URLSearchParams(text) : url.searchParams
+      const found = this.answer(request.method!, path, { params, body: text === "" || form ? null : JSON.parse(text) })
       if (path === "/v1/login")
         response.setHeader("Set-Cookie", `manor=${this.setting.token}; Path=/; HttpOnly; SameSite=Strict`)
       const answer = typeof found === "string" ? found : JSON.stringify(found)
@@ -136,39 +139,26 @@ export class MadeUp {
 
   private readonly verwalter: Route[] = [
     ["GET", /^\/v1\/status$/, () => this.world.status()],
-    ["GET", /^\/v1\/nodes$/, () => this.world.nodesDocument()],
-    ["GET", /^\/v1\/schedule$/, () => this.world.schedule()],
+    ["GET", /^\/v1\/nodes$/, () => this.world.nodeInfos()],
+    ["GET", /^\/v1\/health$/, () => ({ ok: true })],
+    ["GET", /^\/v1\/roles$/, () => this.world.roleInfos()],
+    ["GET", /^\/v1\/instances$/, () => this.world.instances()],
+    ["GET", /^\/v1\/problems$/, () => ({ at: Date.now(), problems: this.world.problems })],
     ["POST", /^\/v1\/action$/, ({ body }) => this.world.act(body)],
-    [
-      "GET",
-      /^\/v1\/whoami$/,
-      () => (this.setting.token === undefined ? { name: null, role: null } : { name: "ann", role: "operator" }),
-    ],
+    ["GET", /^\/v1\/whoami$/, () => this.caller()],
     [
       "POST",
       /^\/v1\/login$/,
       ({ body }) => {
         if (body.token !== this.setting.token) throw new Refused(401, "this token is not known here")
-        return { name: "ann", role: "operator" }
+        return this.caller()
       },
     ],
+    ["GET", /^\/v1\/decisions$/, ({ params }) => this.decisions(params)],
+    ["GET", /^\/v1\/history\/([\d-]+)\/replay$/, () => ({ same: true, error: null, difference: null })],
     [
       "GET",
-      /^\/v1\/history$/,
-      () =>
-        this.world.changes.map(({ at, text }, i) => ({
-          id: String(this.world.changes.length - i),
-          at,
-          reason: i % 2 === 0 ? "action" : "node report",
-          changes: [text],
-          error: null,
-          took_ms: 1.7,
-        })) satisfies Round[],
-    ],
-    ["GET", /^\/v1\/history\/(\d+)\/replay$/, () => ({ same: true, error: null, difference: null })],
-    [
-      "GET",
-      /^\/v1\/history\/(\d+)$/,
+      /^\/v1\/history\/([\d-]+)$/,
       (_, id) =>
         ({
           id: id!,
@@ -177,14 +167,14 @@ export class MadeUp {
           took_ms: 1.7,
           error: null,
           answers: { "1773479701000": { ok: true, message: "update begins" } },
-          log: `round of ${this.world.changes.length} changes\nsite: 6 wanted, 6 kept\nsite: step share 20%, one new instance on node2\n`,
+          log: `site: 6 wanted, 6 kept\nsite: step share 20%, one new instance on node2\n`,
           input: {
-            now: this.world.changes.at(-Number(id))?.at ?? 0,
+            now: parseInt(id!),
             metrics: { "site.web.scale": [{ labels: {}, value: 214.5 }], "site.health": [] },
             parents: [{ roles: { site: { version: "v1.1", versions: ["v1.1"] } }, state: { site: 1 } }],
           },
           schedule: { roles: { site: { version: "v1.2", versions: ["v1.1"], title: "new" } }, changes: ["site: v1.2"] },
-        }) satisfies RoundInFull,
+        }) satisfies Round,
     ],
     [
       "GET",
@@ -200,14 +190,13 @@ export class MadeUp {
             },
           },
           instances: this.world
-            .containers()
-            .filter((one) => one["sandbox"] === role)
-            .map((one, n) => ({
-              name: one["instance_name"]!,
-              node: one["instance"]!,
-              why: n % 3 === 0 ? "kept" : "fewest of this daemon",
-            })),
-          missing: Object.entries(this.world.homeless[role!] ?? {}).map(([daemon, count]) => ({
+            .instances()
+            .filter((one) => one.role === role)
+            .map((one, n) => ({ ...one, why: n % 3 === 0 ? "kept" : "fewest of this daemon" })),
+          update: null,
+          bad_versions: {},
+          log: [],
+          missing: Object.entries(this.world.unplaced[role!] ?? {}).map(([daemon, count]) => ({
             daemon,
             count,
             nodes: { node1: "no room: memory", node2: "require zone=a", node3: "image not there" },
@@ -218,12 +207,12 @@ export class MadeUp {
     [
       "GET",
       /^\/v1\/logs\/deployments$/,
-      ({ ask }) => [
-        { at: this.world.changed, id: "Xq3f", role: ask.get("role"), result: "done", took_ms: 212, error: null },
+      ({ params }) => [
+        { at: this.world.changed, id: "Xq3f", role: params.get("role"), result: "done", took_ms: 212, error: null },
         {
           at: this.world.began,
           id: "Xq3e",
-          role: ask.get("role"),
+          role: params.get("role"),
           result: "failed",
           took_ms: 98,
           error: "processes.yaml.j2:7: `port` is not defined",
@@ -236,30 +225,53 @@ export class MadeUp {
       (_, id) =>
         `deployment ${id}\n--- /etc/lithos/processes/site.yaml\n+web-a:\n+  instances: 2\n$ lithos_switch site /tmp/site.yaml\ndone in 0.2 s\n`,
     ],
-    ["GET", /^\/v1\/logs\/output\/(.+)$/, ({ ask }, role) => this.output(role!, ask)],
+    ["GET", /^\/v1\/logs\/output\/(.+)$/, ({ params }, role) => this.output(role!, params)],
   ]
 
-  /** Every instance writes a line about every second. */
-  private output(role: string, ask: URLSearchParams): unknown {
-    const node = ask.get("node")!
-    if (this.world.off.has(node)) throw new Refused(503, `${node} does not answer`)
-    const mine = this.world.placed.filter((one) => one.role === role && one.node === node)
+  private caller(): Caller {
+    const role = this.setting.viewer ? "viewer" : "operator"
+    return {
+      name: this.setting.token || this.setting.viewer ? "ann" : "anonymous",
+      role,
+      acts_on: this.setting.viewer ? [] : ["*"],
+    }
+  }
+
+  private decisions(params: URLSearchParams): Decisions {
+    const words = ["role", "host", "text"].map((name) => params.get(name) ?? "")
+    const decisions = this.world.decisions.filter(
+      (one) => isWithin(one.at, params) && words.every((word) => one.changes[0]!.includes(word)),
+    )
+    return { decisions, truncated: false, unreachable: [...this.world.off.keys()], has_led: true }
+  }
+
+  /** Every instance logs a request every three seconds. */
+  private output(role: string, params: URLSearchParams): OutputPage {
+    const node = params.get("node")!
+    if (this.world.off.has(node)) throw new Refused(503, `${node} does not respond`)
     const now = Date.now()
-    const after = Number(ask.get("after") ?? 0)
-    const from = after > 0 ? after : now - 60_000
-    const lines = [
-      ...this.lines.filter(
-        (line) => line.at > from && line.instance.startsWith(`${role}/`) && node === this.world.nodes[0],
-      ),
-    ]
-    for (let at = Math.ceil(from / 1000); at * 1000 <= now; at++) {
-      mine.forEach((one, n) => {
+    const [from = now - 60_000, seen = 0] = params.get("after")?.split("-").map(Number) ?? []
+    const lines: OutputLine[] = this.lines
+      .slice(seen)
+      .filter((one) => one.node === node && one.instance.startsWith(`${role}/`))
+    const own = this.world.placed.filter((one) => one.role === role && one.node === node)
+    for (let at = Math.floor(from / 1000) + 1; at * 1000 <= now; at++) {
+      own.forEach((one, n) => {
         const text = `10.77.0.${1 + ((at + n) % 3)} "GET /${at % 7 === 0 ? "static/book.css" : ""} HTTP/1.1" ${at % 41 === 0 ? 500 : 200} ${300 + ((at * 37) % 900)}`
-        if ((at + n) % 3 === 0 && at * 1000 > from)
-          lines.push({ at: at * 1000 + n * 7, instance: `${role}/${one.daemon}-${one.slot}.${n}`, text })
+        if ((at + n) % 3 === 0) lines.push({ at: at * 1000, instance: `${role}/${one.daemon}-${one.slot}.${n}`, text })
       })
     }
-    return { lines: lines.sort((a, b) => a.at - b.at).slice(-Number(ask.get("last") ?? 1000)), next: String(now) }
+    const matches = (one: OutputLine) =>
+      isWithin(one.at, params) &&
+      one.text.includes(params.get("grep") ?? "") &&
+      one.instance.endsWith(params.get("instance") ?? "")
+    const [found, last] = [lines.filter(matches).sort((a, b) => a.at - b.at), Number(params.get("last"))]
+    return {
+      lines: found.slice(-last),
+      next: `${now}-${this.lines.length}`,
+      truncated: found.length > last,
+      filtered: true,
+    }
   }
 
   private cantal(base: string): Route[] {
@@ -273,8 +285,8 @@ export class MadeUp {
               `missing ${this.world.off.size} of ${this.world.nodes.length} nodes: ${[...this.world.off.keys()].join(", ")}`,
             ],
           }
-    const query = ({ ask }: Request) => {
-      const text = ask.get("query") ?? ""
+    const query = ({ params }: Request) => {
+      const text = params.get("query") ?? ""
       if ((text.match(/\(/g) ?? []).length !== (text.match(/\)/g) ?? []).length)
         throw new Refused(400, `invalid parameter "query": parse error: unclosed left parenthesis`)
       return series(text, instances(), this.world.containers())
@@ -319,7 +331,8 @@ export class MadeUp {
           })),
         }),
       ],
-      ["GET", at("/v1/processes"), ({ ask }) => this.world.processes(ask.get("node") ?? this.world.nodes[0]!)],
+      ["GET", at("/v1/health"), () => ({ ok: true })],
+      ["GET", at("/v1/processes"), ({ params }) => this.world.processes(params.get("node") ?? this.world.nodes[0]!)],
       ...["GET", "POST"].flatMap((method): Route[] => [
         [
           method,
@@ -337,7 +350,7 @@ export class MadeUp {
           method,
           at("/api/v1/query_range"),
           (request) => {
-            const [start, end, step] = ["start", "end", "step"].map((name) => Number(request.ask.get(name))) as [
+            const [start, end, step] = ["start", "end", "step"].map((name) => Number(request.params.get(name))) as [
               number,
               number,
               number,
@@ -384,6 +397,6 @@ if (import.meta.main) {
     processes: Number(values.processes ?? 60),
     hostile: values.hostile ?? false,
   })
-  const made = await new MadeUp({ world, alone: values.cantal ?? false }).start(Number(values.port ?? 8300))
-  console.log(`${made.url}${values.hostile ? `  with a node called ${JSON.stringify(HOSTILE)}` : ""}`)
+  const server = await new MockServer({ world, alone: values.cantal ?? false }).start(Number(values.port ?? 8300))
+  console.log(`${server.url}${values.hostile ? `  with a node called ${JSON.stringify(HOSTILE)}` : ""}`)
 }

@@ -1,7 +1,8 @@
-/** A made-up cluster in the shapes of the real answers: for looking at the pages, and for their tests. */
+/** A simulated cluster that produces the API's response types, for developing and testing the UI. */
 import type { Labels, Processes } from "../src/api/cantal.ts"
-import type { Action, InstanceReport, Node, Schedule, ScheduledRole, Status } from "../src/api/verwalter.ts"
-import { chance, wave } from "./numbers.ts"
+import type { Decision, InstanceInfo, NodeInfo, Problem, RoleInfo, Status } from "../src/api/types.ts"
+import type { Action } from "../src/api/verwalter.ts"
+import { chance, wave } from "./metrics.ts"
 
 export const HOSTILE = `<img src=x onerror="document.title='broken into'">\u001b[31m\u202e`
 
@@ -20,7 +21,8 @@ type Role = {
   daemon: string
   version: string
   versions: string[]
-  image: string
+  previous: string
+  failed: RoleInfo["failed_versions"]
   update: { to: string; began: number; back: boolean } | null
 }
 export type Options = { nodes?: number; processes?: number; hostile?: boolean }
@@ -48,12 +50,13 @@ export class World {
   readonly roles = new Map<string, Role>()
   readonly actions: Action[] = []
   placed: Placed[] = []
-  homeless: Record<string, Record<string, number>> = {} // role -> daemon -> instances without a place
+  unplaced: Record<string, Record<string, number>> = {} // role -> daemon -> count
   leader: string | null
-  replacements = Infinity // that updates may still make: a test lets them stand still
+  replacements = Infinity // instances that updates may still replace; tests stop an update with it
   began = Date.now() - 3 * 3600_000
-  changed = Date.now() - 3600_000
-  changes: { at: number; text: string }[] = []
+  changed = Date.now() - 200_000
+  decisions: Decision[] = []
+  problems: Problem[] = [] // set by tests: only verwalter computes them
   private readonly options: Options
 
   constructor(options: Options = {}) {
@@ -86,7 +89,8 @@ export class World {
       daemon,
       version,
       versions,
-      image: `${name}.${(chance(name) * 2 ** 32).toString(16).slice(0, 8)}`,
+      previous: versions.at(-1)!,
+      failed: {},
       update: null,
     })
     const where = Array.from(
@@ -98,11 +102,21 @@ export class World {
   }
 
   note(text: string, at = Date.now()): void {
-    this.changes.unshift({ at, text })
+    this.decisions.unshift({
+      id: `${at}-1`,
+      at,
+      reason: "action",
+      changes: [text],
+      error: null,
+      took_ms: 1.7,
+      leader: "node2",
+      nodes: [],
+      has_details: true,
+    })
     this.changed = at
   }
 
-  /** What an update has reached by now. */
+  /** Advances running updates. */
   private tick(): void {
     const now = Date.now()
     for (const [name, role] of this.roles) {
@@ -113,7 +127,7 @@ export class World {
       const old = mine.find((one) => one.version !== goal)
       if (old === undefined) {
         this.note(back ? `${name}: back to ${goal}` : `${name}: ${to} serves`)
-        Object.assign(role, { version: goal, update: null })
+        Object.assign(role, { version: goal, previous: back ? role.previous : role.version, update: null })
       } else if (now - began > STEP_MS && this.replacements > 0) {
         this.replacements--
         Object.assign(old, { version: goal, slot: old.slot === "a" ? "b" : "a", since: now })
@@ -143,140 +157,146 @@ export class World {
         majority: responsive * 2 > this.nodes.length,
         minority_allowed: true,
       },
-      schedule_id: this.hash(),
+      schedule_id: idOf(String(this.changed)),
+      silent_members: [],
       schedule_status: this.leader === null ? "unstable" : "ok",
       roles: this.roles.size,
       failed_roles: [],
       orphaned_roles: [],
-      scheduler: { engine: "roles.yaml", directory: "v1", last_ms: 1.8, rounds: 5121, failures_in_row: 0 },
+      scheduler: {
+        engine: "roles.yaml",
+        directory: "v1",
+        last_ms: 1.8,
+        rounds: 5121,
+        failures_in_row: 0,
+        hash: null,
+        warnings: [],
+        shadows: {},
+      },
       errors: {},
     }
   }
 
-  private hash(): string {
-    return (
-      chance(
-        JSON.stringify([
-          this.placed.map((one) => [one.node, one.version, one.slot]),
-          this.changes.length,
-          [...this.modes],
-        ]),
-      ) *
-      2 ** 32
-    )
-      .toString(16)
-      .padStart(8, "0")
-      .repeat(8)
+  report(problem: Pick<Problem, "kind" | "message"> & Partial<Problem>): void {
+    const [since, nodes] = [Date.now() - 95_000, problem.node ? [problem.node] : []]
+    this.problems.push({
+      severity: "critical",
+      role: null,
+      subject: null,
+      node: null,
+      nodes,
+      since,
+      remedy: "",
+      command: null,
+      errors: {},
+      instances: {},
+      ...problem,
+    })
   }
 
-  schedule(): Schedule {
+  /** The last instance of `site` crashes again and again, and is ready in between. */
+  crashLoop(): void {
+    const index = this.placed.findLastIndex((one) => one.role === "site")
+    Object.assign(this.placed[index]!, { restarts: 7, error: "exit status 1" })
+    const { node, name } = this.instances()[index]!
+    this.report({
+      kind: "crash_loop",
+      role: "site",
+      node,
+      instances: { [node]: [name] },
+      message: `site: web is in a crash loop on ${node} (7 restarts): exit status 1`,
+      remedy: "Read its last output. If a release caused this, roll back.",
+      command: "manor logs site",
+    })
+  }
+
+  instances(): InstanceInfo[] {
     this.tick()
-    const roles: Record<string, ScheduledRole> = {}
-    const nodes: NonNullable<Schedule["data"]["nodes"]> = {}
-    for (const [name, { title, version, versions, update }] of this.roles) {
-      const mine = this.placed.filter((one) => one.role === name)
-      const done = mine.filter((one) => one.version === update?.to).length
-      roles[name] = {
-        template: `${name}/v1`,
-        sandbox: name,
+    const counters = new Map<string, number>()
+    return this.placed.map(({ slot, ...one }) => {
+      const process = `${one.daemon}-${slot}`
+      const key = `${one.role}/${process} ${one.node}`
+      const n = counters.get(key) ?? 0
+      counters.set(key, n + 1)
+      const state = this.off.has(one.node) ? "unknown" : Date.now() - one.since < STARTS_MS ? "starting" : "ready"
+      return { ...one, name: `${one.role}/${process}.${n}`, process, state }
+    })
+  }
+
+  roleInfos(): Record<string, RoleInfo> {
+    const byRole = Map.groupBy(this.instances(), (one) => one.role)
+    const last = {
+      id: "1",
+      node: "node1",
+      status: "done",
+      exit: 0,
+      last_line: "",
+      started: this.began,
+      ended: this.began + 4200,
+    }
+    const clean = { schedule: "17 3 * * *", next_at: this.began + 86_400_000, running: false, last }
+    const describe = (name: string, { title, version, versions, previous, failed, update }: Role): RoleInfo => {
+      const own = byRole.get(name) ?? []
+      return {
+        title,
         version,
         versions,
-        unplaced: this.homeless[name] ?? {},
-        info: { title },
-        update:
-          update === null
-            ? null
-            : {
-                from: version,
-                to: update.to,
-                step: `share ${Math.round((100 * done) / mine.length)}%`,
-                direction: update.back ? "backward" : "forward",
-                waits_for: `${mine.at(-1)!.node} to be ready`,
-              },
+        sandbox: name,
+        nodes: [...new Set(own.map((one) => one.node))],
+        wanted: own.length,
+        ready: own.filter((one) => one.state === "ready").length,
+        rollback_to: update === null ? previous : version,
+        failed_versions: failed,
+        unplaced: this.unplaced[name] ?? {},
+        jobs: name === "site" ? { clean } : {},
+        update: update && {
+          from: version,
+          to: update.to,
+          step: "share 100%",
+          direction: update.back ? "backward" : "forward",
+          paused: false,
+          waits_for: `${own.at(-1)!.node} to be ready`,
+        },
+        error: null,
+        waits_for: null,
+        bad_versions: {},
+        failed: {},
+        orphaned: [],
+        unplaced_reasons: {},
+        missing_daemons: {},
+        declared_by: null,
+        with: [],
+        volumes: {},
       }
     }
-    for (const node of this.nodes) nodes[node] = { roles: {} }
-    for (const { role, daemon, slot, version, node } of this.placed) {
-      const image = this.roles.get(role)!.image
-      const here = (nodes[node]!.roles![role] ??= {
-        daemons: {},
-        commands: role === "site" ? { manage: { image, config: "/config/manage.yaml" } } : {},
-      })
-      const entry = (here.daemons![`${daemon}-${slot}`] ??= {
-        daemon,
-        slot,
-        version,
-        image,
-        config: `/config/${daemon}.yaml`,
-        instances: 0,
-        variables: { port: "8080" },
-      })
-      entry.instances!++
-    }
-    return {
-      hash: this.hash(),
-      timestamp: this.changed,
-      origin: idOf(this.leader ?? this.nodes[0]!),
-      epoch: 12,
-      changes: this.changes.slice(0, 1).map((one) => one.text),
-      data: { roles, nodes },
-    }
+    return Object.fromEntries([...this.roles].map(([name, role]) => [name, describe(name, role)]))
   }
 
-  nodesDocument(): Record<string, Node> {
-    this.tick()
-    const now = Date.now()
-    return Object.fromEntries(
-      this.nodes.map((name, index) => {
-        const offSince = this.off.get(name)
-        const instances: Record<string, InstanceReport> = {}
-        const counters = new Map<string, number>()
-        for (const one of this.placed) {
-          if (one.node !== name) continue
-          const entry = `${one.role}/${one.daemon}-${one.slot}`
-          const n = counters.get(entry) ?? 0
-          counters.set(entry, n + 1)
-          const state = one.error !== null ? "unhealthy" : now - one.since < STARTS_MS ? "starting" : "ready"
-          instances[`${entry}.${n}`] = {
-            state,
-            since: one.since,
-            restarts: one.restarts,
-            image: this.roles.get(one.role)!.image,
-            address: null,
-            error: one.error,
-          }
-        }
-        const silence = offSince === undefined ? 0 : now - offSince
-        const state = silence > 15_000 ? "dead" : silence > 3000 ? "suspect" : "alive"
-        const roles = Object.fromEntries(
-          [...this.roles.keys()].map((role) => [role, { ok: true, deployment: "Xq3", at: this.changed, error: null }]),
-        )
-        return [
-          name,
-          {
-            id: idOf(name),
-            name: `${name}.example.com`,
-            address: `10.77.0.${index + 1}`,
-            self: index === 0,
-            state,
-            silence_ms: silence,
-            mode: {
-              mode: this.modes.get(name) ?? "active",
-              drained: this.modes.get(name) === "drain" && Object.keys(instances).length === 0,
-            },
-            errors: {},
-            report: {
-              at: now,
-              schedule: this.hash(),
-              roles,
-              instances,
-              errors: {},
-              machine: { capacity: { cpu: 8, memory: 2 ** 34 } },
-            },
-          } satisfies Node,
-        ]
-      }),
-    )
+  nodeInfos(): Record<string, NodeInfo> {
+    const byNode = Map.groupBy(this.instances(), (one) => one.node)
+    const describe = (name: string, index: number): NodeInfo => {
+      const [own, mode] = [byNode.get(name) ?? [], this.modes.get(name) ?? "active"]
+      const instances = Object.fromEntries(own.map(({ name, state, since }) => [name, { state, since: since! }]))
+      return {
+        id: idOf(name),
+        name: `${name}.example.com`,
+        address: `10.77.0.${index + 1}`,
+        self: name === this.leader,
+        state: this.off.has(name) ? "dead" : "alive",
+        silence_ms: 0,
+        errors: {},
+        instances: own.length,
+        mode: { mode, since: null, until: null, drained: mode === "drain" && own.length === 0 },
+        report: {
+          id: idOf(name),
+          hostname: name,
+          at: Date.now(),
+          instances,
+          machine: { capacity: { cpu: 8, memory: 2 ** 34 } },
+        },
+      }
+    }
+    return Object.fromEntries(this.nodes.map((name, index) => [name, describe(name, index)]))
   }
 
   act(action: Action): { ok: boolean; message?: string; error?: string } {
@@ -290,17 +310,17 @@ export class World {
             : { ...one, node: this.nodes.find((name) => !this.modes.has(name))!, since: Date.now() },
         )
       this.note(`${action.node}: ${action.action.replace("_node", "")} (by ann)`)
-      return { ok: true, message: `${action.node} is told` }
+      return { ok: true, message: `${action.node} has changed its mode` }
     }
     const role = this.roles.get(action.role)
     if (role === undefined) return { ok: false, error: `there is no role ${action.role}` }
-    if (action.action === "start_update") {
+    if (action.action === "start_update" || (action.action === "rollback" && role.update === null)) {
       if (role.update !== null) return { ok: false, error: `an update to ${role.update.to} runs` }
       role.update = { to: action.version, began: Date.now(), back: false }
       this.note(`${action.role}: update ${role.version} -> ${action.version} (by ann)`)
       return { ok: true, message: `update to ${action.version} begins` }
     }
-    if (action.action === "revert" && role.update !== null) {
+    if (action.action === "rollback" && role.update !== null) {
       role.update.back = true
       return { ok: true, message: `back to ${role.version}` }
     }
@@ -317,19 +337,13 @@ export class World {
   }
 
   containers(): Labels[] {
-    const counters = new Map<string, number>()
-    return this.placed.map(({ role, daemon, slot, node }) => {
-      const key = `${role}/${daemon}-${slot} ${node}`
-      const n = counters.get(key) ?? 0
-      counters.set(key, n + 1)
-      return {
-        instance: node,
-        sandbox: role,
-        process: `${daemon}-${slot}`,
-        instance_name: `${role}/${daemon}-${slot}.${n}`,
-        name: `${role}:${daemon}-${slot}.${n}`,
-      }
-    })
+    return this.instances().map(({ node, role, process, name }) => ({
+      instance: node,
+      sandbox: role,
+      process,
+      instance_name: name,
+      name: name.replace("/", ":"),
+    }))
   }
 
   processes(node: string): Processes {

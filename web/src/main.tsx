@@ -1,24 +1,25 @@
-/** The pages: start reading here. `pages/` arranges, `api/` asks, `lib/` computes, `parts/` is what several pages share. */
+/** Entry point of the web UI: navigation and the table of pages. `docs/internals/web-ui.md` describes the layout. */
 import "@fontsource-variable/source-sans-3/wght.css"
 import "@fontsource-variable/source-serif-4/wght.css"
 import "./style.css"
 import { render, type ComponentType } from "preact"
 import { useEffect, useState } from "preact/hooks"
-import { cantalIsAlone } from "./api/cantal.ts"
-import { askAllNow } from "./api/http.ts"
-import { isThere } from "./api/playground.ts"
-import { followLinks, useAddress } from "./lib/address.ts"
-import { Loading } from "./parts/answers.tsx"
-import { Person, SignIn, signInByLink, Stale, Unbroken, useContact } from "./parts/frame.tsx"
+import { setStandalone, status as cantalStatus } from "./api/cantal.ts"
+import { refreshAll, useConnection, useData } from "./api/polling.ts"
+import { status } from "./api/verwalter.ts"
+import { isDemo } from "./api/playground.ts"
+import { followLinks, useRoute } from "./lib/router.ts"
+import { Loading } from "./components/async.tsx"
+import { UserMenu, SignIn, signInByLink, ErrorBanner, ErrorBoundary } from "./components/shell.tsx"
 import { ClusterPage } from "./pages/cluster.tsx"
 import { ExplorePage } from "./pages/explore.tsx"
 import { HistoryPage } from "./pages/history.tsx"
 import { LogsPage } from "./pages/logs.tsx"
-import { MachinePage, NodePage } from "./pages/node.tsx"
+import { StandaloneNodePage, NodePage } from "./pages/node.tsx"
 import { PlaygroundPage } from "./pages/playground.tsx"
 import { RolePage } from "./pages/role.tsx"
 
-type Page = { title: string; show: ComponentType<{ ask: URLSearchParams }>; in?: string }
+type Page = { title: string; show: ComponentType<{ params: URLSearchParams }>; in?: string }
 
 const PAGES: Record<string, Page> = {
   "": { title: "Cluster", show: ClusterPage },
@@ -30,23 +31,20 @@ const PAGES: Record<string, Page> = {
   playground: { title: "Playground", show: PlaygroundPage },
 }
 
-const MACHINE = { title: "Node", show: MachinePage }
+const MACHINE = { title: "Node", show: StandaloneNodePage }
 /** Of a cantal without verwalter. */
-const ALONE: typeof PAGES = { "": MACHINE, node: { ...MACHINE, in: "" }, explore: PAGES["explore"]! }
+const STANDALONE_PAGES: typeof PAGES = { "": MACHINE, node: { ...MACHINE, in: "" }, explore: PAGES["explore"]! }
 
-/** Who answers here decides which pages there are. */
-type Server = { cantalAlone: boolean; demo: boolean }
+/** The kind of server decides which pages exist. */
+type Server = { standalone: boolean; demo: boolean }
 
 function App() {
   const server = useServer()
-  const { page, ask } = useAddress()
+  const { page, params } = useRoute()
   const pages = pagesOf(server)
   const shown = pages.find(([path]) => path === page)?.[1]
-  const about = ask.get("name")
-  useEffect(() => {
-    document.title = [about, shown?.title, "manor"].filter(Boolean).join(" · ")
-  }, [shown, about])
-  const { refused } = useContact()
+  const about = params.get("name")
+  const { signedOut } = useConnection()
   const menu = pages.filter(([, its]) => its.in === undefined)
   const current = shown?.in ?? page
   return (
@@ -56,6 +54,7 @@ function App() {
           <House />
           manor
         </a>
+        {server !== null && !signedOut && <ClusterName standalone={server.standalone} title={[about, shown?.title]} />}
         <nav aria-label="Pages">
           {menu.map(([path, { title }]) => (
             <a key={path} href={`/${path}`} aria-current={path === current ? "page" : undefined}>
@@ -63,20 +62,20 @@ function App() {
             </a>
           ))}
         </nav>
-        {server !== null && !server.cantalAlone && !refused && <Person />}
+        {server !== null && !server.standalone && !signedOut && <UserMenu />}
       </header>
-      <Stale />
+      <ErrorBanner />
       <main>
         {server === null ? (
           <Loading />
-        ) : refused ? (
+        ) : signedOut ? (
           <SignIn />
         ) : shown === undefined ? (
           <NotFound />
         ) : (
-          <Unbroken key={`${page} ${about}`}>
-            <shown.show ask={ask} />
-          </Unbroken>
+          <ErrorBoundary key={`${page} ${about}`}>
+            <shown.show params={params} />
+          </ErrorBoundary>
         )}
       </main>
       <div id="notices" class="notices" role="status" />
@@ -84,28 +83,44 @@ function App() {
   )
 }
 
-function pagesOf(server: Server | null): [string, Page][] {
-  if (server === null) return []
-  return Object.entries(server.cantalAlone ? ALONE : PAGES).filter(([path]) => path !== "playground" || server.demo)
+/** In the header and in the tab's title, to tell two open clusters apart. */
+function ClusterName({ standalone, title }: { standalone: boolean; title: (string | null | undefined)[] }) {
+  const ofVerwalter = useData(standalone ? null : status())?.cluster
+  const ofCantal = useData(standalone ? cantalStatus() : null)?.cluster_name
+  const name = ofVerwalter ?? ofCantal
+  const text = [name, ...title, "manor"].filter(Boolean).join(" · ")
+  useEffect(() => void (document.title = text), [text])
+  return name ? (
+    <strong class="cluster-name" title="Cluster">
+      {name}
+    </strong>
+  ) : null
 }
 
-const ASKED_AGAIN_MS = 2000
+function pagesOf(server: Server | null): [string, Page][] {
+  if (server === null) return []
+  return Object.entries(server.standalone ? STANDALONE_PAGES : PAGES).filter(
+    ([path]) => path !== "playground" || server.demo,
+  )
+}
+
+const RETRY_MS = 2000
 
 function useServer(): Server | null {
   const [server, setServer] = useState<Server | null>(null)
   useEffect(() => {
-    const ask = async () => {
+    const detect = async () => {
       try {
-        // The name of the server stands in every answer, also in one that refuses.
-        const [response, demo] = await Promise.all([fetch("/v1/status", { cache: "no-store" }), isThere()])
-        const cantalAlone = response.headers.get("Server")?.startsWith("cantal") === true
-        if (cantalAlone) cantalIsAlone()
-        setServer({ cantalAlone, demo })
+        // Every response has a Server header, errors too.
+        const [response, demo] = await Promise.all([fetch("/v1/health", { cache: "no-store" }), isDemo()])
+        const standalone = response.headers.get("Server")?.startsWith("cantal") === true
+        if (standalone) setStandalone()
+        setServer({ standalone, demo })
       } catch {
-        setTimeout(ask, ASKED_AGAIN_MS)
+        setTimeout(detect, RETRY_MS)
       }
     }
-    void ask()
+    void detect()
   }, [])
   return server
 }
@@ -119,14 +134,14 @@ const House = () => (
 function NotFound() {
   return (
     <header>
-      <h1>There is no such page.</h1>
+      <h1>Page not found</h1>
       <p>
-        <a href="/">To the first one</a>
+        <a href="/">Go to the overview</a>
       </p>
     </header>
   )
 }
 
 followLinks()
-document.addEventListener("visibilitychange", () => document.hidden || askAllNow())
+document.addEventListener("visibilitychange", () => document.hidden || refreshAll())
 void signInByLink().then(() => render(<App />, document.getElementById("app")!))

@@ -1,10 +1,10 @@
-/** The pages on the real agents of one machine: CANTAL=URL VERWALTER=URL */
+/** The web UI on the real agents of one machine: CANTAL=URL VERWALTER=URL */
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import { accessible, DEADLINE_MS, launched, listen } from "./browser.ts"
 
 for (const [name, first] of [
-  ["CANTAL", "The last hour"],
+  ["CANTAL", "Disk space used"],
   ["VERWALTER", "Nothing is deployed yet."],
 ] as const) {
   test(`${name.toLowerCase()} serves pages that show what is measured`, async (t) => {

@@ -1,10 +1,10 @@
-/** A real browser on a made-up cluster; whatever it complains about fails the test. */
+/** Drives Chromium against the mock server. Any console error fails the test. */
 import assert from "node:assert/strict"
 import { readFileSync } from "node:fs"
 import { createRequire } from "node:module"
 import { after, type TestContext } from "node:test"
 import { chromium, type Browser, type BrowserContextOptions, type Page } from "playwright-core"
-import { MadeUp, type Setting } from "../dev/server.ts"
+import { MockServer, type Setting } from "../dev/server.ts"
 import { World, type Options } from "../dev/world.ts"
 
 let browser: Promise<Browser> | null = null
@@ -12,35 +12,35 @@ export const launched = (): Promise<Browser> =>
   (browser ??= chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] }))
 if (process.env["NODE_TEST_CONTEXT"] !== undefined) after(async () => (await browser)?.close())
 
-export const DEADLINE_MS = 120_000 // machines that run tests are busy
+export const DEADLINE_MS = Number(process.env["DEADLINE_MS"] ?? 120_000) // machines that run tests are busy
 
-/** `expected` takes what the browser will rightly complain about, such as an answer that refuses. */
-export type Visit = { page: Page; world: World; made: MadeUp; expected: RegExp[] }
+/** `expected` lists console errors that a test provokes on purpose. */
+export type Visit = { page: Page; world: World; server: MockServer; expected: RegExp[] }
 
 export async function visit(
   t: TestContext,
-  path: string,
+  path: string | null,
   cluster: Options = {},
   setting: Omit<Setting, "world"> = {},
   context: BrowserContextOptions = {},
 ): Promise<Visit> {
   const world = new World(cluster)
-  const made = await new MadeUp({ world, ...setting }).start()
+  const server = await new MockServer({ world, ...setting }).start()
   const page = await (await launched()).newPage(context)
   page.setDefaultTimeout(DEADLINE_MS)
   const problems = listen(page)
   const expected: RegExp[] = []
   t.after(async () => {
     await page.close()
-    await made.stop()
+    await server.stop()
     const others = problems.filter((text) => !expected.some((pattern) => pattern.test(text)))
     assert.deepEqual(others, [], "the browser complained")
   })
-  await page.goto(made.url + path)
-  return { page, world, made, expected }
+  if (path !== null) await page.goto(server.url + path)
+  return { page, world, server, expected }
 }
 
-/** A network interface came or went on this machine; the page asks again. */
+/** A network interface came or went on this machine; the page retries. */
 const NOT_THE_PAGES = "net::ERR_NETWORK_CHANGED"
 
 /** What the browser writes to its console. */

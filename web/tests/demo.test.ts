@@ -1,4 +1,4 @@
-/** The demo, as a stranger uses it: DEMO=http://127.0.0.1:8080 */
+/** The web UI on the demo's real nodes: DEMO=http://127.0.0.1:8080 */
 import assert from "node:assert/strict"
 import { test, type TestContext } from "node:test"
 import type { Page } from "playwright-core"
@@ -26,13 +26,15 @@ async function ask<T>(path: string): Promise<T> {
 
 test("every page shows the living cluster, to everybody", async (t) => {
   const page = await open(t, "/")
-  await page.getByText("All is well").waitFor()
+  await page.getByText("led by").waitFor() // the headline also depends on this machine's load
   await accessible(page)
   await page.getByRole("link", { name: "site", exact: true }).click()
   await page.getByRole("table").getByText("ready").first().waitFor()
   await page.getByRole("log").locator("time").first().waitFor()
-  await page.getByRole("button", { name: "Why are they there?" }).click()
+  await page.getByRole("button", { name: "Explain placement" }).click()
   await page.getByText("here because:").first().waitFor()
+  await page.locator(".graph canvas").nth(5).waitFor() // each of the role's queries finds data
+  await page.getByRole("table", { name: "Jobs" }).getByText("succeeded").first().waitFor()
   await accessible(page)
   await page.getByRole("table").getByRole("link").first().click()
   await page.getByRole("table", { name: "Processes" }).getByText("systemd").first().waitFor()
@@ -43,8 +45,8 @@ test("every page shows the living cluster, to everybody", async (t) => {
   await page.getByText("5 series").waitFor()
   await accessible(page)
   await page.getByRole("link", { name: "History" }).click()
-  await page.getByRole("button", { name: "What would today's scheduler have decided?" }).click()
-  await page.getByText("Today's scheduler would have decided the same.").waitFor()
+  await page.getByRole("button", { name: "Replay with the current scheduler" }).click()
+  await page.getByText("The current scheduler decides the same.").waitFor()
   await accessible(page)
   await page.getByRole("link", { name: "Logs" }).click()
   await page.getByRole("log").locator("time").first().waitFor()
@@ -54,14 +56,14 @@ test("every page shows the living cluster, to everybody", async (t) => {
   await accessible(page)
 })
 
-test("a node is drained, and used again", async (t) => {
+test("a node is drained, and activated again", async (t) => {
   const { nodes } = await ask<Playground>("/playground/state")
   const page = await open(t, `/node?name=${nodes.at(-1)!.name}`)
   await page.getByRole("button", { name: "Drain" }).click()
-  await page.getByRole("button", { name: "Drain it" }).click()
+  await page.getByRole("dialog").getByRole("button", { name: "Drain" }).click()
   await page.getByText(/^drain(ing|ed)$/).waitFor()
-  await page.getByRole("button", { name: "Use it again" }).click()
-  await page.getByRole("dialog").getByRole("button", { name: "Use it" }).click()
+  await page.getByRole("button", { name: "Activate" }).click()
+  await page.getByRole("dialog").getByRole("button", { name: "Activate" }).click()
   await page.getByRole("button", { name: "Drain" }).waitFor()
 })
 

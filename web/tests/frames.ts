@@ -1,5 +1,5 @@
-/** How long the browser needs to draw each page anew, with 100 nodes and 1,000 processes: node frames.ts [SECONDS] -> JSON */
-import { MadeUp } from "../dev/server.ts"
+/** Measures the main thread's tasks while each page updates, with 100 nodes and 1,000 processes: node frames.ts [SECONDS] -> JSON */
+import { MockServer } from "../dev/server.ts"
 import { World } from "../dev/world.ts"
 import { DEADLINE_MS, launched } from "./browser.ts"
 
@@ -8,7 +8,7 @@ const PAGES = ["/", "/node?name=node1", "/role?name=api", "/logs?role=api", "/ex
 
 type Traced = { name: string; ph: string; pid: number; tid: number; tdur?: number; args?: { name?: string } }
 
-/** Milliseconds of processor time of the page's main thread: other programs on a busy machine do not count. */
+/** Milliseconds of cpu time of the page's main thread: other programs on a busy machine do not count. */
 function measured(events: Traced[]): { longest: number; work: number } {
   const main = new Set(
     events.filter((one) => one.args?.name === "CrRendererMain").map((one) => `${one.pid} ${one.tid}`),
@@ -21,19 +21,21 @@ function measured(events: Traced[]): { longest: number; work: number } {
 }
 
 const world = new World({ nodes: 100, processes: 1000 })
-const made = await new MadeUp({ world }).start()
+const server = await new MockServer({ world }).start()
 const browser = await launched()
 const found: Record<string, { longest: number; work: number; painted: number }> = {}
 for (const path of PAGES) {
   const page = await browser.newPage({ viewport: { width: 1280, height: 900 } })
-  await page.goto(made.url + path)
+  await page.goto(server.url + path)
   await page.locator("main :is(.tile, table, canvas, .output p)").first().waitFor({ timeout: DEADLINE_MS })
   await page.waitForTimeout(2000) // the first drawing is not an update
   const painted = await page.evaluate(() => performance.getEntriesByName("first-contentful-paint")[0]?.startTime ?? NaN)
   await browser.startTracing(page, { categories: ["toplevel", "disabled-by-default-toplevel"] })
   for (let i = 0; i < seconds; i++) {
     await page.waitForTimeout(1000)
-    if (path === "/") Object.assign(world.placed[i]!, { error: i % 2 === 0 ? "made up" : null }) // something changes all the time
+    world.placed[i]!.since = Date.now() // something changes all the time
+    world.problems = []
+    if (i % 4 < 2) world.crashLoop()
   }
   const { longest, work } = measured(JSON.parse((await browser.stopTracing()).toString()).traceEvents)
   found[path] = { longest, work: work / seconds, painted }
@@ -41,4 +43,4 @@ for (const path of PAGES) {
 }
 console.log(JSON.stringify(found))
 await browser.close()
-await made.stop()
+await server.stop()

@@ -1,71 +1,58 @@
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Process } from "../src/api/cantal.ts"
-import { commandOf } from "../src/api/verwalter.ts"
-import { clusterOf } from "../src/lib/cluster.ts"
-import { bytes, count, duration, listed, percent, short } from "../src/lib/format.ts"
-import { readable } from "../src/lib/output.ts"
+import { commandOf, mayActOn } from "../src/lib/commands.ts"
+import { gridOf, parseRange, rangeParams } from "../src/lib/time-range.ts"
+import { graphGroups } from "../src/lib/cluster.ts"
+import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
+import { readable } from "../src/lib/logs.ts"
 import { rates, rows } from "../src/lib/processes.ts"
-import { fitting, placeAt } from "../src/lib/promql.ts"
-import { joined, type Grid } from "../src/lib/series.ts"
+import { completions, placeAt, unitOf } from "../src/lib/promql.ts"
+import { extendGrid, type Grid } from "../src/lib/series.ts"
 import { World } from "../dev/world.ts"
 
-const seen = (world: World) => clusterOf(world.status(), world.schedule(), world.nodesDocument(), Date.now())
+test("graphs have a line per daemon, and per version during an update", () => {
+  const world = new World()
+  world.replacements = 0
+  const groups = () => graphGroups(world.roleInfos()["site"]!, world.instances().slice(0, 6))
+  assert.deepEqual(groups(), [{ name: "web", matcher: 'sandbox="site",process=~"web-[ab](-[0-9]+)?"' }])
+  world.act({ role: "site", action: "start_update", version: "v1.3" })
+  Object.assign(world.placed[0]!, { version: "v1.3", slot: "b-7" })
+  assert.deepEqual(groups(), [
+    { name: "v1.2", matcher: 'sandbox="site",process=~"web-a(-[0-9]+)?"' },
+    { name: "v1.3", matcher: 'sandbox="site",process=~"web-b(-[0-9]+)?"' },
+  ])
+})
 
-test("a healthy cluster has nothing to tell", () => {
-  const cluster = seen(new World())
-  assert.deepEqual(cluster.troubles, [])
+test("a time range survives a link, in any zone", () => {
+  const range = parseRange(new URLSearchParams("from=2027-01-01T14:00+02:00&to=2027-01-01T12:10:00Z"))
+  assert.deepEqual(rangeParams(range), { from: "2027-01-01T12:00:00Z", to: "2027-01-01T12:10:00Z", span: null })
+  assert.deepEqual(gridOf(range), { start: range.from! / 1000, step: 3, count: 201 })
+  assert.deepEqual(parseRange(new URLSearchParams("from=soon&span=constructor"), "5 min"), { span: 300_000 })
+})
+
+test("units follow from the query", () => {
+  for (const [query, shown] of [
+    ["histogram_quantile(0.9, rate(http_request_seconds_bucket[1m]))", "400 ms"],
+    ["rate(a_seconds_sum[1m]) / rate(a_seconds_count[1m])", "400 ms"],
+    ["rate(a_seconds_count[1m])", "0.4/s"],
+    ['rate(container_cpu_usage_seconds_total{id="/"}[1m])', "0.4 cores"],
+    ["a_bytes / b_bytes", "0.4"],
+  ] as const)
+    assert.equal(withUnit(unitOf(query), 0.4), shown, query)
   assert.deepEqual(
-    cluster.roles.map(({ name, ready, wanted }) => [name, ready, wanted]),
-    [
-      ["site", 6, 6],
-      ["balancer", 3, 3],
-      ["database", 1, 1],
-    ],
-  )
-  assert.deepEqual(
-    cluster.nodes.map((node) => node.leads),
-    [false, true, false],
+    [0.00025, -1.5, 90].map((value) => withUnit("seconds", value)),
+    ["250 µs", "-1.5 s", "1.5 min"],
   )
 })
 
-test("a dead node, a failing instance and a lost leader are three troubles, the worst first", () => {
-  const world = new World()
-  world.off.set("node3", Date.now() - 5000)
-  world.placed[0]!.error = "exited with 1"
-  world.leader = null
-  const { troubles, nodes } = seen(world)
+test("an operator's globs decide which actions are shown", () => {
+  const caller = { name: "ann", role: "operator", acts_on: ["site*", "a.b", "db[!2]"] }
+  const roles = ["site-2", "a.b", "axb", "db1", "db2", "_cluster"]
   assert.deepEqual(
-    troubles.map((one) => one.text),
-    ["Nobody leads the cluster.", "1 instance of site on node1 fails.", "node3 does not answer."],
+    roles.filter((role) => mayActOn(caller, role)),
+    ["site-2", "a.b", "db1"],
   )
-  assert.equal(troubles[1]!.detail, "exited with 1")
-  assert.ok(nodes[2]!.instances.every((one) => one.state === "unknown"))
-})
-
-test("a release that was turned back is told with its reason until there is a newer one", () => {
-  const world = new World()
-  const schedule = world.schedule()
-  const site = schedule.data.roles!["site"]!
-  site.failed_versions = { [site.versions![0]!]: { reason: "migrate failed: exit status 1", entries: ["migrate"] } }
-  const troubles = () => clusterOf(world.status(), schedule, world.nodesDocument(), Date.now()).troubles
-  assert.deepEqual(
-    troubles().map(({ text, detail }) => [text, detail]),
-    [["v1.3 of site was turned back.", "migrate failed: exit status 1"]],
-  )
-  site.versions = ["v1.4", ...site.versions!]
-  assert.deepEqual(troubles(), [])
-})
-
-test("a schedule that has nothing of the usual form is shown as far as it goes", () => {
-  const world = new World()
-  const schedule = { ...world.schedule(), data: { nodes: { node1: { roles: { lua: {} } } }, other: 7 } }
-  const { roles } = clusterOf(world.status(), schedule, world.nodesDocument(), Date.now())
-  assert.deepEqual(
-    roles.map(({ name, wanted, version }) => [name, wanted, version]),
-    [["lua", 0, null]],
-  )
-  assert.deepEqual(clusterOf(world.status(), null, {}, Date.now()).nodes, [])
 })
 
 test("figures have three digits that matter, and a unit", () => {
@@ -90,11 +77,11 @@ test("figures have three digits that matter, and a unit", () => {
 test("new samples go on where the old ones end; what is missing stays a gap", () => {
   const window = (start: number, from: number) => ({ start, from, step: 10, count: 4, warnings: [] })
   const result = (...values: [number, string][]) => [[{ metric: { instance: "a" }, values }]]
-  const first: Grid = joined(undefined, result([0, "1"], [10, "2"], [30, "4"]), window(0, 0))
+  const first: Grid = extendGrid(undefined, result([0, "1"], [10, "2"], [30, "4"]), window(0, 0))
   assert.deepEqual(first.series[0]!.values, [1, 2, null, 4])
-  const second = joined(first, result([30, "5"], [50, "+Inf"]), window(20, 30))
+  const second = extendGrid(first, result([30, "5"], [50, "+Inf"]), window(20, 30))
   assert.deepEqual(second.series[0]!.values, [null, 5, null, null])
-  assert.deepEqual(joined(second, [[]], window(1000, 1000)).series, [])
+  assert.deepEqual(extendGrid(second, [[]], window(1000, 1000)).series, [])
 })
 
 const process = (pid: number, ppid: number, cpu: number, started = 0): Process => ({
@@ -162,7 +149,7 @@ test("what can be completed depends on where the cursor stands", () => {
   assert.deepEqual(at('x{instance=~"al'), ["value", "al"])
   assert.deepEqual(at("sum by (instance, mo"), ["label", "mo"])
   assert.deepEqual([at('label_replace(x, "a'), at("rate(x[5m])")], [null, null])
-  assert.deepEqual(fitting(["node_load1", "load", "up"], "lo", 5), ["load", "node_load1"])
+  assert.deepEqual(completions(["node_load1", "load", "up"], "lo", 5), ["load", "node_load1"])
 })
 
 test("escape sequences vanish from what programs write, other control characters are seen", () => {

@@ -1,3 +1,4 @@
+/** Every page in a browser, against the mock server. `incident.test.ts` covers failures. */
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import { HOSTILE } from "../dev/world.ts"
@@ -5,7 +6,7 @@ import { accessible, visit } from "./browser.ts"
 
 const name = (of: string) => `?name=${encodeURIComponent(of)}`
 const PAGES: [path: string, shows: string][] = [
-  ["/", "All is well."],
+  ["/", "crash loop on"],
   ["/role?name=site", "6 wanted"],
   ["/node?name=node2", "systemd"],
   ["/explore", "Busy cores of each node"],
@@ -20,16 +21,17 @@ for (const [look, width] of [
   ["light", 1280],
   ["dark", 360],
 ] as const) {
-  test(`every page can be used by everybody: ${look}, ${width} pixels`, async (t) => {
-    const { page, made } = await visit(
+  test(`every page is accessible: ${look}, ${width} pixels`, async (t) => {
+    const { page, server, world } = await visit(
       t,
       "/",
       {},
       {},
       { colorScheme: look, viewport: { width, height: 800 }, reducedMotion: "reduce" },
     )
+    world.crashLoop()
     for (const [path, shows] of PAGES) {
-      await page.goto(made.url + path)
+      await page.goto(server.url + path)
       await page.getByText(shows).first().waitFor()
       await accessible(page)
       const wide = await page.evaluate(
@@ -41,43 +43,47 @@ for (const [look, width] of [
 }
 
 test("hostile names are text on every page", async (t) => {
-  const { page, made } = await visit(t, "/", { hostile: true })
+  const { page, server, world } = await visit(t, "/", { hostile: true })
+  world.report({ kind: HOSTILE, message: HOSTILE, remedy: HOSTILE, command: HOSTILE, role: HOSTILE, node: HOSTILE })
   const role = name(HOSTILE)
   for (const path of ["/", `/role${role}`, `/node${role}`, "/logs", "/explore?query=node_load1", "/playground"]) {
-    await page.goto(made.url + path)
+    await page.goto(server.url + path)
     await page.getByText("<img src=x").first().waitFor({ state: "attached" })
     assert.equal(await page.locator('img[src="x"]').count(), 0, path)
     assert.doesNotMatch(await page.title(), /^broken into/)
   }
 })
 
-test("a version is shipped, watched, and taken back", async (t) => {
+test("a version is deployed, compared with the old one, and rolled back", async (t) => {
   const { page, world } = await visit(t, "/role?name=site")
   world.replacements = 1
-  await page.getByRole("button", { name: "Ship" }).click()
+  await page.getByRole("button", { name: "Deploy v1.3" }).click()
   const dialog = page.getByRole("dialog")
-  await dialog.getByText("Its 6 instances change from v1.2 a few at a time.").waitFor()
-  await dialog.getByText("verwalter-ctl update site start v1.3").waitFor()
-  await dialog.getByRole("button", { name: "Ship it" }).click()
+  await dialog.getByText("This replaces 6 instances of v1.2").waitFor()
+  await dialog.getByText("verwalter-ctl update site start v1.3 --cluster demo").waitFor()
+  await dialog.getByRole("button", { name: "Deploy" }).click()
   await page.getByText("update to v1.3 begins").waitFor()
   await page.getByRole("progressbar", { name: "Update of site" }).waitFor()
   await page.getByText("1 of 6 so far").waitFor()
-  await page.getByRole("button", { name: "Go back" }).click()
-  await dialog.getByRole("button", { name: "Go back" }).click()
-  await page.getByText("Going back from v1.3 to v1.2").waitFor()
+  for (const name of [/^v1.2 .* ms$/, /^v1.3 .* ms$/])
+    await page.getByRole("figure").getByRole("button", { name }).waitFor()
+  await page.getByRole("button", { name: "Roll back to v1.2" }).click()
+  await dialog.getByRole("button", { name: "Roll back" }).click()
+  await page.getByText("Rolling back from v1.3 to v1.2").waitFor()
   world.replacements = Infinity
-  await page.getByText("Version v1.2, 6 of 6 instances ready.").waitFor()
+  await page.getByText("Version v1.2, 6 of 6 ready.").waitFor()
   assert.deepEqual(
     world.actions.map((action) => action.action),
-    ["start_update", "revert"],
+    ["start_update", "rollback"],
   )
 })
 
 test("what the scheduler refuses is said where it was asked, and nothing else happens", async (t) => {
   const { page, world } = await visit(t, "/role?name=site")
-  await page.getByRole("button", { name: "Ship" }).click()
+  await page.getByRole("button", { name: "Deploy v1.3" }).click()
+  world.replacements = 0
   world.act({ role: "site", action: "start_update", version: "v1.1" })
-  await page.getByRole("dialog").getByRole("button", { name: "Ship it" }).click()
+  await page.getByRole("dialog").getByRole("button", { name: "Deploy" }).click()
   await page.getByRole("alert").getByText("an update to v1.1 runs").waitFor()
   await page.keyboard.press("Escape")
   await page.getByRole("dialog").waitFor({ state: "detached" })
@@ -105,24 +111,25 @@ test("a thousand processes are a table that can be scrolled to its end", async (
   await table.getByText("--number 1", { exact: false }).last().waitFor()
 })
 
-test("a node is drained, and used again", async (t) => {
+test("a node is drained, and activated again", async (t) => {
   const { page } = await visit(t, "/node?name=node3")
   await page.getByRole("button", { name: "Drain" }).click()
-  await page.getByRole("dialog").getByText("Its 4 instances start on other nodes first").waitFor()
-  await page.getByRole("button", { name: "Drain it" }).click()
+  await page.getByRole("dialog").getByText("Its instances start on other nodes first").waitFor()
+  await page.getByRole("dialog").getByRole("button", { name: "Drain" }).click()
   await page.getByText("drained", { exact: true }).waitFor()
   await page.getByText("Nothing is placed here.").waitFor()
-  await page.getByRole("button", { name: "Use it again" }).click()
-  await page.getByRole("dialog").getByRole("button", { name: "Use it" }).click()
+  await page.getByRole("button", { name: "Activate" }).click()
+  await page.getByRole("dialog").getByRole("button", { name: "Activate" }).click()
   await page.getByRole("button", { name: "Drain" }).waitFor()
 })
 
 test("a log is followed, and filtered by text and node", async (t) => {
-  const { page, made } = await visit(t, "/logs?role=site")
+  const { page, server } = await visit(t, "/logs?role=site")
   const log = page.getByRole("log")
   await log.getByText("HTTP/1.1").first().waitFor()
-  made.lines.push({
-    at: Date.now() + 500,
+  server.lines.push({
+    at: Date.now(),
+    node: "node1",
     instance: "site/web-a.0",
     text: "\u001b[31mneedle\u001b[0m \u0007in the hay",
   })
@@ -134,23 +141,10 @@ test("a log is followed, and filtered by text and node", async (t) => {
   await log.getByText("No line contains “needle”.").waitFor()
 })
 
-test("what is wrong stands first, in words, and leads to where it is", async (t) => {
+test("a response of an unexpected shape breaks one page and no other", async (t) => {
   const { page, world } = await visit(t, "/")
-  await page.getByText("All is well.").waitFor()
-  world.placed[0]!.error = "GET /health answered 503 three times"
-  await page.getByText("Something is wrong.").waitFor()
-  await page.getByText("GET /health answered 503 three times").waitFor()
-  await page.getByRole("link", { name: "1 instance of site on node1 fails." }).click()
-  await page.getByRole("heading", { name: "site", exact: true }).waitFor()
-  await page.getByRole("table").getByText("failing").waitFor()
-})
-
-test("a schedule that no page understands breaks one page and no other", async (t) => {
-  const { page, world } = await visit(t, "/")
-  const schedule = world.schedule()
-  world.schedule = () =>
-    ({ ...schedule, data: { nodes: { node1: { roles: { lua: { daemons: { web: null } } } } } } }) as never
-  await page.getByRole("alert").getByText("This page cannot show what it was given").waitFor()
+  world.roleInfos = () => ({ lua: null }) as never
+  await page.getByRole("alert").getByText("This page failed to render").waitFor()
   await page.getByRole("link", { name: "Explore" }).click()
   await page.getByText("Busy cores of each node").waitFor()
 })
@@ -159,26 +153,27 @@ test("without a leader the page says so, then names the new one, without being l
   const { page, world } = await visit(t, "/")
   await page.getByText("led by node2").waitFor()
   world.leader = null
-  await page.getByText("Nobody leads the cluster.").waitFor()
+  world.report({ kind: "no_leader", message: "the cluster has no leader" })
+  await page.getByText("the cluster has no leader").waitFor()
   world.leader = "node3"
   await page.getByText("led by node3").waitFor()
 })
 
 test("when the agent stops answering, the page says how old it is, and goes on when it can", async (t) => {
-  const { page, made, expected } = await visit(t, "/")
+  const { page, server, expected } = await visit(t, "/")
   expected.push(/ERR_EMPTY_RESPONSE|ERR_CONNECTION/)
   await page.getByText("All is well.").waitFor()
-  for (const path of ["/v1", "/cantal", "/playground"]) made.refused.set(path, 0)
-  await page.getByText("does not answer.").waitFor()
-  await page.getByText("You see what was known at").waitFor()
-  await page.getByText("All was well.").waitFor()
-  made.refused.clear()
-  await page.getByText("does not answer.").waitFor({ state: "detached" })
+  for (const path of ["/v1", "/cantal", "/playground"]) server.refused.set(path, 0)
+  await page.getByText("does not respond.").waitFor()
+  await page.getByText("This data is from").waitFor()
+  await page.getByText("Health is unknown.").waitFor()
+  server.refused.clear()
+  await page.getByText("does not respond.").waitFor({ state: "detached" })
   await page.getByText("All is well.").waitFor()
 })
 
 test("who has no token is asked for one; a link signs in and leaves no token in the address", async (t) => {
-  const { page, made, expected } = await visit(t, "/", {}, { token: "ann.secret" })
+  const { page, server, expected } = await visit(t, "/", {}, { token: "ann.secret" })
   expected.push(/status of 401/)
   await page.getByLabel("Token").fill("wrong")
   await page.getByRole("button", { name: "Sign in" }).click()
@@ -188,9 +183,9 @@ test("who has no token is asked for one; a link signs in and leaves no token in 
   await page.getByText("All is well.").waitFor()
   await page.context().clearCookies()
   await page.goto("about:blank")
-  await page.goto(`${made.url}/role?name=site#token=ann.secret`)
-  await page.getByText("6 of 6 instances ready").waitFor()
-  assert.equal(page.url(), `${made.url}/role?name=site`)
+  await page.goto(`${server.url}/role?name=site#token=ann.secret`)
+  await page.getByText("6 of 6 ready").waitFor()
+  assert.equal(page.url(), `${server.url}/role?name=site`)
 })
 
 test("a cantal without verwalter has the pages Node and Explore", async (t) => {
@@ -233,21 +228,20 @@ test("a past decision shows its changes, what was seen and said, and what would 
   await page.getByRole("link", { name: "site: update v1.1 -> v1.2" }).click()
   await page.getByText('~ roles.site.version "v1.1" "v1.2"').waitFor()
   await page.getByText('+ roles.site.title "new"').waitFor()
-  await page.getByRole("button", { name: "What it saw" }).click()
+  await page.getByRole("button", { name: "Input" }).click()
   await page.getByRole("row", { name: "site.web.scale 215" }).waitFor()
-  await page.getByRole("button", { name: "What it said" }).click()
+  await page.getByRole("button", { name: "Log" }).click()
   await page.getByText("site: 6 wanted, 6 kept").waitFor()
-  await page.getByRole("button", { name: "What would today's scheduler have decided?" }).click()
-  await page.getByText("Today's scheduler would have decided the same.").waitFor()
+  await page.getByRole("button", { name: "Replay with the current scheduler" }).click()
+  await page.getByText("The current scheduler decides the same.").waitFor()
 })
 
 test("why an instance is not running is told node by node", async (t) => {
-  const { page, world } = await visit(t, "/")
-  world.homeless["site"] = { web: 2 }
-  await page.getByRole("link", { name: "2 instances of site have no place." }).click()
-  await page.getByText("Why 2 web have no place").click()
+  const { page, world } = await visit(t, "/role?name=site")
+  world.unplaced["site"] = { web: 2 }
+  await page.getByText("Why 2 of web cannot be placed").click()
   await page.getByText("node1: no room: memory").waitFor()
-  await page.getByRole("button", { name: "Why are they there?" }).click()
+  await page.getByRole("button", { name: "Explain placement" }).click()
   await page.getByText("here because: fewest of this daemon").first().waitFor()
 })
 
@@ -271,12 +265,12 @@ test("each button of the playground does what it says, and its steps appear", as
 })
 
 test("what happens in the playground is shown within three seconds, by the page's own clock", async (t) => {
-  const { page, made } = await visit(t, "/playground")
+  const { page, server } = await visit(t, "/playground")
   await page.clock.install()
   await page.reload()
   await page.getByText("requests a second").first().waitFor()
   await page.clock.pauseAt(Date.now() + 60_000)
-  await fetch(`${made.url}/playground/actions/kill-node`, { method: "POST" })
+  await fetch(`${server.url}/playground/actions/kill-node`, { method: "POST" })
   await page.clock.runFor(3000)
   await page.getByRole("log").getByText("node3 has no power").waitFor()
   await page.getByText("no power", { exact: true }).waitFor()

@@ -1,4 +1,4 @@
-/** The pictures of the book, from a running demo of which nobody has broken anything yet: node pictures.ts http://127.0.0.1:8080 */
+/** Takes the documentation's screenshots from a freshly started demo: node pictures.ts http://127.0.0.1:8080 */
 import { join } from "node:path"
 import type { Page } from "playwright-core"
 import { launched } from "./browser.ts"
@@ -11,7 +11,7 @@ const MINUTE_MS = 60_000 // of requests that the playground shows
 
 const PICTURES: [name: string, path: string, shows: string, height: number, first?: (page: Page) => Promise<void>][] = [
   ["cluster", "/", "led by", 620],
-  ["role", "/role?name=site", "wanted", 760],
+  ["role", "/role?name=site", "Request rate", 1060],
   ["playground", "/playground", "requests a second", 860, killNode],
 ]
 

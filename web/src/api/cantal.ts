@@ -1,20 +1,22 @@
-/** cantal's answers: PromQL for the whole cluster, and the processes of one node. */
-import { joined, type Grid, type Labels, type SeriesFound } from "../lib/series.ts"
+/** cantal's API: PromQL for the whole cluster, and the processes of one node. */
+import { extendGrid, type Grid, type Labels, type SeriesFound } from "../lib/series.ts"
+import { gridOf, type TimeRange } from "../lib/time-range.ts"
 import { read, request, type Resource } from "./http.ts"
 
 export type { Grid, Labels }
 
-/** Where the local cantal answers: behind verwalter, or at the root where it serves these pages itself. */
+/** The local cantal is behind verwalter's proxy, or at the root if it serves this UI itself. */
 let base = "/cantal"
-export function cantalIsAlone(): void {
+export function setStandalone(): void {
   base = ""
 }
+export const isStandalone = (): boolean => base === ""
 
 export type Sample = { metric: Labels; value: [number, string] }
 type Vector = { resultType: "vector"; result: Sample[] }
 type Scalar = { resultType: "scalar" | "string"; result: [number, string] }
 type Matrix = { resultType: "matrix"; result: SeriesFound[] }
-type Answer<T> = {
+type ApiResponse<T> = {
   status: "success" | "error"
   data: T
   error?: string
@@ -22,11 +24,11 @@ type Answer<T> = {
   missing?: { name: string; reason: string }[]
 }
 
-async function ask<T>(
+async function callApi<T>(
   path: string,
   parameters: Record<string, string | string[]>,
   stop?: AbortSignal,
-): Promise<Answer<T>> {
+): Promise<ApiResponse<T>> {
   const query = new URLSearchParams()
   for (const [name, value] of Object.entries(parameters)) for (const one of [value].flat()) query.append(name, one)
   const headers = { "Content-Type": "application/x-www-form-urlencoded" }
@@ -37,13 +39,14 @@ async function ask<T>(
   return await response.json()
 }
 
-/** The value now of everything a query finds. */
+/** An instant query. */
 export function instant(query: string, every = 2000): Resource<{ samples: Sample[]; warnings: string[] }> {
   return {
     key: `instant ${query}`,
+    label: "metrics",
     every,
-    async ask(_before, stop) {
-      const { data, warnings } = await ask<Vector | Scalar>("query", { query }, stop)
+    async load(_before, stop) {
+      const { data, warnings } = await callApi<Vector | Scalar>("query", { query }, stop)
       const samples =
         data.resultType === "vector" ? data.result : [{ metric: {}, value: data.result as [number, string] }]
       return { samples, warnings: warnings ?? [] }
@@ -51,27 +54,28 @@ export function instant(query: string, every = 2000): Resource<{ samples: Sample
   }
 }
 
-const ASKED_AGAIN = 2 // the newest points may lack nodes that answered late
+const REFETCHED_POINTS = 2 // the newest points may lack nodes that responded late
 
-/** The last `span` seconds of some queries. After the first answer only what is new is asked for. */
-export function range(queries: string[], span: number, step: number): Resource<Grid> {
-  const count = Math.floor(span / step) + 1
+/** Range queries on one grid. After the first response only new points are fetched. */
+export function range(queries: string[], times: TimeRange, points?: number): Resource<Grid> {
   return {
-    key: `range ${span} ${step} ${queries.join("\n")}`,
-    every: Math.max(2000, Math.min(step, 30) * 1000),
-    async ask(before, stop) {
-      const end = Math.floor(Date.now() / 1000 / step) * step
-      const start = end - (count - 1) * step
-      const lastKnown = before === undefined ? start : before.start + (before.count - 1 - ASKED_AGAIN) * step
+    key: `range ${JSON.stringify([times, points, queries])}`,
+    label: "metrics",
+    every: Math.min(gridOf(times, points).step, 30) * 1000,
+    async load(known, stop) {
+      const { start, step, count } = gridOf(times, points)
+      const end = start + (count - 1) * step
+      const before = times.span && known?.step === step ? known : undefined
+      const lastKnown = before === undefined ? start : before.start + (before.count - 1 - REFETCHED_POINTS) * step
       const from = Math.max(start, Math.min(lastKnown, end))
       const parameters = { start: String(from), end: String(end), step: String(step) }
-      const answers = await Promise.all(
-        queries.map((query) => ask<Matrix>("query_range", { query, ...parameters }, stop)),
+      const responses = await Promise.all(
+        queries.map((query) => callApi<Matrix>("query_range", { query, ...parameters }, stop)),
       )
-      const warnings = [...new Set(answers.flatMap((answer) => answer.warnings ?? []))]
-      return joined(
+      const warnings = [...new Set(responses.flatMap((response) => response.warnings ?? []))]
+      return extendGrid(
         before,
-        answers.map((answer) => answer.data.result),
+        responses.map((response) => response.data.result),
         { start, from, step, count, warnings },
       )
     },
@@ -95,7 +99,7 @@ export type Process = {
 }
 export type Processes = { now: number; boot_time: number; processes: Process[] }
 export const processes = (node: string): Resource<Processes> =>
-  read(`${base}/v1/processes?${new URLSearchParams({ node })}`)
+  read("processes", `${base}/v1/processes?${new URLSearchParams({ node })}`)
 
 export type CantalStatus = {
   name: string
@@ -116,8 +120,8 @@ export type Peer = {
   state_since: number
   last_heard: number | null
 }
-export const status = (): Resource<CantalStatus> => read(`${base}/v1/status`)
-export const peers = (): Resource<{ now: number; id: string; peers: Peer[] }> => read(`${base}/v1/peers`)
+export const status = (): Resource<CantalStatus> => read("the status", `${base}/v1/status`)
+export const peers = (): Resource<{ now: number; id: string; peers: Peer[] }> => read("peers", `${base}/v1/peers`)
 
 /** Names for completion: of metrics, of labels, of a label's values. */
 export async function names(what: "metrics" | "labels" | { values: string }, metric?: string): Promise<string[]> {
@@ -127,7 +131,7 @@ export async function names(what: "metrics" | "labels" | { values: string }, met
       : what === "labels"
         ? "labels"
         : `label/${encodeURIComponent(what.values)}/values`
-  return (await ask<string[]>(path, metric === undefined ? {} : { "match[]": metric })).data
+  return (await callApi<string[]>(path, metric === undefined ? {} : { "match[]": metric })).data
 }
 export type Metadata = Record<string, { type: string; help: string; unit: string }[]>
-export const metadata = async (): Promise<Metadata> => (await ask<Metadata>("metadata", {})).data
+export const metadata = async (): Promise<Metadata> => (await callApi<Metadata>("metadata", {})).data

@@ -1,4 +1,4 @@
-/** The demo's own server; `docs/internals.md` describes it. */
+/** The API of the demo's playground; see `docs/internals/demo.md`. */
 import { post, read, request, type Resource } from "./http.ts"
 
 export type Playground = {
@@ -26,15 +26,16 @@ export type PlaygroundEvent = {
   state: "running" | "done" | "failed"
 }
 
-export const playground = () => read<Playground>("/playground/state", 500)
+export const playground = () => read<Playground>("the playground", "/playground/state", 500)
 
 const EVENTS_KEPT = 500
 
 /** All events since the page was opened, and the last ones before. */
 export const events = (): Resource<PlaygroundEvent[]> => ({
   key: "playground events",
+  label: "events",
   every: 500,
-  async ask(before = [], stop) {
+  async load(before = [], stop) {
     const after = before.at(-1)?.number ?? 0
     const { events: more } = (await (await request(`/playground/events?after=${after}`, { signal: stop })).json()) as {
       events: PlaygroundEvent[]
@@ -46,7 +47,7 @@ export const events = (): Resource<PlaygroundEvent[]> => ({
 export const press = (name: string) => post<{ event: number }>(`/playground/actions/${encodeURIComponent(name)}`, {})
 
 /** Whether this is the demo. */
-export async function isThere(): Promise<boolean> {
+export async function isDemo(): Promise<boolean> {
   try {
     const response = await fetch("/playground/state", { cache: "no-store" })
     return response.ok && response.headers.get("Content-Type")?.includes("json") === true

@@ -1,4 +1,4 @@
-/** Figures for people: three digits that matter, and always a unit. */
+/** Formats numbers, durations and times: three significant digits, and always a unit. */
 
 /** 0.0123 -> "0.012", 3.456 -> "3.46", 1234 -> "1234" */
 export function short(value: number): string {
@@ -55,6 +55,21 @@ export function time(ms: number, now = Date.now()): string {
   return day === DAY.format(now) ? CLOCK.format(ms) : `${day} ${CLOCK.format(ms)}`
 }
 
+export const clock = (ms: number): string => CLOCK.format(ms)
+
+/** Unlike `duration`, precise enough for an axis, and with a sign. */
+function seconds(value: number): string {
+  const units = [
+    [86_400, "d"],
+    [3600, "h"],
+    [60, "min"],
+    [1, "s"],
+    [1e-3, "ms"],
+  ] as const
+  const [size, unit] = units.find(([size]) => Math.abs(value || 1) >= size) ?? [1e-6, "µs"]
+  return `${short(value / size)} ${unit}`
+}
+
 export const plural = (n: number, one: string, many = `${one}s`): string => `${n} ${n === 1 ? one : many}`
 
 /** "a", "a and b", "a, b and 3 more" */
@@ -64,7 +79,7 @@ export function listed(names: string[], most = 3): string {
   return `${shown.slice(0, -1).join(", ")} and ${shown.at(-1)}`
 }
 
-export type Unit = "bytes" | "bytes/s" | "share" | "cores" | "ms" | "seconds" | "count"
+export type Unit = "bytes" | "bytes/s" | "share" | "cores" | "rate" | "seconds" | "count"
 
 export function withUnit(unit: Unit, value: number): string {
   switch (unit) {
@@ -76,10 +91,10 @@ export function withUnit(unit: Unit, value: number): string {
       return percent(value)
     case "cores":
       return cores(value)
-    case "ms":
-      return duration(value)
+    case "rate":
+      return `${count(value)}/s`
     case "seconds":
-      return duration(value * 1000)
+      return seconds(value)
     case "count":
       return count(value)
   }

@@ -1,4 +1,4 @@
-/** A machine's processes as a table: what each does a second, and as a tree whose branches are summed. */
+/** Rows of the process table: per-second rates, sorting, filtering and the process tree. */
 import type { Process, Processes } from "../api/cantal.ts"
 
 export type Row = {
@@ -21,7 +21,7 @@ export type Order = { by: Column; down: boolean }
 
 type Rate = { cpu: number; disk: number }
 
-/** What changed between two answers; a pid that was reused begins anew. */
+/** Rates between two responses. A reused PID has none yet. */
 export function rates(before: Processes | undefined, now: Processes): Map<number, Rate> {
   const found = new Map<number, Rate>()
   if (before === undefined || now.now <= before.now) return found

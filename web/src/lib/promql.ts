@@ -1,4 +1,6 @@
-/** What can be completed at a place in a PromQL text. No parser: only what stands before the cursor counts. */
+/** Autocompletion and unit detection for PromQL. These are heuristics on the text, not a parser. */
+import type { Unit } from "./format.ts"
+
 export type Place =
   | { is: "metric"; from: number; word: string }
   | { is: "label"; from: number; word: string; metric: string }
@@ -83,10 +85,22 @@ export const FUNCTIONS = [
   "vector",
 ]
 
-/** Those that contain the word, beginnings first. */
-export function fitting(names: string[], word: string, most: number): string[] {
+/** Names that contain the word, prefix matches first. */
+export function completions(names: string[], word: string, most: number): string[] {
   const small = word.toLowerCase()
   const begins = names.filter((name) => name.toLowerCase().startsWith(small))
   const contains = names.filter((name) => name.toLowerCase().indexOf(small) > 0)
   return [...begins, ...contains].filter((name) => name !== word).slice(0, most)
+}
+
+/** Guesses the unit from the metric names, as long as the query does not scale them. */
+export function unitOf(text: string): Unit {
+  const query = text.replace(/"(?:[^"\\]|\\.)*"/g, "")
+  const isMean = /^[^/*]*_sum\b[^/*]*\/[^/*]*_count\b[^/*]*$/.test(query)
+  if ((/[/*]/.test(query) && !isMean) || /^\s*count/.test(query)) return "count"
+  const base = /_bytes/.test(query) ? "bytes" : /_seconds/.test(query) ? "seconds" : "count"
+  if (isMean || query.includes("histogram_quantile")) return base
+  const unit = /_(count|bucket)\b/.test(query) ? "count" : base
+  if (!/\b(?:i?rate|deriv)\s*\(/.test(query)) return unit
+  return unit === "bytes" ? "bytes/s" : /cpu\w*_seconds/.test(query) ? "cores" : "rate"
 }

@@ -1,4 +1,4 @@
-/** Series that grow at their end while their beginning leaves the window. */
+/** Time series on a sliding window, extended with each response. */
 export type Labels = Record<string, string>
 export type SeriesFound = { metric: Labels; values: [number, string][] }
 
@@ -12,7 +12,7 @@ export type Grid = {
 }
 
 /** The part of the old grid that is still in the window, overwritten by what is new. */
-export function joined(
+export function extendGrid(
   before: Grid | undefined,
   results: SeriesFound[][],
   window: { start: number; from: number; step: number; count: number; warnings: string[] },

@@ -1,59 +1,50 @@
-/** Any question in PromQL, over the whole cluster: graph and table. The address can be shared. */
+/** The Explore page: a PromQL query over the whole cluster, as a graph and a table. */
 import { useEffect, useRef, useState } from "preact/hooks"
-import { instant, metadata, names, range, type Metadata } from "../api/cantal.ts"
-import { useLive, type Live } from "../api/http.ts"
-import { asking, link } from "../lib/address.ts"
-import { bytes, count, percent, plural, short, type Unit } from "../lib/format.ts"
-import { fitting, FUNCTIONS, placeAt, type Place } from "../lib/promql.ts"
-import { dataOf, Loading } from "../parts/answers.tsx"
-import { Graph, textOf } from "../parts/graph.tsx"
+import { instant, isStandalone, metadata, names, type Metadata } from "../api/cantal.ts"
+import { useData, useLive } from "../api/polling.ts"
+import { decisions } from "../api/verwalter.ts"
+import { LoadError, Loading } from "../components/async.tsx"
+import { TimeRangePicker } from "../components/controls.tsx"
+import { Graph, textOf } from "../components/graph.tsx"
+import { plural, withUnit } from "../lib/format.ts"
+import { completions, FUNCTIONS, placeAt, unitOf, type Place } from "../lib/promql.ts"
+import { link, setParams } from "../lib/router.ts"
+import { parseRange, type TimeRange } from "../lib/time-range.ts"
 
-const SPANS: Record<string, { seconds: number; step: number }> = {
-  "5 min": { seconds: 300, step: 2 },
-  "15 min": { seconds: 900, step: 4 },
-  "1 h": { seconds: 3600, step: 15 },
-}
-
-const QUESTIONS: [string, string][] = [
+const EXAMPLES: [string, string][] = [
   ["Busy cores of each node", `sum by (instance) (rate(node_cpu_seconds_total{mode!~"idle|iowait"}[10s]))`],
   ["Memory in use", "1 - node_memory_MemAvailable_bytes / node_memory_MemTotal_bytes"],
-  ["Cores of each program", "sum by (sandbox, process) (rate(container_cpu_usage_seconds_total[10s]))"],
-  ["Memory of each program", "sum by (sandbox, process) (container_memory_working_set_bytes)"],
+  ["CPU of each daemon", "sum by (sandbox, process) (rate(container_cpu_usage_seconds_total[10s]))"],
+  ["Memory of each daemon", "sum by (sandbox, process) (container_memory_working_set_bytes)"],
   ["The five busiest processes", "topk(5, rate(process_cpu_seconds_total[10s]))"],
-  ["Requests a second", "sum(rate(http_requests_total[10s]))"],
+  ["Requests per second", "sum(rate(http_requests_total[10s]))"],
 ]
 
-export function ExplorePage({ ask }: { ask: URLSearchParams }) {
-  const query = ask.get("query") ?? ""
-  const span = SPANS[ask.get("span") ?? ""] ? ask.get("span")! : "15 min"
+export function ExplorePage({ params }: { params: URLSearchParams }) {
+  const query = params.get("query") ?? ""
+  const range = parseRange(params, "15 min")
   return (
     <section>
       <h1>Explore</h1>
       <QueryField query={query} />
       {query === "" ? (
-        <Questions />
+        <Examples />
       ) : (
         <>
-          <span class="choice" style="justify-self:start">
-            {Object.keys(SPANS).map((name) => (
-              <button key={name} aria-pressed={name === span} onClick={() => asking({ span: name })}>
-                {name}
-              </button>
-            ))}
-          </span>
-          <Result key={`${query} ${span}`} query={query} span={SPANS[span]!} />
+          <TimeRangePicker range={range} />
+          <Result key={query} query={query} range={range} />
         </>
       )}
     </section>
   )
 }
 
-function Questions() {
+function Examples() {
   return (
     <>
-      <p class="soft">Ask anything in PromQL; every node answers for all. For example:</p>
-      <ul class="questions">
-        {QUESTIONS.map(([title, query]) => (
+      <p class="soft">Query the whole cluster in PromQL. For example:</p>
+      <ul class="examples">
+        {EXAMPLES.map(([title, query]) => (
           <li key={title}>
             <a href={link("explore", { query })}>{title}</a> <code class="soft">{query}</code>
           </li>
@@ -63,22 +54,29 @@ function Questions() {
   )
 }
 
-function Result({ query, span }: { query: string; span: { seconds: number; step: number } }) {
+function Result({ query, range }: { query: string; range: TimeRange }) {
   const now = useLive(instant(query))
-  const values = dataOf(now)
-  const grid = dataOf(useLive(now.is === "failed" ? null : range([query], span.seconds, span.step)))
-  if (now.is === "failed")
+  const values = now.data
+  const markers = useData(isStandalone() ? null : decisions({}, range))?.decisions
+  if (now.error !== undefined && values === undefined)
     return (
-      <p class="bad mono" role="alert">
-        {now.problem.message.replace(/^invalid parameter "query": /, "")}
+      <p class="critical mono" role="alert">
+        {now.error.message.replace(/^invalid parameter "query": /, "")}
       </p>
     )
   if (values === undefined) return <Loading />
   const unit = unitOf(query)
   return (
     <>
-      <Missing of={now} />
-      <Graph title={plural(values.samples.length, "series", "series")} grid={grid} unit={unit} height={280} />
+      <LoadError of={now} />
+      <Graph
+        title={plural(values.samples.length, "series", "series")}
+        queries={[query]}
+        range={range}
+        markers={markers}
+        unit={unit}
+        height={280}
+      />
       {values.samples.length > 0 && (
         <div class="wide">
           <table class="values">
@@ -93,7 +91,7 @@ function Result({ query, span }: { query: string; span: { seconds: number; step:
                 <tr key={JSON.stringify(metric)}>
                   <td class="mono">{textOf(metric)}</td>
                   <td class="right nowrap" title={value[1]}>
-                    {inUnit(unit, value[1])}
+                    {Number.isFinite(Number(value[1])) ? withUnit(unit, Number(value[1])) : value[1]}
                   </td>
                 </tr>
               ))}
@@ -101,47 +99,13 @@ function Result({ query, span }: { query: string; span: { seconds: number; step:
           </table>
           {values.samples.length > 200 && (
             <p class="quiet">
-              and {values.samples.length - 200} more; <code>topk(20, …)</code> shows the greatest
+              and {values.samples.length - 200} more; <code>topk(20, …)</code> shows the largest
             </p>
           )}
         </div>
       )}
     </>
   )
-}
-
-const Missing = ({ of }: { of: Live<{ warnings: string[] }> }) => (
-  <>
-    {dataOf(of)?.warnings.map((text) => (
-      <p key={text} class="small odd">
-        {text}
-      </p>
-    ))}
-  </>
-)
-
-/** From the name of the metric, as long as the query leaves its unit alone. */
-function unitOf(query: string): Unit {
-  const divided = /[/]/.test(query.replace(/"[^"]*"/g, ""))
-  if (divided) return "count"
-  const isRate = /\b(?:i?rate|deriv)\s*\(/.test(query)
-  if (/_bytes/.test(query)) return isRate ? "bytes/s" : "bytes"
-  if (/cpu\w*_seconds/.test(query) && isRate) return "cores"
-  return /_seconds\b/.test(query) && !isRate ? "seconds" : "count"
-}
-
-function inUnit(unit: Unit, text: string): string {
-  const value = Number(text)
-  if (!Number.isFinite(value)) return text
-  return unit === "bytes"
-    ? bytes(value)
-    : unit === "bytes/s"
-      ? `${bytes(value)}/s`
-      : unit === "share"
-        ? percent(value)
-        : value >= 10_000
-          ? count(value)
-          : short(value)
 }
 
 const SUGGESTED = 12
@@ -160,13 +124,13 @@ function QueryField({ query }: { query: string }) {
     if (place === null) return setFound([])
     let current = true
     void candidates(place).then(
-      (all) => current && (setFound(fitting(all, place.word, SUGGESTED)), setChosen(-1)),
+      (all) => current && (setFound(completions(all, place.word, SUGGESTED)), setChosen(-1)),
       () => current && setFound([]),
     )
     return () => void (current = false)
   }, [place?.is, place?.from, place?.word])
 
-  const run = () => (setPlace(null), asking({ query: text.trim() || null }))
+  const run = () => (setPlace(null), setParams({ query: text.trim() || null }))
   const take = (name: string) => {
     const end = place!.from + place!.word.length
     const tail = place!.is === "metric" && FUNCTIONS.includes(name) ? "(" : ""
@@ -215,7 +179,7 @@ function QueryField({ query }: { query: string }) {
         )}
         onPaste={pasteInOneLine}
       />
-      <button class="main">Ask</button>
+      <button class="main">Run</button>
       <ul id="found" role="listbox" aria-label="Names" hidden={!isOpen}>
         {isOpen &&
           found.map((name, index) => (
@@ -242,26 +206,26 @@ function pasteInOneLine(event: ClipboardEvent): void {
   document.execCommand("insertText", false, pasted.trim().replace(/\s*\n\s*/g, " "))
 }
 
-const kept = new Map<string, Promise<string[]>>()
+const cache = new Map<string, Promise<string[]>>()
 
-/** Names are asked for once a page. */
+/** Cached until the page is reloaded. */
 function candidates(place: NonNullable<Place>): Promise<string[]> {
   const key = place.is === "metric" ? "" : `${place.is} ${place.metric} ${place.is === "value" ? place.label : ""}`
-  let found = kept.get(key)
+  let found = cache.get(key)
   if (found === undefined) {
     const metric = place.is === "metric" || place.metric === "" ? undefined : place.metric
     found =
       place.is === "metric"
         ? names("metrics").then((all) => [...all, ...FUNCTIONS])
         : names(place.is === "label" ? "labels" : { values: place.label }, metric)
-    kept.set(key, found)
-    found.catch(() => kept.delete(key))
+    cache.set(key, found)
+    found.catch(() => cache.delete(key))
   }
   return found
 }
 
 function useHelp(): Metadata {
   const [help, setHelp] = useState<Metadata>({})
-  useEffect(() => void metadata().then(setHelp, () => {}), []) // without it names stand alone
+  useEffect(() => void metadata().then(setHelp, () => {}), []) // help texts are optional
   return help
 }

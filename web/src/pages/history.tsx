@@ -1,65 +1,99 @@
-/** Why did it do that? Every decision, what it changed, what it saw, and what the scheduler said. */
+/** The History page: search the decisions of all leaders, and inspect or replay one. */
 import { useRef, useState } from "preact/hooks"
-import { useLive } from "../api/http.ts"
-import { history, replay, round, type Replay, type Round, type RoundInFull } from "../api/verwalter.ts"
-import { link } from "../lib/address.ts"
-import { differences, type Change } from "../lib/difference.ts"
-import { duration, plural, short, time } from "../lib/format.ts"
-import { Answer } from "../parts/answers.tsx"
+import { useData, useLive } from "../api/polling.ts"
+import type { Decision, Replay, Round } from "../api/types.ts"
+import { decisions, nodes, replay, roles, round } from "../api/verwalter.ts"
+import { Async } from "../components/async.tsx"
+import { SearchField, Select, TimeRangePicker } from "../components/controls.tsx"
+import { Command } from "../components/dialog.tsx"
+import { naturally } from "../lib/cluster.ts"
+import { differences, type Change } from "../lib/diff.ts"
+import { duration, listed, plural, short, time } from "../lib/format.ts"
+import { linkHere, setParams } from "../lib/router.ts"
+import { bounds, parseRange, rangeParams } from "../lib/time-range.ts"
 
-export function HistoryPage({ ask }: { ask: URLSearchParams }) {
-  const live = useLive(history())
-  const [all, setAll] = useState(false)
-  const reading = useRef(ask.get("round")) // a newer decision does not push away the one that somebody reads
+export function HistoryPage({ params }: { params: URLSearchParams }) {
+  const [role = "", host = "", text = "", idle] = ["role", "node", "text", "idle"].map((name) => params.get(name) ?? "")
+  const range = parseRange(params)
+  const search = decisions({ role, host, text, idle }, range)
+  const live = useLive(search)
+  const first = useRef<Record<string, string | undefined>>({}) // a newer decision must not replace the one being read
+  const selected = params.get("round") ?? (first.current[search.key] ??= live.data?.decisions[0]?.id)
   return (
     <section>
-      <div class="title">
-        <h1>History</h1>
+      <h1>History</h1>
+      <div class="row">
+        <Select
+          label="Role"
+          all="All roles"
+          value={role}
+          options={Object.keys(useData(roles()) ?? {})}
+          choose={(role) => setParams({ role })}
+        />
+        <Select
+          label="Node"
+          all="All nodes"
+          value={host}
+          options={Object.keys(useData(nodes()) ?? {}).sort(naturally)}
+          choose={(node) => setParams({ node })}
+        />
+        <SearchField label="Search text" value={text} />
+        <TimeRangePicker range={range} unlimited />
         <label class="check">
-          <input type="checkbox" checked={all} onChange={() => setAll(!all)} />
-          also where nothing changed
+          <input type="checkbox" checked={Boolean(idle)} onChange={() => setParams({ idle: idle ? null : 1 })} />
+          rounds without changes
         </label>
       </div>
-      <Answer of={live}>
-        {(rounds) => {
-          const shown = all ? rounds : rounds.filter((one) => one.error !== null || one.changes.length > 0)
-          const wanted = ask.get("round") ?? reading.current
-          const chosen = rounds.find((one) => one.id === wanted) ?? shown[0]
-          if (chosen === undefined) return <p class="quiet">Nothing was decided yet.</p>
-          reading.current = chosen.id
-          return (
-            <div class="beside">
-              <TimeLine rounds={shown} chosen={chosen} />
-              <Decision key={chosen.id} of={chosen} />
-            </div>
-          )
-        }}
-      </Answer>
+      <div class="beside">
+        <div>
+          <Async of={live}>
+            {({ decisions, truncated, unreachable }) => (
+              <>
+                {unreachable.length > 0 && (
+                  <p class="small warning">Could not search the history on {listed(unreachable)}.</p>
+                )}
+                {decisions.length === 0 ? (
+                  <p class="quiet">No decisions found.</p>
+                ) : (
+                  <Timeline decisions={decisions} selected={selected} />
+                )}
+                {truncated && (
+                  <p class="quiet">
+                    <a href={linkHere(rangeParams({ from: bounds(range).since, to: decisions.at(-1)!.at }))}>
+                      Older decisions
+                    </a>
+                  </p>
+                )}
+              </>
+            )}
+          </Async>
+        </div>
+        {selected !== undefined && <Selected key={selected} id={selected} />}
+      </div>
     </section>
   )
 }
 
-const ROUNDS_SHOWN = 300
 const LINES_SHOWN = 3
 
-function TimeLine({ rounds, chosen }: { rounds: Round[]; chosen: Round }) {
+function Timeline({ decisions, selected }: { decisions: Decision[]; selected: string | undefined }) {
   return (
     <ol class="timeline" aria-label="Decisions, newest first">
-      {rounds.slice(0, ROUNDS_SHOWN).map((one) => (
-        <li key={one.id}>
-          <a href={link("history", { round: one.id })} aria-current={one === chosen ? "true" : undefined}>
-            <time class="soft">{time(one.at)}</time>
+      {decisions.map(({ id, at, error, changes, nodes }) => (
+        <li key={id}>
+          <a href={linkHere({ round: id })} aria-current={id === selected ? "true" : undefined}>
+            <time class="soft">{time(at)}</time>
             <span>
-              {one.error !== null && <span class="bad">The scheduler failed</span>}
-              {one.error === null && one.changes.length === 0 && <span class="soft">nothing changed</span>}
-              {one.changes.slice(0, LINES_SHOWN).map((text) => (
+              {error !== null && <span class="critical">The scheduler failed</span>}
+              {error === null && changes.length === 0 && (
+                <span class="soft">{nodes.length > 0 ? `placement changed on ${listed(nodes)}` : "no changes"}</span>
+              )}
+              {changes.slice(0, LINES_SHOWN).map((text) => (
                 <span key={text} class="change">
                   {text}
                 </span>
               ))}
-              {one.changes.length > LINES_SHOWN && (
-                <span class="soft">and {one.changes.length - LINES_SHOWN} more</span>
-              )}
+              {changes.length > LINES_SHOWN && <span class="soft">and {changes.length - LINES_SHOWN} more</span>}
             </span>
           </a>
         </li>
@@ -68,60 +102,90 @@ function TimeLine({ rounds, chosen }: { rounds: Round[]; chosen: Round }) {
   )
 }
 
-const VIEWS = { changes: "What changed", saw: "What it saw", said: "What it said", schedule: "Schedule" }
-
-function Decision({ of }: { of: Round }) {
-  const [view, setView] = useState<keyof typeof VIEWS>("changes")
+/** An id is `TIME-N`, or `TIME` alone if it was noted by a follower. It is looked up whatever the filters are. */
+function Selected({ id }: { id: string }) {
+  const at = Number(/^\d{13}/.exec(id)?.[0] ?? 1)
   return (
     <article class="decision">
-      <header>
-        <h2>{time(of.at)}</h2>
-        <p class="soft">
-          Began because of: {of.reason}. Took {duration(of.took_ms)}.
-        </p>
-        {of.error !== null && <pre class="text bad">{of.error}</pre>}
-      </header>
-      <span class="choice">
-        {Object.entries(VIEWS).map(([name, title]) => (
-          <button key={name} aria-pressed={view === name} onClick={() => setView(name as keyof typeof VIEWS)}>
-            {title}
-          </button>
-        ))}
-      </span>
-      <Answer of={useLive(round(of.id))}>
-        {(its) => {
-          if (view === "saw") return <Saw of={its} />
-          if (view === "said") return <Said of={its} />
-          return view === "schedule" ? <Json of={its.schedule} /> : <Changed said={of.changes} of={its} />
+      <Async of={useLive(decisions({ idle: 1 }, { from: at, to: at }))}>
+        {({ decisions }) => {
+          const found = decisions.find((one) => one.id === id || !one.has_details || id === String(at))
+          if (found === undefined)
+            return (
+              <p class="warning" role="alert">
+                Decision {id} was not found. It has expired, or the node that made it is unreachable.
+              </p>
+            )
+          return (
+            <>
+              <header>
+                <h2>{time(found.at)}</h2>
+                <p class="soft">
+                  Decided by {found.leader}
+                  {found.has_details
+                    ? ` in ${duration(found.took_ms)}. Trigger: ${found.reason}.`
+                    : ", whose full record is unavailable."}
+                </p>
+                {found.error !== null && <pre class="text critical">{found.error}</pre>}
+              </header>
+              <ul>
+                {found.changes.map((text) => (
+                  <li key={text}>{text}</li>
+                ))}
+              </ul>
+              {found.has_details && <Details id={found.id} />}
+            </>
+          )
         }}
-      </Answer>
-      <Today id={of.id} />
+      </Async>
     </article>
   )
 }
 
-/** The scheduler's own words, and the difference to the schedule it began with. */
-function Changed({ said, of }: { said: string[]; of: RoundInFull }) {
-  if (of.schedule === null) return <p class="quiet">The schedule before stayed in force.</p>
-  const [parent] = of.input.parents
+/** The part of the scheduler's input that this page reads. It is null if it could not be encoded. */
+type Input = { parents?: Record<string, unknown>[]; metrics?: Record<string, { value: number }[]> } | null
+
+const TABS = {
+  Changes: ScheduleChanges,
+  Input: SchedulerInput,
+  Log: ({ of }: { of: Round }) =>
+    of.log ? (
+      <pre class="text" tabIndex={0}>
+        {of.log}
+      </pre>
+    ) : (
+      <p class="quiet">The log is empty.</p>
+    ),
+  Schedule: ({ of }: { of: Round }) => <Json id={of.id} of={of.schedule ?? null} />,
+}
+
+function Details({ id }: { id: string }) {
+  const [tab, setTab] = useState<keyof typeof TABS>("Changes")
+  const Tab = TABS[tab]
   return (
     <>
-      <ul>
-        {said.map((text) => (
-          <li key={text}>{text}</li>
+      <span class="choice">
+        {Object.keys(TABS).map((name) => (
+          <button key={name} aria-pressed={tab === name} onClick={() => setTab(name as keyof typeof TABS)}>
+            {name}
+          </button>
         ))}
-      </ul>
-      {parent === undefined ? (
-        <p class="quiet">It was the first schedule ever.</p>
-      ) : (
-        <Changes of={differences(withoutMemory(parent), withoutMemory(of.schedule))} />
-      )}
+      </span>
+      <Async of={useLive(round(id))}>{(found) => <Tab of={found} />}</Async>
+      <ReplayButton id={id} />
     </>
   )
 }
 
-/** Less what a scheduler keeps for itself, and what is said elsewhere. */
-function withoutMemory({ state, changes, next_run, instances, ...rest }: Record<string, unknown>) {
+function ScheduleChanges({ of }: { of: Round }) {
+  const parent = (of.input as Input)?.parents?.[0]
+  if (!of.schedule) return <p class="quiet">The previous schedule stayed in force.</p>
+  if (parent === undefined) return <p class="quiet">This was the first schedule.</p>
+  return <Changes of={differences(withoutInternals(parent), withoutInternals(of.schedule))} />
+}
+
+/** Drops the scheduler's private state and what is derived from the rest. */
+function withoutInternals({ state, changes, next_run, instances, addresses, ...rest }: Record<string, unknown>) {
   return rest
 }
 
@@ -133,7 +197,7 @@ function Changes({ of }: { of: Change[] }) {
   if (of.length === 0) return <p class="quiet">The schedule stayed the same.</p>
   return (
     <details open={of.length <= CHANGES_OPEN}>
-      <summary class="soft">{plural(of.length, "place")} in the schedule</summary>
+      <summary class="soft">{plural(of.length, "change")} in the schedule</summary>
       <ul class="mono changes">
         {of.slice(0, CHANGES_SHOWN).map((one) => (
           <li key={one.path}>
@@ -147,8 +211,8 @@ function Changes({ of }: { of: Change[] }) {
   )
 }
 
-function Saw({ of }: { of: RoundInFull }) {
-  const metrics = Object.entries(of.input.metrics ?? {})
+function SchedulerInput({ of }: { of: Round }) {
+  const metrics = Object.entries((of.input as Input)?.metrics ?? {})
   return (
     <>
       {metrics.length > 0 && (
@@ -176,41 +240,43 @@ function Saw({ of }: { of: RoundInFull }) {
         </table>
       )}
       <details>
-        <summary class="soft">All of its input</summary>
-        <Json of={of.input} />
+        <summary class="soft">Full input</summary>
+        <Json id={of.id} of={of.input} />
       </details>
     </>
   )
 }
 
-const Said = ({ of }: { of: RoundInFull }) =>
-  of.log === "" ? <p class="quiet">It wrote nothing.</p> : <pre class="text">{of.log}</pre>
-
 const JSON_CHARACTERS = 200_000
 
-function Json({ of }: { of: unknown }) {
+function Json({ id, of }: { id: string; of: unknown }) {
   const text = JSON.stringify(of, null, 2)
   return (
-    <pre class="text">
+    <pre class="text" tabIndex={0}>
       {text.slice(0, JSON_CHARACTERS)}
-      {text.length > JSON_CHARACTERS && "\n… and more; `verwalter-ctl history show` prints all of it"}
+      {text.length > JSON_CHARACTERS && (
+        <>
+          {"\n… truncated; for all of it, run "}
+          <Command line={`verwalter-ctl history show ${id}`} />
+        </>
+      )}
     </pre>
   )
 }
 
-function Today({ id }: { id: string }) {
-  const [state, setState] = useState<Replay | Error | "asking" | null>(null)
-  const run = () => (setState("asking"), replay(id).then(setState, (problem: Error) => setState(problem)))
+function ReplayButton({ id }: { id: string }) {
+  const [state, setState] = useState<Replay | Error | "running" | null>(null)
+  const run = () => (setState("running"), replay(id).then(setState, (problem: Error) => setState(problem)))
   return (
     <div>
-      {state === null && <button onClick={run}>What would today's scheduler have decided?</button>}
-      {state === "asking" && (
+      {state === null && <button onClick={run}>Replay with the current scheduler</button>}
+      {state === "running" && (
         <p class="quiet" role="status">
-          It is asked …
+          Replaying …
         </p>
       )}
       {state instanceof Error && (
-        <p class="bad" role="alert">
+        <p class="critical" role="alert">
           {state.message}
         </p>
       )}
@@ -218,12 +284,12 @@ function Today({ id }: { id: string }) {
         typeof state === "object" &&
         "same" in state &&
         (state.same ? (
-          <p role="status">Today's scheduler would have decided the same.</p>
+          <p role="status">The current scheduler decides the same.</p>
         ) : (
           <>
-            <p role="status">Today's scheduler would have decided something else.</p>
+            <p role="status">The current scheduler decides differently.</p>
             {state.error ? (
-              <pre class="text bad">{state.error}</pre>
+              <pre class="text critical">{state.error}</pre>
             ) : (
               state.difference && <Changes of={state.difference.changes} />
             )}

@@ -1,94 +1,134 @@
-/** What programs and deployments wrote, by role, node and text. The address can be shared. */
+/** The Logs page: search, follow and download the output of instances and jobs, or read a node's deployment logs. */
 import { useState } from "preact/hooks"
-import { useLive } from "../api/http.ts"
-import { deploymentLog, deployments, type Deployment } from "../api/verwalter.ts"
-import { asking } from "../lib/address.ts"
-import type { RoleView } from "../lib/cluster.ts"
+import { useData, useLive } from "../api/polling.ts"
+import type { RoleInfo } from "../api/types.ts"
+import { deploymentLog, deployments, instances, roles } from "../api/verwalter.ts"
+import { Async } from "../components/async.tsx"
+import { SearchField, Select, TimeRangePicker } from "../components/controls.tsx"
+import { LogView } from "../components/log-view.tsx"
+import { naturally } from "../lib/cluster.ts"
 import { duration, time } from "../lib/format.ts"
-import { readable } from "../lib/output.ts"
-import { Answer } from "../parts/answers.tsx"
-import { Output } from "../parts/output.tsx"
-import { useCluster } from "./cluster.tsx"
+import { exportLog, readable, type LogQuery } from "../lib/logs.ts"
+import { setParams } from "../lib/router.ts"
+import { parseRange } from "../lib/time-range.ts"
 
-export function LogsPage({ ask }: { ask: URLSearchParams }) {
-  const { cluster } = useCluster()
-  const roles = cluster?.roles ?? []
-  const role = roles.find((one) => one.name === ask.get("role")) ?? roles[0]
-  const of = ask.get("of") === "deployments" ? "deployments" : "programs"
-  const nodes = nodesOf(role, of, cluster?.nodes.map((one) => one.name) ?? [])
-  const node = nodes.includes(ask.get("node") ?? "") ? ask.get("node")! : of === "programs" ? "" : (nodes[0] ?? "")
-  const text = ask.get("text") ?? ""
-  if (cluster !== undefined && role === undefined)
-    return (
-      <header>
-        <h1>Logs</h1>
-        <p class="quiet">Nothing is deployed yet, so nothing is written.</p>
-      </header>
-    )
+export function LogsPage({ params }: { params: URLSearchParams }) {
+  const showsOutput = params.get("of") !== "deployments"
   return (
     <section>
       <div class="title">
         <h1>Logs</h1>
         <span class="choice">
-          <button aria-pressed={of === "programs"} onClick={() => asking({ of: null })}>
-            Programs
+          <button aria-pressed={showsOutput} onClick={() => setParams({ of: null })}>
+            Output
           </button>
-          <button aria-pressed={of === "deployments"} onClick={() => asking({ of: "deployments" })}>
+          <button aria-pressed={!showsOutput} onClick={() => setParams({ of: "deployments" })}>
             Deployments
           </button>
         </span>
       </div>
-      <div class="row">
-        <select
-          aria-label="Role"
-          value={role?.name}
-          onChange={(event) => asking({ role: event.currentTarget.value, node: null })}
-        >
-          {roles.map((one) => (
-            <option key={one.name}>{one.name}</option>
-          ))}
-        </select>
-        <select
-          aria-label="Node"
-          value={node}
-          onChange={(event) => asking({ node: event.currentTarget.value || null })}
-        >
-          {of === "programs" && <option value="">all nodes</option>}
-          {nodes.map((one) => (
-            <option key={one} value={one}>
-              {one}
-            </option>
-          ))}
-        </select>
-        {of === "programs" && (
-          <input
-            type="search"
-            placeholder="Text in the line"
-            aria-label="Text in the line"
-            value={text}
-            onInput={(event) => asking({ text: event.currentTarget.value || null })}
-          />
-        )}
-      </div>
-      {role !== undefined &&
-        (of === "programs" ? (
-          <Output key={role.name} role={role.name} nodes={node === "" ? nodes : [node]} text={text} lines={32} />
-        ) : (
-          <Deployments role={role.name} node={node} />
-        ))}
+      <Async of={useLive(roles())}>
+        {(all) =>
+          Object.keys(all).length === 0 ? (
+            <p class="quiet">Nothing is deployed yet.</p>
+          ) : (
+            <Logs roles={all} params={params} showsOutput={showsOutput} />
+          )
+        }
+      </Async>
     </section>
   )
 }
 
-function nodesOf(role: RoleView | undefined, of: string, all: string[]): string[] {
-  return of === "deployments" ? all : [...new Set(role?.instances.map((one) => one.node))]
+type Props = { roles: Record<string, RoleInfo>; params: URLSearchParams; showsOutput: boolean }
+
+function Logs({ roles, params, showsOutput }: Props) {
+  const role = params.get("role") ?? Object.keys(roles)[0]!
+  const nodes = (roles[role]?.nodes ?? []).toSorted(naturally)
+  const node = params.get("node") ?? (showsOutput ? "" : (nodes[0] ?? ""))
+  const query = {
+    role,
+    nodes: node ? [node] : nodes,
+    range: parseRange(params),
+    instance: params.get("instance") ?? "",
+    text: params.get("text") ?? "",
+    context: Number(params.get("context")) || 0,
+  }
+  const running = (useData(instances()) ?? []).filter((one) => one.role === role && (!node || one.node === node))
+  const sources = [
+    ...running.map((one) => one.name.split("/").at(-1)!).sort(naturally),
+    ...Object.keys(roles[role]?.jobs ?? {}).map((command) => `cmd.${command}`),
+  ]
+  return (
+    <>
+      <div class="row">
+        <Select
+          label="Role"
+          value={role}
+          options={Object.keys(roles)}
+          choose={(role) => setParams({ role, node: null, instance: null })}
+        />
+        <Select
+          label="Node"
+          all={showsOutput ? "All nodes" : undefined}
+          value={node}
+          options={nodes}
+          choose={(node) => setParams({ node })}
+        />
+        {showsOutput && (
+          <>
+            <Select
+              label="Instance"
+              all="All instances and jobs"
+              value={query.instance}
+              options={sources}
+              choose={(instance) => setParams({ instance })}
+            />
+            <SearchField label="Search text" value={query.text} />
+            {query.text && (
+              <Select
+                label="Context"
+                all="No context"
+                value={query.context ? `${query.context} lines around` : ""}
+                options={[3, 10, 30].map((count) => `${count} lines around`)}
+                choose={(text) => setParams({ context: parseInt(text) })}
+              />
+            )}
+            <TimeRangePicker range={query.range} unlimited />
+            <Download query={query} />
+          </>
+        )}
+      </div>
+      {showsOutput ? (
+        <LogView key={JSON.stringify(query)} query={query} rows={32} />
+      ) : (
+        <Deployments role={role} node={node} />
+      )}
+    </>
+  )
 }
 
-const RESULTS: Record<Deployment["result"], string> = {
+function Download({ query }: { query: LogQuery }) {
+  const [busy, setBusy] = useState(false)
+  const download = async () => {
+    setBusy(true)
+    const href = URL.createObjectURL(new Blob([await exportLog(query)], { type: "text/plain" }))
+    Object.assign(document.createElement("a"), { href, download: `${query.role}.log` }).click()
+    setTimeout(() => URL.revokeObjectURL(href), 60_000)
+    setBusy(false)
+  }
+  return (
+    <button disabled={busy} onClick={download}>
+      {busy ? "Downloading …" : "Download"}
+    </button>
+  )
+}
+
+const RESULTS: Record<string, string> = {
   done: "done",
-  same: "nothing to change",
+  same: "unchanged",
   failed: "failed",
-  "dry-run": "tried only",
+  "dry-run": "dry run",
 }
 
 function Deployments({ role, node }: { role: string; node: string }) {
@@ -96,7 +136,7 @@ function Deployments({ role, node }: { role: string; node: string }) {
   const show = async (id: string) =>
     setOpen({ id, text: await deploymentLog(id, node).catch((problem: Error) => problem.message) })
   return (
-    <Answer of={useLive(deployments(role, node))}>
+    <Async of={useLive(deployments(role, node))}>
       {(all) =>
         all.length === 0 ? (
           <p class="quiet">
@@ -114,16 +154,16 @@ function Deployments({ role, node }: { role: string; node: string }) {
                     onClick={() => (open?.id === one.id ? setOpen(null) : void show(one.id))}
                   >
                     <time class="soft">{time(one.at)}</time>{" "}
-                    <span class={one.result === "failed" ? "bad" : ""}>{RESULTS[one.result]}</span>{" "}
+                    <span class={one.result === "failed" ? "critical" : ""}>{RESULTS[one.result]}</span>{" "}
                     <span class="soft">in {duration(one.took_ms)}</span>
                   </button>
-                  {one.error !== null && <p class="mono bad">{one.error}</p>}
+                  {one.error !== null && <p class="mono critical">{one.error}</p>}
                   {open?.id === one.id && <pre class="text">{readable(open.text)}</pre>}
                 </li>
               ))}
           </ul>
         )
       }
-    </Answer>
+    </Async>
   )
 }

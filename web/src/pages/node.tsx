@@ -1,260 +1,188 @@
-/** What is this machine doing? The last hour, what runs on it, and every process. */
-import { useMemo, useRef, useState } from "preact/hooks"
-import { peers, processes, range, status as cantalStatus, type Labels, type Processes } from "../api/cantal.ts"
-import { useLive } from "../api/http.ts"
-import type { Action } from "../api/verwalter.ts"
-import { membersOf, type NodeView } from "../lib/cluster.ts"
-import { bytes, bytesPerSecond, cores, duration, plural, short } from "../lib/format.ts"
-import { rates, rows, type Column, type Order } from "../lib/processes.ts"
-import { Answer, dataOf, Loading } from "../parts/answers.tsx"
-import { askToAct } from "../parts/dialog.tsx"
-import { Graph } from "../parts/graph.tsx"
-import { InstanceTable } from "../parts/instance-table.tsx"
-import { LongTable } from "../parts/rows.tsx"
-import { NodeMark, Nodes, Troubles, useCluster } from "./cluster.tsx"
+/** The node page: problems, drain and maintenance, instances, resource graphs and processes. */
+import * as cantal from "../api/cantal.ts"
+import { useData, useLive } from "../api/polling.ts"
+import type { Decision, NodeInfo } from "../api/types.ts"
+import * as api from "../api/verwalter.ts"
+import { Async, Loading } from "../components/async.tsx"
+import { TimeRangePicker } from "../components/controls.tsx"
+import { ActionButton } from "../components/dialog.tsx"
+import { Graph } from "../components/graph.tsx"
+import { InstanceTable } from "../components/instance-table.tsx"
+import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
+import { ProblemList, useInstances } from "../components/problems.tsx"
+import { ProcessTable } from "../components/process-table.tsx"
+import { bytes, cores, duration, listed } from "../lib/format.ts"
+import { parseRange, type TimeRange } from "../lib/time-range.ts"
 
-const HOUR_S = 3600
-const STEP_S = 15
-const ROW_PX = 32
-
-/** Served by a cantal without verwalter: its own machine first, and the others that it knows. */
-export function MachinePage({ ask }: { ask: URLSearchParams }) {
-  const own = dataOf(useLive(cantalStatus()))
-  const known = dataOf(useLive(peers()))
-  if (own === undefined || known === undefined) return <Loading />
-  const name = ask.get("name") ?? own.name
-  const { nodes, troubles } = membersOf(own.name, known.peers, Date.now())
-  return (
-    <>
-      <header>
-        <h1>{name}</h1>
-        {name === own.name && <p class="soft">Up for {duration(Date.now() - own.boot_time)}</p>}
-        {troubles.length > 0 && <Troubles of={troubles} />}
-      </header>
-      {nodes.length > 1 && <Nodes nodes={nodes} />}
-      <LastHour name={name} />
-      {nodes.find((one) => one.name === name)?.state !== "dead" && <ProcessTable node={name} />}
-    </>
-  )
-}
-
-export function NodePage({ ask }: { ask: URLSearchParams }) {
-  const name = ask.get("name") ?? ""
-  const { cluster } = useCluster()
-  const node = cluster?.nodes.find((one) => one.name === name)
+export function NodePage({ params }: { params: URLSearchParams }) {
+  const [name, range] = [params.get("name") ?? "", parseRange(params, "1 h")]
+  const nodes = useLive(api.nodes())
+  const node = nodes.data && Object.hasOwn(nodes.data, name) ? nodes.data[name] : undefined
+  const instances = useInstances()?.filter((one) => one.node === name)
+  const markers = useData(api.decisions({ host: name }, range))?.decisions
   return (
     <>
       <header>
         <div class="title">
           <h1>{name}</h1>
-          {node !== undefined && <Modes node={node} />}
+          {node && <NodeActions name={name} nodes={nodes.data!} />}
         </div>
-        {cluster !== undefined && node === undefined && <p class="bad">The cluster knows no node of this name.</p>}
-        {node !== undefined && (
-          <p class="soft">
-            {facts(node)}
-            {NodeMark({ node }) && ", "}
-            <NodeMark node={node} />
-          </p>
-        )}
-        {cluster !== undefined && <Troubles of={cluster.troubles.filter((one) => one.node === name)} />}
+        <Async of={nodes}>
+          {() => (node ? <Facts node={node} /> : <p class="quiet">The cluster has no node of this name.</p>)}
+        </Async>
+        <ProblemList only={(one) => one.nodes.includes(name)} />
       </header>
-      {node !== undefined && <Instances node={node} />}
-      <LastHour name={name} />
+      {node && instances && (
+        <section aria-labelledby="instances">
+          <h2 id="instances">Instances</h2>
+          {instances.length === 0 ? (
+            <p class="quiet">Nothing is placed here.</p>
+          ) : (
+            <InstanceTable instances={instances} of="node" />
+          )}
+        </section>
+      )}
+      <Resources name={name} range={range} markers={markers} />
       {node?.state !== "dead" && <ProcessTable node={name} />}
     </>
   )
 }
 
-function facts({ address, capacity: { cpu, memory } }: NodeView): string {
-  const known = [address, cpu && cores(cpu), memory && `${bytes(memory)} of memory`]
-  return known.filter(Boolean).join(", ")
+const PEER_STATES: Record<string, { label: string; tone: string }> = {
+  dead: { label: "down", tone: "critical" },
+  suspect: { label: "not responding", tone: "warning" },
+  unconfirmed: { label: "unconfirmed", tone: "warning" },
 }
 
-function Modes({ node }: { node: NodeView }) {
-  const told = (action: "drain_node" | "maintenance_node" | "active_node"): Action => ({
-    role: "_cluster",
-    action,
-    node: node.name,
-  })
-  if (node.mode !== "active")
+/** Served by a cantal without verwalter: one machine, and all peers in the states that gossip gives them. */
+export function StandaloneNodePage({ params }: { params: URLSearchParams }) {
+  const own = useData(cantal.status())
+  const peers = useData(cantal.peers())?.peers.filter((one) => one.state !== "left")
+  if (own === undefined || peers === undefined) return <Loading />
+  const name = params.get("name") ?? own.name
+  const dead = peers.filter((one) => one.state === "dead").map((one) => one.name)
+  return (
+    <>
+      <header>
+        <h1>{name}</h1>
+        {name === own.name && <p class="soft">Up for {duration(Date.now() - own.boot_time)}</p>}
+        {dead.length > 0 && <p class="critical">{`${listed(dead)} ${dead.length === 1 ? "is" : "are"} down.`}</p>}
+      </header>
+      {peers.length > 0 && (
+        <NodeTiles nodes={[{ name: own.name }, ...peers.map(({ name, state }) => ({ name, ...PEER_STATES[state] }))]} />
+      )}
+      <Resources name={name} range={parseRange(params, "1 h")} />
+      {!dead.includes(name) && <ProcessTable node={name} />}
+    </>
+  )
+}
+
+function Facts({ node }: { node: NodeInfo }) {
+  const { cpu, memory } = (node.report?.machine?.["capacity"] ?? {}) as { cpu?: number; memory?: number }
+  const [mode, version] = [modeLabel(node), node.report?.version]
+  const facts = [node.address, cpu && cores(cpu), memory && `${bytes(memory)} of memory`, version && `manor ${version}`]
+  return (
+    <p class="soft">
+      {facts.filter(Boolean).join(", ")}
+      {mode && (
+        <>
+          , <span class="warning">{mode}</span>
+        </>
+      )}
+    </p>
+  )
+}
+
+function NodeActions({ name, nodes }: { name: string; nodes: Record<string, NodeInfo> }) {
+  const action = (action: api.NodeAction): api.Action => ({ role: "_cluster", action, node: name })
+  if (nodes[name]!.mode.mode !== "active")
     return (
-      <button
-        onClick={() =>
-          askToAct(told("active_node"), {
-            title: `Use ${node.name} again?`,
-            text: "It gets instances again, with the next change of each role.",
-            yes: "Use it",
-          })
-        }
+      <ActionButton
+        action={action("active_node")}
+        title={`Activate ${name}?`}
+        text="It gets instances again with the next change of each role."
+        confirm="Activate"
       >
-        Use it again
-      </button>
+        Activate …
+      </ActionButton>
     )
-  const there = plural(node.instances.length, "instance")
+  const isLast = !Object.entries(nodes).some(
+    ([other, { state, mode }]) => other !== name && state === "alive" && mode.mode === "active",
+  )
+  const warning = isLast ? `${name} is the last usable node. No other can take over its instances.` : undefined
   return (
     <div class="row">
-      <button
-        onClick={() =>
-          askToAct(told("drain_node"), {
-            title: `Drain ${node.name}?`,
-            text: `Its ${there} start on other nodes first and end here afterwards. Nothing new comes here until you use it again.`,
-            yes: "Drain it",
-            danger: true,
-          })
-        }
+      <ActionButton
+        action={action("drain_node")}
+        title={`Drain ${name}?`}
+        text="Its instances start on other nodes first, then stop here. Nothing is placed here until you activate it."
+        warning={warning}
+        confirm="Drain"
+        danger
       >
         Drain …
-      </button>
-      <button
-        onClick={() =>
-          askToAct(told("maintenance_node"), {
-            title: `Leave ${node.name} alone?`,
-            text: `Nothing on it is started, moved or updated, and load balancers ask other nodes. Its ${there} go on.`,
-            yes: "Leave it alone",
-          })
-        }
+      </ActionButton>
+      <ActionButton
+        action={action("maintenance_node")}
+        title={`Put ${name} into maintenance?`}
+        text="It is removed from the load balancers. Its instances keep running and are neither moved nor updated."
+        warning={warning}
+        confirm="Start maintenance"
+        danger
       >
         Maintenance …
-      </button>
+      </ActionButton>
     </div>
   )
 }
 
-function Instances({ node }: { node: NodeView }) {
-  return (
-    <section aria-labelledby="instances">
-      <h2 id="instances">Instances</h2>
-      {node.instances.length === 0 ? (
-        <p class="quiet">Nothing is placed here.</p>
-      ) : (
-        <InstanceTable instances={node.instances} leaving="node" />
-      )}
-    </section>
-  )
-}
-
-function LastHour({ name }: { name: string }) {
+function Resources({ name, ...shared }: { name: string; range: TimeRange; markers?: Decision[] }) {
   const here = `instance=${JSON.stringify(name)}`
-  const rate = (metric: string, more = "") => `rate(${metric}{${here}${more}}[30s])`
-  const of = (...queries: string[]) => dataOf(useLive(range(queries, HOUR_S, STEP_S)))
-  const processor = of(`sum by (mode) (${rate("node_cpu_seconds_total", ',mode!~"idle"')})`)
-  const memory = of(`1 - node_memory_MemAvailable_bytes{${here}} / node_memory_MemTotal_bytes{${here}}`)
-  const network = of(
-    `sum(${rate("node_network_receive_bytes_total", ',device!="lo"')})`,
-    `sum(${rate("node_network_transmit_bytes_total", ',device!="lo"')})`,
-  )
-  const disk = of(`sum(${rate("node_disk_read_bytes_total")})`, `sum(${rate("node_disk_written_bytes_total")})`)
-  const [inAndOut, readAndWritten, used] = [["received", "sent"], ["read", "written"], ["in use"]]
-  const naming = (names: string[]) => (_labels: Labels, query: number) => names[query]!
+  const rate = (metric: string, more = "") => `(rate(node_${metric}_total{${here}${more}}[30s]))`
+  const used = (free: string, total: string) => `1 - node_${free}_bytes{${here}} / node_${total}_bytes{${here}}`
   return (
-    <section aria-labelledby="hour">
-      <h2 id="hour">The last hour</h2>
-      <div class="graphs">
-        <Graph title="Processor" grid={processor} unit="cores" name={(labels) => labels["mode"] ?? ""} />
-        <Graph title="Memory" grid={memory} unit="share" most={1} name={naming(used!)} />
-        <Graph title="Network" grid={network} unit="bytes/s" name={naming(inAndOut!)} />
-        <Graph title="Disk" grid={disk} unit="bytes/s" name={naming(readAndWritten!)} />
-      </div>
-    </section>
-  )
-}
-
-const RARE: Column[] = ["disk", "threads", "started", "pid"] // left out on small windows
-const COLUMNS: [Column, string][] = [
-  ["name", "Process"],
-  ["cpu", "Cores"],
-  ["memory", "Memory"],
-  ["disk", "Disk"],
-  ["threads", "Threads"],
-  ["started", "Runs for"],
-  ["pid", "PID"],
-]
-
-function ProcessTable({ node }: { node: string }) {
-  const live = useLive(processes(node))
-  const data = dataOf(live)
-  const rate = useRates(data)
-  const [order, setOrder] = useState<Order>({ by: "cpu", down: true })
-  const [filter, setFilter] = useState("")
-  const [asTree, setAsTree] = useState(true)
-  const shown = useMemo(() => rows(data?.processes ?? [], rate, order, filter, asTree), [data, order, filter, asTree])
-  const head = (
-    <tr>
-      {COLUMNS.map(([column, title]) => (
-        <th
-          key={column}
-          class={column === "name" ? "" : RARE.includes(column) ? "right rare" : "right"}
-          aria-sort={order.by === column ? (order.down ? "descending" : "ascending") : undefined}
-        >
-          <button
-            onClick={() =>
-              setOrder({ by: column, down: order.by === column ? !order.down : column !== "name" && column !== "pid" })
-            }
-          >
-            {title}
-            {order.by === column ? (order.down ? " ↓" : " ↑") : ""}
-          </button>
-        </th>
-      ))}
-    </tr>
-  )
-  return (
-    <section aria-labelledby="processes">
+    <section aria-labelledby="resources">
       <div class="title">
-        <h2 id="processes">Processes {data !== undefined && <small class="soft">{data.processes.length}</small>}</h2>
-        <input
-          type="search"
-          placeholder="Name, command, PID"
-          aria-label="Search processes"
-          value={filter}
-          onInput={(event) => setFilter(event.currentTarget.value)}
-        />
-        <span class="choice">
-          <button aria-pressed={asTree} onClick={() => setAsTree(true)}>
-            Tree
-          </button>
-          <button aria-pressed={!asTree} onClick={() => setAsTree(false)}>
-            List
-          </button>
-        </span>
+        <h2 id="resources">Resources</h2>
+        <TimeRangePicker range={shared.range} />
       </div>
-      <Answer of={live}>
-        {() =>
-          shown.length === 0 ? (
-            <p class="quiet">No process fits “{filter}”.</p>
-          ) : (
-            <LongTable rows={shown} height={ROW_PX} head={head} label="Processes">
-              {(row) => (
-                <tr key={row.pid}>
-                  <td class="one-line process" title={row.command.slice(0, 2000)}>
-                    <span style={`padding-left:${Math.min(row.depth, 12) * 16}px`}>{row.name}</span>{" "}
-                    <span class="soft small">{row.command.slice(0, 300)}</span>
-                  </td>
-                  <td class="right">{row.cpu < 0.005 ? <span class="soft">0</span> : row.cpu.toFixed(2)}</td>
-                  <td class="right nowrap">{row.memory === 0 ? <span class="soft">–</span> : bytes(row.memory)}</td>
-                  <td class="right nowrap rare">
-                    {row.disk < 1 ? <span class="soft">0</span> : bytesPerSecond(row.disk)}
-                  </td>
-                  <td class="right rare">{short(row.threads)}</td>
-                  <td class="right nowrap rare">{duration(data!.now - row.started)}</td>
-                  <td class="right soft rare">{row.pid}</td>
-                </tr>
-              )}
-            </LongTable>
-          )
-        }
-      </Answer>
+      <div class="graphs">
+        <Graph
+          {...shared}
+          title="CPU"
+          unit="cores"
+          queries={[`sum by (mode) ${rate("cpu_seconds", ',mode!="idle"')}`]}
+        />
+        <Graph
+          {...shared}
+          title="Memory"
+          unit="share"
+          most={1}
+          names={["in use"]}
+          queries={[used("memory_MemAvailable", "memory_MemTotal")]}
+        />
+        <Graph
+          {...shared}
+          title="Network"
+          unit="bytes/s"
+          names={["received", "sent"]}
+          queries={["receive", "transmit"].map((way) => `sum${rate(`network_${way}_bytes`, ',device!="lo"')}`)}
+        />
+        <Graph
+          {...shared}
+          title="Disk I/O"
+          unit="bytes/s"
+          names={["read", "written"]}
+          queries={["read", "written"].map((way) => `sum${rate(`disk_${way}_bytes`)}`)}
+        />
+        <Graph
+          {...shared}
+          title="Disk space used"
+          unit="share"
+          most={1}
+          queries={[`max by (mountpoint) (${used("filesystem_avail", "filesystem_size")})`]}
+        />
+      </div>
     </section>
   )
-}
-
-/** What each process did a second between the last two answers. */
-function useRates(data: Processes | undefined) {
-  const before = useRef<Processes>(undefined)
-  return useMemo(() => {
-    const found = data === undefined ? new Map() : rates(before.current, data)
-    before.current = data
-    return found
-  }, [data])
 }

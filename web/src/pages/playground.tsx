@@ -1,19 +1,19 @@
-/** The demo's cluster as a small village: nodes are houses, instances lit windows, the leader has the flag. */
+/** The demo's playground: buttons that inject faults, and the cluster drawn as houses with a flag on the leader. */
 import { useRef } from "preact/hooks"
-import { useLive } from "../api/http.ts"
+import { useData, useLive } from "../api/polling.ts"
+import { roles, status } from "../api/verwalter.ts"
 import { events, playground, press, type Playground, type PlaygroundEvent } from "../api/playground.ts"
-import { link } from "../lib/address.ts"
-import type { Cluster, NodeView } from "../lib/cluster.ts"
+import { link } from "../lib/router.ts"
+import type { Instance } from "../lib/cluster.ts"
 import { duration, plural, short, time } from "../lib/format.ts"
-import { Answer, dataOf } from "../parts/answers.tsx"
-import { notice } from "../parts/dialog.tsx"
-import { Blocks, colourOf } from "../parts/instances.tsx"
-import { useCluster } from "./cluster.tsx"
+import { Async } from "../components/async.tsx"
+import { notice } from "../components/dialog.tsx"
+import { Blocks, colourOf } from "../components/instance-blocks.tsx"
+import { useInstances } from "../components/problems.tsx"
 
 export function PlaygroundPage() {
-  const { cluster } = useCluster()
   return (
-    <Answer of={useLive(playground())}>
+    <Async of={useLive(playground())}>
       {(state) => (
         <>
           <header>
@@ -24,7 +24,7 @@ export function PlaygroundPage() {
               </a>
               {state.book && (
                 <a href="/book/" target="_blank">
-                  Read the book
+                  Documentation
                 </a>
               )}
             </div>
@@ -34,7 +34,7 @@ export function PlaygroundPage() {
           </header>
           <div class="beside play">
             <section aria-label="The cluster">
-              <Village state={state} cluster={cluster} />
+              <Village state={state} />
               <Load load={state.load} />
             </section>
             <Events />
@@ -42,12 +42,14 @@ export function PlaygroundPage() {
           <Buttons actions={state.actions} />
         </>
       )}
-    </Answer>
+    </Async>
   )
 }
 
-function Village({ state, cluster }: { state: Playground; cluster: Cluster | undefined }) {
-  const views = new Map(cluster?.nodes.map((node) => [node.name, node]))
+function Village({ state }: { state: Playground }) {
+  const byNode = Map.groupBy(useInstances() ?? [], (one) => one.node)
+  const leader = useData(status())?.leader?.hostname
+  const versions = Object.entries(useData(roles()) ?? {})
   const sides = [...Map.groupBy(state.nodes, (node) => node.side).values()]
   return (
     <>
@@ -56,20 +58,26 @@ function Village({ state, cluster }: { state: Playground; cluster: Cluster | und
           <div
             key={nodes[0]!.side}
             class="side"
-            aria-label={sides.length > 1 ? `Side ${side + 1} of the cut` : undefined}
+            aria-label={sides.length > 1 ? `Side ${side + 1} of the partition` : undefined}
             role="group"
           >
             {nodes.map((node) => (
-              <House key={node.name} name={node.name} state={node.state} view={views.get(node.name)} />
+              <House
+                key={node.name}
+                name={node.name}
+                state={node.state}
+                leads={node.name === leader && node.state === "running"}
+                instances={byNode.get(node.name) ?? []}
+              />
             ))}
           </div>
         ))}
       </div>
       <ul class="legend">
-        {cluster?.roles.map((role) => (
-          <li key={role.name}>
-            <i class="swatch" style={`--role:${colourOf(role.name)}`} />
-            {role.name}{" "}
+        {versions.map(([name, role]) => (
+          <li key={name}>
+            <i class="swatch" style={`--role:${colourOf(name)}`} />
+            {name}{" "}
             <span class="soft mono">
               {role.version}
               {role.update !== null && ` → ${role.update.to}`}
@@ -84,13 +92,14 @@ function Village({ state, cluster }: { state: Playground; cluster: Cluster | und
 function House({
   name,
   state,
-  view,
+  leads,
+  instances,
 }: {
   name: string
   state: "running" | "starting" | "off"
-  view: NodeView | undefined
+  leads: boolean
+  instances: Instance[]
 }) {
-  const leads = view?.leads === true && state === "running"
   return (
     <article class={`home ${state}`}>
       <svg class="flag" viewBox="0 0 60 28" aria-hidden="true">
@@ -105,11 +114,11 @@ function House({
         <path d="M0 36L50 0l50 36z" />
       </svg>
       <div class="walls">
-        {state === "off" ? <span class="small soft">no power</span> : <Blocks instances={view?.instances ?? []} />}
+        {state === "off" ? <span class="small soft">no power</span> : <Blocks instances={instances} />}
       </div>
       <p class="name">
         <a href={link("node", { name })}>{name}</a>
-        {leads && <small class="soft"> leads</small>}
+        {leads && <small class="soft"> leader</small>}
       </p>
     </article>
   )
@@ -117,7 +126,7 @@ function House({
 
 const BARS = 120 // two a second
 
-/** Requests of the last minute: what failed stands on top, in red. */
+/** Requests of the last minute: failures on top, in red. */
 function Load({ load }: { load: Playground["load"] }) {
   const bars = useRef<{ done: number; failed: number }[]>([])
   const last = useRef<Playground["load"]>(undefined)
@@ -132,8 +141,8 @@ function Load({ load }: { load: Playground["load"] }) {
     <div class="load">
       <p>
         <strong>{short(load.done)}</strong> requests a second
-        {load.latency !== null && <span class="soft">, answered in {duration(load.latency)}</span>}
-        <span class={load.failed > 0 ? "bad" : "soft"}>
+        {load.latency !== null && <span class="soft">, latency {duration(load.latency)}</span>}
+        <span class={load.failed > 0 ? "critical" : "soft"}>
           {load.failed > 0
             ? `; ${short(load.failed)} a second fail`
             : load.failed_total === 0
@@ -163,7 +172,7 @@ function Load({ load }: { load: Playground["load"] }) {
 
 function Buttons({ actions }: { actions: Playground["actions"] }) {
   const groups = [...Map.groupBy(actions, (action) => action.group)]
-  const happened = dataOf(useLive(events())) ?? []
+  const happened = useData(events()) ?? []
   return (
     <div class="groups">
       {groups.map(([group, its]) => (
@@ -193,7 +202,7 @@ function Buttons({ actions }: { actions: Playground["actions"] }) {
 }
 
 function Events() {
-  const all = dataOf(useLive(events())) ?? []
+  const all = useData(events()) ?? []
   return (
     <section aria-labelledby="happened">
       <h2 id="happened">What happened</h2>
@@ -221,7 +230,7 @@ function Event({ event }: { event: PlaygroundEvent }) {
       <span class="soft">
         {event.after === null || event.after === 0 ? time(event.at) : `+ ${duration(event.after)}`}
       </span>
-      <span class={event.state === "failed" ? "bad" : ""}>{event.text}</span>
+      <span class={event.state === "failed" ? "critical" : ""}>{event.text}</span>
     </li>
   )
 }

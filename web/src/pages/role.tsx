@@ -1,30 +1,30 @@
-/** What runs, which version, since when; and everything an operator does with it. */
+/** The role page: problems and actions, instances, performance graphs, jobs and live output. */
 import { useState } from "preact/hooks"
-import { useLive } from "../api/http.ts"
-import { explain, type Explanation } from "../api/verwalter.ts"
-import { link } from "../lib/address.ts"
-import type { RoleView } from "../lib/cluster.ts"
-import { plural } from "../lib/format.ts"
-import { dataOf } from "../parts/answers.tsx"
-import { askToAct } from "../parts/dialog.tsx"
-import { InstanceTable } from "../parts/instance-table.tsx"
-import { Blocks, colourOf } from "../parts/instances.tsx"
-import { Output } from "../parts/output.tsx"
-import { Progress, Troubles, useCluster } from "./cluster.tsx"
+import { useData, useLive } from "../api/polling.ts"
+import type { JobRun, RoleInfo } from "../api/types.ts"
+import * as api from "../api/verwalter.ts"
+import { Async, LoadError } from "../components/async.tsx"
+import { TimeRangePicker } from "../components/controls.tsx"
+import { Graph } from "../components/graph.tsx"
+import { Blocks, colourOf } from "../components/instance-blocks.tsx"
+import { InstanceTable } from "../components/instance-table.tsx"
+import { LogView } from "../components/log-view.tsx"
+import { ProblemList, useInstances } from "../components/problems.tsx"
+import { RoleActions, ScaleButtons } from "../components/role-actions.tsx"
+import { readyCount, RolloutProgress } from "../components/role-state.tsx"
+import { graphGroups, isKind, type Instance } from "../lib/cluster.ts"
+import { duration, time, type Unit } from "../lib/format.ts"
+import { link } from "../lib/router.ts"
+import { parseRange, type TimeRange } from "../lib/time-range.ts"
 
-export function RolePage({ ask }: { ask: URLSearchParams }) {
-  const name = ask.get("name") ?? ""
-  const { cluster } = useCluster()
-  const role = cluster?.roles.find((one) => one.name === name)
-  const reasons = useLive(explain(name))
-  const [withWhy, setWithWhy] = useState(false)
-  if (cluster !== undefined && role === undefined)
-    return (
-      <header>
-        <h1>{name}</h1>
-        <p class="quiet">The cluster runs no role of this name.</p>
-      </header>
-    )
+type Props = { name: string; role: RoleInfo; instances: Instance[] }
+
+export function RolePage({ params }: { params: URLSearchParams }) {
+  const name = params.get("name") ?? ""
+  const roles = useLive(api.roles())
+  const role = roles.data && Object.hasOwn(roles.data, name) ? roles.data[name] : undefined
+  const instances = useInstances()?.filter((one) => one.role === name)
+  const hosts = new Set(instances?.map((one) => one.node))
   return (
     <>
       <header>
@@ -33,68 +33,77 @@ export function RolePage({ ask }: { ask: URLSearchParams }) {
             <i class="swatch" style={`--role:${colourOf(name)}`} />
             {name}
           </h1>
-          {role !== undefined && <Commands role={role} />}
+          {role && <RoleActions name={name} role={role} />}
         </div>
-        {role !== undefined && (
-          <>
-            <p class="soft">
-              {role.title !== "" && `${role.title}. `}Version <span class="mono">{role.version}</span>, {role.ready} of{" "}
-              {plural(role.wanted, "instance")} ready.
-            </p>
-            <Blocks instances={role.instances} newer={role.update?.to} />
-            <Troubles of={cluster!.troubles.filter((one) => one.role === name)} />
-            {role.update !== null && <Updating role={role} />}
-          </>
-        )}
+        <Async of={roles}>
+          {() =>
+            role === undefined ? (
+              <p class="quiet">The cluster has no role of this name.</p>
+            ) : (
+              <p class="soft">
+                {role.title && role.title !== name && `${role.title}. `}
+                {role.version === null
+                  ? "No release yet"
+                  : `Version ${role.version}, ${readyCount(role, instances ?? [])}`}
+                .{role.waits_for && ` Waiting for ${role.waits_for}.`}
+              </p>
+            )
+          }
+        </Async>
+        {role && instances && <Blocks instances={instances} newer={role.update?.to} />}
+        <ProblemList
+          only={(one) =>
+            one.role === name ||
+            (one.role === null && !isKind(one, "version_skew") && one.nodes.some((node) => hosts.has(node)))
+          }
+        />
+        {role && <RolloutProgress name={name} role={role} instances={instances ?? []} />}
       </header>
-      {role !== undefined && (
-        <section aria-labelledby="instances">
-          <div class="title">
-            <h2 id="instances">Instances</h2>
-            {reasons.is !== "failed" && (
-              <button aria-pressed={withWhy} onClick={() => setWithWhy(!withWhy)}>
-                Why are they there?
-              </button>
-            )}
-          </div>
-          <Why of={dataOf(reasons)} role={role} />
-          <InstanceTable
-            instances={role.instances}
-            leaving="role"
-            why={new Map(withWhy ? dataOf(reasons)?.instances.map((one) => [`${one.node} ${one.name}`, one.why]) : [])}
-          />
-        </section>
+      {role && instances && <Instances name={name} role={role} instances={instances} />}
+      {role && instances && instances.length > 0 && (
+        <Performance name={name} role={role} instances={instances} range={parseRange(params, "15 min")} />
       )}
-      {role !== undefined && (
+      {role && <Jobs name={name} role={role} />}
+      {role && (
         <section aria-labelledby="output">
           <div class="title">
             <h2 id="output">Output</h2>
-            <a href={link("logs", { role: name })}>Search in it</a>
+            <a href={link("logs", { role: name })}>Search and download</a>
           </div>
-          <Output role={name} nodes={[...new Set(role.instances.map((one) => one.node))]} text="" lines={12} />
+          <LogView query={{ role: name, nodes: role.nodes, range: {} }} rows={12} />
         </section>
       )}
     </>
   )
 }
 
-function Why({ of, role }: { of: Explanation | undefined; role: RoleView }) {
-  if (of === undefined) return null
+function Instances({ name, instances }: Props) {
+  const explanation = useLive(api.explain(name))
+  const { daemons = {}, missing = [], instances: placed = [] } = explanation.data ?? {}
+  const [showsWhy, setShowsWhy] = useState(false)
+  const why = new Map(showsWhy ? placed.map((one) => [`${one.node} ${one.name}`, one.why]) : [])
   return (
-    <>
-      {Object.entries(of.daemons).map(([daemon, { wanted, why }]) => (
+    <section aria-labelledby="instances">
+      <div class="title">
+        <h2 id="instances">Instances</h2>
+        <button aria-pressed={showsWhy} onClick={() => setShowsWhy(!showsWhy)}>
+          Explain placement
+        </button>
+      </div>
+      <LoadError of={explanation} />
+      {Object.entries(daemons).map(([daemon, { wanted, why, per_node }]) => (
         <p key={daemon}>
           <strong>{daemon}</strong>: {wanted} wanted <span class="soft">({why})</span>{" "}
-          <Scale role={role} daemon={daemon} count={wanted} />
+          <ScaleButtons role={name} daemon={daemon} count={per_node ?? wanted} />
         </p>
       ))}
-      {of.missing.map((one, index) => (
-        <details key={index}>
-          <summary class="bad">
-            Why {one.count === 1 ? `one ${one.daemon} has` : `${one.count} ${one.daemon} have`} no place
+      {missing.map(({ daemon, count, nodes }) => (
+        <details key={daemon}>
+          <summary class="critical">
+            Why {count} of {daemon} cannot be placed
           </summary>
           <ul>
-            {Object.entries(one.nodes).map(([node, reason]) => (
+            {Object.entries(nodes).map(([node, reason]) => (
               <li key={node}>
                 {node}: {reason}
               </li>
@@ -102,158 +111,116 @@ function Why({ of, role }: { of: Explanation | undefined; role: RoleView }) {
           </ul>
         </details>
       ))}
-    </>
+      {instances.length > 0 && <InstanceTable instances={instances} of="role" why={why} />}
+    </section>
   )
 }
 
-function Scale({ role, daemon, count }: { role: RoleView; daemon: string; count: number }) {
-  const to = (wanted: number | "auto") => () =>
-    askToAct(
-      { role: role.name, action: "scale", daemon, count: wanted },
-      {
-        title:
-          wanted === "auto" ? `Let ${daemon} grow and shrink by itself?` : `${wanted} ${daemon} instead of ${count}?`,
-        text:
-          wanted === "auto"
-            ? "The number follows the rules of the scheduler again."
-            : wanted > count
-              ? "The new ones start on the nodes with most room. The number stays until you give it back."
-              : "Those that leave finish their requests first. The number stays until you give it back.",
-        yes: wanted === "auto" ? "Give it back" : "Scale",
-        danger: wanted === 0,
-      },
-    )
-  return (
-    <span class="choice">
-      <button aria-label={`One ${daemon} less`} disabled={count === 0} onClick={to(count - 1)}>
-        −
-      </button>
-      <button aria-label={`One ${daemon} more`} onClick={to(count + 1)}>
-        +
-      </button>
-      <button onClick={to("auto")}>auto</button>
-    </span>
-  )
-}
+const requests = (matcher: string) => `rate(http_requests_total{${matcher}}[30s])`
+const NO_REQUESTS = "No data. Export the counter http_requests_total, with the label code."
 
-function Commands({ role }: { role: RoleView }) {
-  const others = role.versions.filter((version) => version !== role.version)
-  const [version, setVersion] = useState<string | null>(null)
-  const chosen = version !== null && others.includes(version) ? version : others[0]
-  if (role.update !== null) return null
-  const count = plural(role.instances.length, "instance")
-  return (
-    <div class="row">
-      {chosen !== undefined && (
-        <>
-          <select aria-label="Version" value={chosen} onChange={(event) => setVersion(event.currentTarget.value)}>
-            {others.map((one) => (
-              <option key={one}>{one}</option>
-            ))}
-          </select>
-          <button
-            class="main"
-            onClick={() =>
-              askToAct(
-                { role: role.name, action: "start_update", version: chosen },
-                {
-                  title: `Ship ${chosen} of ${role.name}?`,
-                  text: `Its ${count} change from ${role.version} a few at a time. If the new ones fail, it goes back by itself.`,
-                  yes: "Ship it",
-                },
-              )
-            }
-          >
-            Ship
-          </button>
-        </>
-      )}
-      <button
-        onClick={() =>
-          askToAct(
-            { role: role.name, action: "restart" },
-            {
-              title: `Restart ${role.name}?`,
-              text: `Its ${count} are replaced by fresh ones of ${role.version}, a few at a time.`,
-              yes: "Restart",
-            },
-          )
-        }
-      >
-        Restart …
-      </button>
-    </div>
-  )
-}
+const GRAPHS: { title: string; unit: Unit; query: (matcher: string) => string; empty?: string }[] = [
+  { title: "Request rate", unit: "rate", query: (m) => `sum(${requests(m)})`, empty: NO_REQUESTS },
+  {
+    title: "Errors (5xx)",
+    unit: "rate",
+    // Zero only if the requests have a status at all.
+    query: (m) => {
+      const withStatus = (pattern: string) =>
+        `sum(${["code", "status"].map((label) => requests(`${m},${label}=~"${pattern}"`)).join(" or ")})`
+      return `${withStatus("5..")} or 0 * ${withStatus(".+")}`
+    },
+    empty: NO_REQUESTS,
+  },
+  {
+    title: "Latency, 95th percentile",
+    unit: "seconds",
+    query: (m) =>
+      `histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket{${m}}[30s]) or rate(http_request_seconds_bucket{${m}}[30s])))`,
+    empty: "No data. Export the histogram http_request_duration_seconds.",
+  },
+  { title: "CPU per instance", unit: "cores", query: (m) => `avg(rate(container_cpu_usage_seconds_total{${m}}[30s]))` },
+  { title: "Memory, largest instance", unit: "bytes", query: (m) => `max(container_memory_working_set_bytes{${m}})` },
+  {
+    title: "Restarts per minute",
+    unit: "count",
+    query: (m) => `round(sum(increase(lithos_failures_total{${m}}[1m]))) or 0 * sum(lithos_starts_total{${m}})`,
+  },
+]
 
-function Updating({ role }: { role: RoleView }) {
-  const update = role.update!
-  const [to, from] = [update.to, update.from]
+function Performance({ name, role, instances, range }: Props & { range: TimeRange }) {
+  const groups = graphGroups(role, instances)
+  const markers = useData(api.decisions({ role: name }, range))?.decisions
   return (
-    <div>
-      <Progress update={update} role={role} />
-      <p class="small soft">Stage: {update.step}</p>
-      <div class="row" style="margin-top:8px">
-        {update.paused ? (
-          <button
-            class="main"
-            onClick={() =>
-              askToAct(
-                { role: role.name, action: "resume" },
-                { title: `Go on with ${to}?`, text: "The next instances are replaced.", yes: "Go on" },
-              )
-            }
-          >
-            Go on
-          </button>
-        ) : (
-          <button
-            onClick={() =>
-              askToAct(
-                { role: role.name, action: "pause" },
-                {
-                  title: `Pause the update to ${to}?`,
-                  text: "What is new stays, what is old stays, until you go on or go back.",
-                  yes: "Pause",
-                },
-              )
-            }
-          >
-            Pause …
-          </button>
-        )}
-        {update.waits_for?.includes("hold") && (
-          <button
-            class="main"
-            onClick={() =>
-              askToAct(
-                { role: role.name, action: "proceed" },
-                { title: "Go to the next stage?", text: "The hold ends now.", yes: "Next stage" },
-              )
-            }
-          >
-            Next stage
-          </button>
-        )}
-        {update.direction === "forward" && (
-          <button
-            class="danger"
-            onClick={() =>
-              askToAct(
-                { role: role.name, action: "revert" },
-                {
-                  title: `Go back to ${from}?`,
-                  text: `Instances of ${to} are replaced by ${from} again, a few at a time.`,
-                  yes: "Go back",
-                  danger: true,
-                },
-              )
-            }
-          >
-            Go back …
-          </button>
-        )}
+    <section aria-labelledby="performance">
+      <div class="title">
+        <h2 id="performance">Performance</h2>
+        <TimeRangePicker range={range} />
       </div>
-    </div>
+      <div class="graphs three">
+        {GRAPHS.map(({ query, ...graph }) => (
+          <Graph
+            key={graph.title}
+            {...graph}
+            queries={groups.map((one) => query(one.matcher))}
+            names={groups.map((one) => one.name)}
+            range={range}
+            markers={markers}
+            height={130}
+          />
+        ))}
+      </div>
+    </section>
+  )
+}
+
+function Jobs({ name, role }: Omit<Props, "instances">) {
+  const jobs = Object.entries(role.jobs ?? {}) // an older leader sends none
+  if (jobs.length === 0) return null
+  return (
+    <section aria-labelledby="jobs">
+      <h2 id="jobs">Jobs</h2>
+      <div class="wide">
+        <table aria-labelledby="jobs">
+          <thead>
+            <tr>
+              <th>Command</th>
+              <th class="rare">Schedule</th>
+              <th>Last run</th>
+              <th>Next run</th>
+            </tr>
+          </thead>
+          <tbody>
+            {jobs.map(([command, { schedule, next_at, running, last }]) => (
+              <tr key={command}>
+                <td>
+                  <a href={link("logs", { role: name, instance: `cmd.${command}` })} title="Show its output">
+                    {command}
+                  </a>
+                </td>
+                <td class="mono rare">{schedule ?? "–"}</td>
+                <td>{last === null ? "–" : <LastRun run={last} />}</td>
+                <td>{running ? "running now" : next_at === null ? "–" : time(next_at)}</td>
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+    </section>
+  )
+}
+
+function LastRun({ run: { status, exit, started, ended, node, last_line } }: { run: JobRun }) {
+  const failed = status !== "done"
+  return (
+    <>
+      <span class={failed ? "critical" : ""}>
+        {!failed ? "succeeded" : exit === null ? "interrupted" : `exit status ${exit}`}
+      </span>{" "}
+      <span class="soft">
+        at {time(started)} on {node}, took {duration((ended ?? started) - started)}
+      </span>
+      {failed && <div class="small mono">{last_line}</div>}
+    </>
   )
 }

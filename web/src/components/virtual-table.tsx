@@ -1,9 +1,9 @@
-/** A long table of which only the visible part exists, so that a thousand rows move as easily as ten. */
+/** A virtualised table: only the visible rows are in the DOM. */
 import type { ComponentChildren } from "preact"
 import { useEffect, useRef, useState } from "preact/hooks"
 
-const BEYOND = 10 // rows above and below the visible ones
-const ALWAYS = 20 // rows at least, for whoever does not look but listens
+const OVERSCAN = 10 // rows above and below the visible ones
+const ROWS_MIN = 20 // rows at least, for screen readers
 
 type Props<T> = {
   rows: T[]
@@ -13,7 +13,7 @@ type Props<T> = {
   children: (row: T, index: number) => ComponentChildren
 }
 
-export function LongTable<T>({ rows, height, head, label, children }: Props<T>) {
+export function VirtualTable<T>({ rows, height, head, label, children }: Props<T>) {
   const body = useRef<HTMLTableSectionElement>(null)
   const [[from, to], setPart] = useState([0, 40])
   useEffect(() => {
@@ -22,8 +22,8 @@ export function LongTable<T>({ rows, height, head, label, children }: Props<T>) 
       waiting = 0
       if (body.current === null) return
       const top = -body.current.getBoundingClientRect().top
-      const first = Math.max(0, Math.floor(top / height) - BEYOND)
-      const last = Math.max(first + ALWAYS, Math.ceil((top + innerHeight) / height) + BEYOND)
+      const first = Math.max(0, Math.floor(top / height) - OVERSCAN)
+      const last = Math.max(first + ROWS_MIN, Math.ceil((top + innerHeight) / height) + OVERSCAN)
       setPart((part) => (part[0] === first && part[1] === last ? part : [first, last]))
     }
     const later = () => (waiting ||= requestAnimationFrame(look))

@@ -1,4 +1,4 @@
-/** The pages of a cluster without verwalter: AGENTS="URL ..." HOSTILE=text of a process LAST=pid of the last agent */
+/** The web UI of a cluster without verwalter: AGENTS="URL ..." HOSTILE=text of a process LAST=pid of the last agent */
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import { accessible, DEADLINE_MS, launched, listen } from "./browser.ts"
@@ -19,11 +19,11 @@ test("each node shows itself and the others, hostile names as text, and a stoppe
     assert.deepEqual(await page.getByRole("navigation").getByRole("link").allTextContents(), ["Node", "Explore"])
     for (const name of ["node-1", "node-2", "node-3"]) {
       const tile = page.getByRole("article").filter({ has: page.getByRole("link", { name }) })
-      await tile.getByText("%").nth(1).waitFor() // processor and memory
+      await tile.getByText("%").nth(1).waitFor() // cpu and memory
     }
     await page
       .getByRole("figure")
-      .filter({ hasText: "Processor" })
+      .filter({ hasText: "CPU" })
       .getByText(/^user \d/)
       .waitFor()
     await page

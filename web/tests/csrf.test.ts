@@ -1,4 +1,4 @@
-/** A page of another site tries to change something on the agents of this machine: AGENTS="URL URL" */
+/** Cross-site request forgery against real agents: AGENTS="URL URL" */
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import { visit } from "./browser.ts"
@@ -29,7 +29,7 @@ for (const agent of (process.env["AGENTS"] ?? "").split(" ")) {
               headers: { "Content-Type": type! },
               credentials: "include",
             } as const
-            await fetch(url!, options).catch(() => {}) // with a question beforehand, which the agent must not answer
+            await fetch(url!, options).catch(() => {}) // with a CORS preflight
             await fetch(url!, { ...options, mode: "no-cors" }).catch(() => {}) // without one
           },
           [agent + path, JSON.stringify(document), type],

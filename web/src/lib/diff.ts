@@ -1,10 +1,10 @@
-/** Where two schedules differ. */
+/** Structural diff of two schedules. */
 export type Change = { path: string; op: "add" | "remove" | "change"; old?: unknown; new?: unknown }
 
 const isObject = (value: unknown): value is Record<string, unknown> =>
   typeof value === "object" && value !== null && !Array.isArray(value)
 
-/** The smallest places that differ, in order of their paths; lists are compared as wholes. */
+/** The leaves that differ, sorted by path; lists are compared as wholes. */
 export function differences(old: unknown, now: unknown, path = ""): Change[] {
   if (old === now) return []
   if (!isObject(old) || !isObject(now)) {

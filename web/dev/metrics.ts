@@ -1,7 +1,7 @@
-/** Made-up measurements: smooth functions of time, the same for everybody who asks for the same moment. */
+/** Simulated metrics: smooth, deterministic functions of time. */
 import type { Labels, Sample } from "../src/api/cantal.ts"
 
-/** A number between 0 and 1 that belongs to a text. */
+/** Hashes a text to a number between 0 and 1. */
 export function chance(text: string): number {
   let hash = 2166136261
   for (let i = 0; i < text.length; i++) hash = Math.imul(hash ^ text.charCodeAt(i), 16777619)
@@ -23,7 +23,7 @@ const each = (name: string, values: string[]) => (instance: string) =>
   values.map((value) => ({ instance, [name]: value }))
 const GIB = 2 ** 30
 
-/** By what a query mentions; the first one that fits answers. */
+/** The first shape that matches the query's text is used. */
 const SHAPES: Shape[] = [
   {
     of: /node_cpu_seconds_total.*by \(mode\)|by \(mode\).*node_cpu_seconds_total/,
@@ -55,6 +55,8 @@ const SHAPES: Shape[] = [
     by: each("mountpoint", ["/", "/var"]),
     value: ({ instance, mountpoint }) => 0.2 + 0.5 * chance(`${instance}${mountpoint}`),
   },
+  { of: /histogram_quantile/, value: ({ instance }, at) => 0.01 + 0.02 * wave(`${instance} latency`, at) },
+  { of: /code=~|lithos_failures/, value: () => 0 },
   { of: /http_requests_total/, value: ({ instance }, at) => 40 + 60 * wave(`${instance} requests`, at) },
   { of: /container_cpu/, value: ({ name, instance }, at) => 0.7 * wave(`${name}${instance} cpu`, at) ** 2 },
   {
@@ -109,7 +111,7 @@ function found(query: string, instances: string[], containers: Labels[]): Found[
     .exec(query)?.[1]
     ?.split(",")
     .map((name) => name.trim())
-  if (by === undefined && /^\s*sum\s*\(/.test(query))
+  if (by === undefined && /^\s*(sum|avg|max|round)\s*\(/.test(query))
     return [{ metric: {}, at: (time) => all.reduce((sum, one) => sum + shape.value(one, time), 0) }]
   if (by === undefined) return all.map((metric) => ({ metric, at: (time) => shape.value(metric, time) }))
   const groups = Map.groupBy(all, (one) => JSON.stringify(by.map((name) => [name, one[name] ?? ""])))

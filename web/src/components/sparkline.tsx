@@ -3,7 +3,7 @@ import type { Grid } from "../api/cantal.ts"
 
 const HEIGHT = 20
 
-export function Spark({ values, most }: { values: (number | null)[] | undefined; most: number }) {
+export function Sparkline({ values, most }: { values: (number | null)[] | undefined; most: number }) {
   if (values === undefined) return <svg class="spark" aria-hidden="true" />
   const { line, area } = drawn(values, most)
   return (

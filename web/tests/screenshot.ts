@@ -1,7 +1,7 @@
-/** Screenshots of a page, to look at: node tests/look.ts OUT.png /path [--dark] [--width 360] [--nodes N] ... */
+/** Screenshots of a page, to look at: node tests/screenshot.ts OUT.png /path [--dark] [--width 360] [--nodes N] ... */
 import { parseArgs } from "node:util"
 import { chromium } from "playwright-core"
-import { MadeUp } from "../dev/server.ts"
+import { MockServer } from "../dev/server.ts"
 import { World } from "../dev/world.ts"
 
 const { values, positionals } = parseArgs({
@@ -19,7 +19,7 @@ const { values, positionals } = parseArgs({
   },
 })
 const world = new World({ nodes: Number(values.nodes ?? 3), hostile: values.hostile ?? false })
-const made = await new MadeUp({ world, alone: values.alone ?? false }).start()
+const server = await new MockServer({ world, alone: values.alone ?? false }).start()
 const browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] })
 const page = await browser.newPage({
   viewport: { width: Number(values.width ?? 1280), height: Number(values.height ?? 860) },
@@ -27,9 +27,10 @@ const page = await browser.newPage({
 })
 page.on("console", (message) => message.type() === "error" && console.log("console:", message.text()))
 page.on("pageerror", (error) => console.log("error:", error.message))
-await page.goto((values.url ?? made.url) + (positionals[1] ?? "/"))
+await page.goto((values.url ?? server.url) + (positionals[1] ?? "/"))
 await page.waitForTimeout(1200)
-if (values.do) await new Function("page", "world", "made", `return (async () => { ${values.do} })()`)(page, world, made)
+if (values.do)
+  await new Function("page", "world", "made", `return (async () => { ${values.do} })()`)(page, world, server)
 await page.screenshot({ path: positionals[0]!, fullPage: values.full ?? false })
 await browser.close()
-await made.stop()
+await server.stop()

@@ -1,15 +1,12 @@
-/** The address of the browser says what is shown; links are ordinary ones. */
+/** Client-side routing. The URL holds all view state, and links are ordinary anchors. */
 import { useEffect, useState } from "preact/hooks"
+import { withParams, type Params } from "../api/http.ts"
 
-export type Address = { page: string; ask: URLSearchParams }
+export type Route = { page: string; params: URLSearchParams }
 
-const read = (): Address => ({ page: location.pathname.slice(1), ask: new URLSearchParams(location.search) })
+const read = (): Route => ({ page: location.pathname.slice(1), params: new URLSearchParams(location.search) })
 
-export function link(page: string, ask: Record<string, string | null | undefined> = {}): string {
-  const query = new URLSearchParams()
-  for (const [name, value] of Object.entries(ask)) if (value) query.set(name, value)
-  return `/${page}${query.size > 0 ? `?${query}` : ""}`
-}
+export const link = (page: string, params: Params = {}): string => withParams(`/${page}`, params)
 
 const MOVED = "manor-moved"
 
@@ -19,24 +16,26 @@ export function go(to: string, how: "push" | "replace" = "push"): void {
   dispatchEvent(new Event(MOVED))
 }
 
-/** Changes some of the questions in the address and leaves the rest. */
-export function asking(changes: Record<string, string | null>): void {
-  const { page, ask } = read()
-  go(link(page, { ...Object.fromEntries(ask), ...changes }), "replace")
+/** A link to the current page with some parameters changed; an empty value removes one. */
+export function linkHere(changes: Params): string {
+  const { page, params } = read()
+  return link(page, { ...Object.fromEntries(params), ...changes })
 }
 
-export function useAddress(): Address {
-  const [address, setAddress] = useState(read)
+export const setParams = (changes: Params, how: "push" | "replace" = "replace"): void => go(linkHere(changes), how)
+
+export function useRoute(): Route {
+  const [route, setRoute] = useState(read)
   useEffect(() => {
-    const moved = () => setAddress(read())
+    const moved = () => setRoute(read())
     addEventListener("popstate", moved)
     addEventListener(MOVED, moved)
     return () => (removeEventListener("popstate", moved), removeEventListener(MOVED, moved))
   }, [])
-  return address
+  return route
 }
 
-/** Clicks on links to pages change the address without loading anything. */
+/** Handles clicks on internal links without a page load. */
 export function followLinks(): void {
   document.addEventListener("click", (event) => {
     if (

@@ -1,0 +1,114 @@
+/** A role's output from all nodes, following new lines. It says whenever lines are missing. */
+import type { VNode } from "preact"
+import { useEffect, useRef, useState } from "preact/hooks"
+import type { Resource } from "../api/http.ts"
+import { useLive } from "../api/polling.ts"
+import { listed, plural, time } from "../lib/format.ts"
+import { LogFollower, readable, type Log, type LogLine, type LogQuery } from "../lib/logs.ts"
+import { link } from "../lib/router.ts"
+import { rangeParams } from "../lib/time-range.ts"
+import { Async } from "./async.tsx"
+import { toned } from "./instance-blocks.tsx"
+
+const LINE_CHARACTERS_MAX = 2000
+const ROWS_WHILE_FOLLOWING = 120 // layout costs per row; scrolling up renders the rest
+const POLL_MS_PER_NODE = 30
+const CONTEXT_MS = 5000
+
+function logResource(query: LogQuery): Resource<Log> {
+  const follower = new LogFollower(query)
+  const every = Math.max(1000, Math.min(4000, query.nodes.length * POLL_MS_PER_NODE))
+  return { key: `log ${JSON.stringify(query)}`, label: "logs", every, load: (_before, stop) => follower.poll(stop) }
+}
+
+/** `rows` is the height in lines. */
+export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
+  const live = useLive(query.nodes.length === 0 ? null : logResource(query))
+  const place = useRef<HTMLDivElement>(null)
+  const [follows, setFollows] = useState(true)
+  useEffect(() => {
+    if (follows && place.current !== null) place.current.scrollTop = place.current.scrollHeight
+  }, [follows, live.data])
+  if (query.nodes.length === 0) return <p class="quiet">This role has not run on any node.</p>
+  const scrolled = () => {
+    const { scrollTop, clientHeight, scrollHeight } = place.current!
+    setFollows(scrollTop + clientHeight > scrollHeight - 20)
+  }
+  return (
+    <Async of={live}>
+      {({ lines, warnings, truncated, pending }) => (
+        <>
+          {[...Map.groupBy(Object.keys(warnings), (node) => warnings[node])].map(([reason, nodes]) => (
+            <p key={reason} class="small warning">
+              Lines from {listed(nodes)} may be missing: {reason}
+            </p>
+          ))}
+          <div
+            class="output"
+            ref={place}
+            onScroll={scrolled}
+            tabIndex={0}
+            role="log"
+            aria-label={`Output of ${query.role}`}
+            aria-live="off"
+            style={`--lines:${rows}`}
+          >
+            {lines.length === 0 && (
+              <p class="soft">
+                {pending > 0 ? "Searching …" : query.text ? `No line contains “${query.text}”.` : "No output."}
+              </p>
+            )}
+            {lines.slice(follows ? -ROWS_WHILE_FOLLOWING : 0).map((line) => renderLine(query.role, line))}
+          </div>
+          <p class="small soft">
+            {plural(lines.length, "line")} from {plural(query.nodes.length - pending, "node")}
+            {pending > 0 && `; still reading ${pending} more`}
+            {truncated && "; older lines are left out, but searches and downloads include them"}.{" "}
+            {!follows && <button onClick={() => setFollows(true)}>Follow ↓</button>}
+          </p>
+        </>
+      )}
+    </Async>
+  )
+}
+
+/** A line never changes, and Preact skips a node that it has seen before. */
+const rendered = new WeakMap<LogLine, VNode>()
+
+function renderLine(role: string, line: LogLine): VNode {
+  if (!rendered.has(line)) {
+    const { at, node, text } = line
+    const instance = line.instance.split("/").at(-1)
+    const around = link("logs", {
+      role,
+      node,
+      instance,
+      ...rangeParams({ from: at - CONTEXT_MS, to: at + CONTEXT_MS }),
+    })
+    const cut = text.length - LINE_CHARACTERS_MAX
+    rendered.set(
+      line,
+      <p key={line.number} class={line.context ? "context" : undefined}>
+        <a href={around} title="Show the lines around this one">
+          <time>{time(at)}</time>
+        </a>
+        <span
+          class="from"
+          style={`--role:${toned(hueOf(`${node} ${instance}`))}`}
+          title={`${line.instance} on ${node}`}
+        >{`${instance} ${node}`}</span>
+        <span>
+          {readable(text.slice(0, LINE_CHARACTERS_MAX)) +
+            (cut > 0 ? ` … (${cut} more characters in the download)` : "")}
+        </span>
+      </p>,
+    )
+  }
+  return rendered.get(line)!
+}
+
+function hueOf(text: string): number {
+  let hash = 0
+  for (let i = 0; i < text.length; i++) hash = (Math.imul(hash, 31) + text.charCodeAt(i)) | 0
+  return Math.abs(hash * 47) % 360
+}

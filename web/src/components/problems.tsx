@@ -1,0 +1,83 @@
+/** The health headline and the list of problems. Both show `/v1/problems` and nothing else. */
+import { useMemo, useState } from "preact/hooks"
+import { useData, useLive, useNow } from "../api/polling.ts"
+import type { Problem, RoleInfo } from "../api/types.ts"
+import * as api from "../api/verwalter.ts"
+import { headlineOf, isKind, withProblems, type Instance } from "../lib/cluster.ts"
+import { duration } from "../lib/format.ts"
+import { link } from "../lib/router.ts"
+import { Command } from "./dialog.tsx"
+import { assignRoleColours } from "./instance-blocks.tsx"
+import { RollbackButton } from "./role-actions.tsx"
+
+const FRESH_MS = 8000
+const SHOWN_AT_FIRST = 8
+const NONE: Problem[] = []
+
+export const useProblems = (): Problem[] => useData(api.problems())?.problems ?? NONE
+
+export function useInstances(): Instance[] | undefined {
+  const [instances, problems] = [useData(api.instances()), useProblems()]
+  return useMemo(() => {
+    assignRoleColours([...new Set(instances?.map((one) => one.role))].sort())
+    return instances && withProblems(instances, problems)
+  }, [instances, problems])
+}
+
+export function Headline() {
+  const { data, error, at = 0 } = useLive(api.problems())
+  const isFresh = useNow() - at < FRESH_MS
+  if (error !== undefined) return <h1>Health is unknown.</h1>
+  return data && isFresh ? <h1>{headlineOf(data.problems)}</h1> : <h1 class="soft">Checking health …</h1>
+}
+
+type Props = { only?: (problem: Problem) => boolean; roles?: Record<string, RoleInfo> }
+
+/** Problems of the whole cluster pass any filter. With `roles`, a rollback is offered where it may help. */
+export function ProblemList({ only = () => true, roles }: Props) {
+  const found = useData(api.problems())
+  const [all, setAll] = useState(false)
+  const problems = found?.problems.filter((one) => only(one) || (one.role === null && one.nodes.length === 0)) ?? []
+  if (problems.length === 0) return null
+  const rollbacks = problems.filter((one) => isKind(one, "crash_loop", "update_stuck"))
+  return (
+    <>
+      <ul class="problems" aria-label="Problems">
+        {problems.slice(0, all ? undefined : SHOWN_AT_FIRST).map((one) => {
+          const page = one.role ? link("role", { name: one.role }) : one.node && link("node", { name: one.node })
+          const [message, logs, role] = [<strong>{one.message}</strong>, logsOf(one), roles?.[one.role ?? ""]]
+          return (
+            <li key={`${one.kind} ${one.role} ${one.subject}`}>
+              <i class={`mark ${one.severity}`} role="img" aria-label={one.severity} />
+              <div>
+                {page ? <a href={page}>{message}</a> : message}{" "}
+                <small class="soft nowrap">for {duration(Math.ceil((found!.at - one.since + 1) / 1000) * 1000)}</small>
+                <p class="soft">
+                  {one.remedy.split("`").map((text, i) => (i % 2 === 1 ? <code>{text}</code> : text))}{" "}
+                  {one.command !== null && <Command line={one.command} />}
+                </p>
+              </div>
+              <div class="row">
+                {logs && <a href={logs}>Show logs</a>}
+                {role && rollbacks.includes(one) && <RollbackButton name={one.role!} role={role} />}
+              </div>
+            </li>
+          )
+        })}
+      </ul>
+      {!all && problems.length > SHOWN_AT_FIRST && (
+        <p>
+          <button onClick={() => setAll(true)}>Show all {problems.length} problems</button>
+        </p>
+      )}
+    </>
+  )
+}
+
+function logsOf(problem: Problem): string | null {
+  const [role, node] = [problem.role, problem.nodes[0] ?? ""]
+  if (isKind(problem, "render_failed")) return link("logs", { role, node, of: "deployments" })
+  if (isKind(problem, "job_failed")) return link("logs", { role, node, instance: `cmd.${problem.subject}` })
+  if (!isKind(problem, "crash_loop", "not_ready", "update_rolled_back")) return null
+  return link("logs", { role, node, instance: problem.instances[node]?.[0]?.split("/").at(-1) })
+}

@@ -1,0 +1,134 @@
+/** Fetches a role's output from all of its nodes and merges it by time. The nodes do the searching. */
+import type { Params } from "../api/http.ts"
+import type { OutputLine, OutputPage } from "../api/types.ts"
+import { output } from "../api/verwalter.ts"
+import { bounds, type TimeRange } from "./time-range.ts"
+
+export type LogQuery = {
+  role: string
+  nodes: string[]
+  range: TimeRange
+  instance?: string
+  text?: string
+  context?: number
+}
+
+/** `number` counts lines in order of arrival. */
+export type LogLine = OutputLine & { node: string; number: number }
+
+/** `pending` counts nodes that have not finished searching; `warnings` are by node. */
+export type Log = { lines: LogLine[]; warnings: Record<string, string>; truncated: boolean; pending: number }
+
+const LINES_KEPT = 1000
+const DOWNLOAD_LINES_MAX = 500_000
+const CONCURRENCY = 3 // of a browser's six connections, so that health is still polled
+const ROUND_MS = 2000 // nodes that were not reached by then are first in the next round
+const NODE_TIMEOUT_MS = 7000
+
+function paramsOf({ role, range, instance, text, context }: LogQuery): Params {
+  return { role, instance, grep: text, ignore_case: text && 1, context: text && context, ...bounds(range) }
+}
+
+/** An older node ignores most filters, so they are applied here to the lines that it sent. */
+function filtered(page: OutputPage, { instance, text, range }: LogQuery): OutputPage {
+  if (page.filtered || !(instance || text || range.to)) return page
+  const matches = (line: OutputLine) =>
+    (!instance || `/${line.instance}`.endsWith(`/${instance}`)) &&
+    line.at <= (range.to ?? Infinity) &&
+    line.text.toLowerCase().includes(text?.toLowerCase() ?? "")
+  const warnings = ["it runs an older manor, so only its last lines were searched"]
+  return { ...page, lines: page.lines.filter(matches), warnings }
+}
+
+/** Works through the queue, a few nodes at a time, until it is empty or `goOn` says no. */
+async function drain(queue: string[], goOn: () => boolean, work: (node: string) => Promise<void>): Promise<void> {
+  const worker = async () => {
+    while (queue.length > 0 && goOn()) await work(queue.shift()!)
+  }
+  await Promise.all(Array.from({ length: CONCURRENCY }, worker))
+}
+
+export class LogFollower {
+  private readonly query: LogQuery
+  private readonly params: Params
+  private readonly cursors = new Map<string, string>()
+  private readonly searched = new Set<string>()
+  private readonly warnings = new Map<string, string>()
+  private readonly errors = new Map<string, string>()
+  private queue: string[] = []
+  private count = 0
+  private log: Log = { lines: [], warnings: {}, truncated: false, pending: 0 }
+
+  constructor(query: LogQuery) {
+    this.query = query
+    this.params = { ...paramsOf(query), last: Math.max(100, Math.ceil(LINES_KEPT / query.nodes.length)) }
+  }
+
+  /** Adds what is new. Returns the same object as before if nothing is. */
+  async poll(stop: AbortSignal): Promise<Log> {
+    const [found, deadline] = [[] as LogLine[], Date.now() + ROUND_MS]
+    let truncated = this.log.truncated
+    if (this.queue.length === 0) this.queue = [...this.query.nodes]
+    const fetchNode = async (node: string) => {
+      try {
+        const signal = AbortSignal.any([stop, AbortSignal.timeout(NODE_TIMEOUT_MS)])
+        const page = filtered(await output({ ...this.params, node, after: this.cursors.get(node) }, signal), this.query)
+        this.cursors.set(node, page.next)
+        this.errors.delete(node)
+        if (page.warnings?.length) this.warnings.set(node, page.warnings.join("; "))
+        for (const line of page.lines) found.push({ ...line, node, number: this.count++ })
+        truncated ||= page.truncated === true
+        if (page.more) return void this.queue.push(node)
+      } catch (error) {
+        if (stop.aborted) return
+        this.errors.set(node, (error as Error).message)
+      }
+      this.searched.add(node)
+    }
+    await drain(this.queue, () => !stop.aborted && Date.now() < deadline, fetchNode)
+
+    const { lines: old, ...before } = this.log
+    const state = {
+      warnings: Object.fromEntries([...this.warnings, ...this.errors]),
+      truncated: truncated || old.length + found.length > LINES_KEPT,
+      pending: this.query.nodes.length - this.searched.size,
+    }
+    if (found.length > 0 || JSON.stringify(state) !== JSON.stringify(before))
+      this.log = { lines: [...old, ...found].sort((a, b) => a.at - b.at).slice(-LINES_KEPT), ...state }
+    return this.log
+  }
+}
+
+/** All matching lines as text. Whatever is missing from it is named in its first lines. */
+export async function exportLog(query: LogQuery): Promise<string> {
+  const params = { ...paramsOf(query), until: query.range.to ?? Date.now(), order: "oldest", last: 10_000 }
+  const lines: { at: number; text: string }[] = []
+  const notes = new Set<string>()
+  const hasRoom = () => lines.length < DOWNLOAD_LINES_MAX
+  await drain([...query.nodes], hasRoom, async (node) => {
+    try {
+      let page: OutputPage | undefined
+      do {
+        page = filtered(await output({ ...params, node, after: page?.next }), query)
+        for (const { at, instance, text } of page.lines)
+          lines.push({ at, text: `${new Date(at).toISOString()} ${node} ${instance} | ${readable(text)}\n` })
+        for (const warning of page.warnings ?? []) notes.add(`${node}: ${warning}`)
+        if (!page.filtered) notes.add(`${node}: it runs an older manor, which sends at most 10,000 lines`)
+      } while (page.more && hasRoom())
+    } catch (error) {
+      notes.add(`${node}: ${(error as Error).message}`)
+    }
+  })
+  if (!hasRoom()) notes.add(`stopped after ${lines.length} lines; choose a shorter time range`)
+  const header = [...notes].map((note) => `# Incomplete: ${note}\n`)
+  return [...header, ...lines.sort((a, b) => a.at - b.at).map((line) => line.text)].join("")
+}
+
+/** Strips terminal escape sequences and makes other control characters visible. */
+export function readable(text: string): string {
+  return text
+    .replace(/\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])/g, "")
+    .replace(/[\x00-\x08\x0b-\x1f\x7f]/g, (character) =>
+      String.fromCharCode(0x2400 + (character === "\x7f" ? 0x21 : character.charCodeAt(0))),
+    )
+}
