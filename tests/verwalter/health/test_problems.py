@@ -180,3 +180,15 @@ def test_a_scheduled_job_is_failed_until_a_later_run_succeeds():
     assert world.look() == ["job_failed"]
     world.run_job("n1", NOW, 0)
     assert world.look() == []
+
+
+def test_a_rollback_is_reported_until_a_later_update_however_versions_sort():
+    world = World()
+    world.site.update(versions=["f00d", "beef"], version="f00d", failed_versions={"beef": {"reason": "4 failures"}})
+    world.state["site"] = {"version_ts": OLD, "failed": {"beef": {"ts": NOW - MINUTE}}}
+    world.look()
+    assert [(one.kind, one.subject, one.since) for one in world.problems] == [
+        ("update_rolled_back", "beef", NOW - MINUTE)
+    ]
+    world.state["site"]["version_ts"] = NOW
+    assert world.look() == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -19,6 +20,8 @@ from manor.verwalter.models import NodeInfo, Problem, Problems, Status
 from manor.verwalter.scheduler.input import nodes_document
 from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.views import describe_nodes, describe_roles, list_instances
+
+log = logging.getLogger(__name__)
 
 EVALUATE_EVERY_S: Final = 2.0
 CPU_SHARE_MAX: Final = 0.02  # large clusters are evaluated less often
@@ -47,16 +50,22 @@ class HealthMonitor:
         async with self._cantal:
             while True:
                 await asyncio.sleep(max(EVALUATE_EVERY_S, self._cpu_s / CPU_SHARE_MAX))
-                if self._node.is_leader:
-                    await self._refresh_usage()
-                if self._node.is_leader or self._node.election.leader is None:
-                    await self.evaluate()
-                else:
-                    self._history, self._problems = {}, []
+                try:
+                    await self._update()
+                except Exception:  # a bug in a check must not stop scheduling; /v1/problems then responds with 500
+                    log.exception("health.failed")
                 present = {(one.kind, one.role or "", one.node or "", one.severity) for one in self._problems}
                 for labels in present ^ published:
                     gauge.labels(*labels).set(labels in present)  # a series cannot be removed from the shared files
                 published = set(present)
+
+    async def _update(self) -> None:
+        if self._node.is_leader:
+            await self._refresh_usage()
+        if self._node.is_leader or self._node.election.leader is None:
+            await self.evaluate()
+        else:
+            self._history, self._problems = {}, []
 
     async def evaluate(self, leader_nodes: Mapping[str, NodeInfo] | None = None) -> Problems:
         """Compute the problems now, from this node's view or from the `/v1/nodes` of the leader."""

@@ -24,7 +24,7 @@ _RESOURCES: Final = (
     ("disk", Kind.DISK_FULL, "disk space is low", "Delete files or enlarge the disk."),
     ("inodes", Kind.DISK_FULL, "inodes are running out", "Delete files that are no longer needed."),
     ("memory", Kind.MEMORY_LOW, "memory is low", "Limit or move what uses most, or add a node."),
-    ("cpu", Kind.CPU_HIGH, "CPU has been saturated for 5 minutes", "Limit or move what uses most, or add a node."),
+    ("cpu", Kind.CPU_HIGH, "CPU is saturated (5-minute average)", "Limit or move what uses most, or add a node."),
 )
 
 

@@ -154,10 +154,14 @@ def _first_error(instances: Sequence[InstanceInfo]) -> str:
 
 
 def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
-    """An automatic rollback is a problem until a newer release exists. One that an operator asked for is none."""
+    """An automatic rollback is a problem until a later update succeeds. One that an operator asked for is none."""
     update = role.update
     under_way = update.to if update is not None and update.direction == "backward" else None
-    version = under_way or next(iter(role.versions), "")
+    version = next(iter(role.versions), "")  # the best guess without the scheduler's state
+    if (updated_at := snapshot.state_time(name, "version_ts")) is not None:
+        times = ((snapshot.state_time(name, "failed", one, "ts") or 0, one) for one in role.failed_versions)
+        version = max([(updated_at, ""), *times])[1]
+    version = under_way or version
     failure = role.failed_versions.get(version)
     if failure is not None and not failure.manual:
         yield snapshot.problem(
