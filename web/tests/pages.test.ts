@@ -96,7 +96,7 @@ test("the busiest process of a node is found, and a search finds others", async 
   await first.getByText("python3 loop.py").waitFor()
   await page.getByRole("searchbox", { name: "Search processes" }).fill("lithos_tree")
   await first.getByText("330", { exact: true }).waitFor()
-  await page.getByRole("button", { name: "Memory" }).click()
+  await page.getByRole("table", { name: "Processes" }).getByRole("button", { name: "Memory" }).click()
 })
 
 test("a thousand processes are a table that can be scrolled to its end", async (t) => {

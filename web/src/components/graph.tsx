@@ -219,7 +219,7 @@ function optionsOf(
         ...axis,
         grid: { stroke: line, width: 1 },
         size: AXIS_PX,
-        space: 32,
+        space: 24,
         ...(unit.startsWith("bytes") ? { incrs: POWERS } : {}),
         values: (_plot, splits) => splits.map((value) => (value === 0 ? "0" : withUnit(unit, value))),
       },

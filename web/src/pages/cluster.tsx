@@ -60,7 +60,7 @@ function Roles({ roles }: { roles: Record<string, RoleInfo> }) {
   return (
     <ul class="roles">
       {sorted.map(([name, role]) => {
-        const own = byRole.get(name) ?? []
+        const [own, problem] = [byRole.get(name) ?? [], worst.get(name)]
         return (
           <li key={name} style={`--role:${colourOf(name)}`}>
             <span>
@@ -69,7 +69,10 @@ function Roles({ roles }: { roles: Record<string, RoleInfo> }) {
               <span class="soft role-title">{role.title !== name && role.title}</span>
             </span>
             <span class="mono">{role.version}</span>
-            <span class={toneOf(worst.get(name))}>{readyCount(role, own)}</span>
+            <span>
+              {readyCount(role, own)}
+              {problem && <small class={`line ${toneOf(problem)}`}>{labelOf(problem)}</small>}
+            </span>
             {instances && <Blocks instances={own} newer={role.update?.to} />}
             <RolloutProgress name={name} role={role} instances={own} />
           </li>
