@@ -67,7 +67,7 @@ def _config_keys(root: Path) -> set[bytes]:
 
 
 def format_attributes(entries: Iterable[tuple[bytes, Attributes]]) -> bytes:
-    return b"".join(b"%b %b\n" % (attributes, escape_path(path)) for path, attributes in entries)
+    return b"".join(b"%b %b\n" % (bytes(attributes), escape_path(path)) for path, attributes in entries)
 
 
 def read_attributes(root: Path) -> dict[bytes, Attributes]:
