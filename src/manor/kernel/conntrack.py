@@ -1,4 +1,4 @@
-"""List and delete IPv4 connection tracking entries whose destination was translated (DNAT).
+"""List and delete IPv4 connection tracking entries that were translated (DNAT) or are still unanswered.
 
 This speaks netlink directly because pyroute2 needs milliseconds per entry, and a busy node has tens of thousands.
 Constants are from linux/netfilter/nfnetlink_conntrack.h.
@@ -23,7 +23,7 @@ _ERROR, _DONE = 2, 3
 _TUPLE_ORIG, _TUPLE_REPLY, _STATUS = 1, 2, 3
 _TUPLE_IP, _TUPLE_PROTO = 1, 2
 _NESTED: Final = 0x8000
-_DST_NAT: Final = 1 << 5
+_SEEN_REPLY, _DST_NAT = 1 << 1, 1 << 5
 _PROTOCOLS: Final = {b"\x06": "tcp", b"\x11": "udp"}
 _ATTRIBUTE: Final = struct.Struct("HH")
 _IPV4_HEADER: Final = bytes([socket.AF_INET, 0, 0, 0])  # struct nfgenmsg
@@ -72,7 +72,7 @@ def _attributes(data: bytes) -> dict[int, bytes]:
 
 
 def _flow(entry: dict[int, bytes]) -> Flow | None:
-    if not int.from_bytes(entry[_STATUS]) & _DST_NAT:
+    if int.from_bytes(entry[_STATUS]) & (_SEEN_REPLY | _DST_NAT) == _SEEN_REPLY:
         return None
     protocol, _, destination = _tuple(entry[_TUPLE_ORIG])
     return None if protocol is None else Flow(protocol, destination, _tuple(entry[_TUPLE_REPLY])[1])

@@ -134,19 +134,31 @@ def test_flows_leave_a_dead_node_and_udp_leaves_a_removed_instance(lan):
         return client.recv(10) == b"ping"
 
     assert echoes(remote)
+    a.run("ip", "neigh", "change", b.address, "dev", "eth0", "nud", "permanent")  # ARP must not end the wait
     lan.plug(b, False)
     with web.socket(timeout=0) as waiting:
         waiting.connect_ex((db, 80))
         b.state = "dead"
         spare = lan.schedule["nodes"]["a"]["roles"]["shop"]["daemons"]["spare"]
         spare["daemon"] = "db"
-        a.run("ip", "neigh", "change", b.address, "dev", "eth0", "nud", "permanent")  # ARP must not end the wait
         lan.publish(a)
         assert select.select([waiting], [], [], 60)[0] and waiting.recv(100).startswith(b"shop/spare.0")
     assert echoes(local)
     lan.plug(b, True)
     b.state, spare["daemon"] = "alive", "spare"
     lan.publish()
+    assert echoes(remote)
+
+    a.machine.kill()  # a flow that begins during a firewall reload is tracked without translation
+    a.run(
+        "nft", "flush ruleset; add table other; add chain other c { type filter hook input priority 0; ct state new; }"
+    )
+    client = lan.enter_context(a.socket(socket.SOCK_DGRAM))
+    client.sendto(b"lost", (db, 53))
+    a.call(a.machine.start)
+    wait_until(lambda: "restoring it" in a.machine.log())
+    lan.publish()
+    client.connect((db, 53))
     assert echoes(remote)
 
 

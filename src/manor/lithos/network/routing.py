@@ -50,7 +50,8 @@ class Routes:
         endpoints = self.frontends.get(Frontend(flow.destination[0], flow.protocol, flow.destination[1]))
         if endpoints is None or flow.backend in endpoints:
             return False
-        return flow.protocol == "udp" or flow.backend[0] in self.dead
+        is_untranslated = flow.backend == flow.destination  # it began while the table was missing
+        return is_untranslated or flow.protocol == "udp" or flow.backend[0] in self.dead
 
 
 def gateway_address(config: MasterConfig) -> str:
@@ -117,7 +118,9 @@ def visible_names(
 ) -> dict[str, str]:
     """Host name -> virtual IP, of the services that a sandbox may reach. `networks`: those each sandbox has joined."""
     joined = set(networks.get(sandbox, ()))
-    shared, aliases, own = {}, {}, {}
+    shared: dict[str, str] = {}
+    aliases: dict[str, str] = {}
+    own: dict[str, str] = {}
     for name, service in services.services.items():
         if service.sandbox != sandbox and joined.isdisjoint(networks.get(service.sandbox, ())):
             continue
