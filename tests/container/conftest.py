@@ -1,4 +1,4 @@
-"""Real containers, ended after each test."""
+"""Fixtures that start real containers and kill them after each test."""
 
 from __future__ import annotations
 

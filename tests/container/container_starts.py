@@ -1,4 +1,4 @@
-"""Containers of tests: the host's /usr in a root of their own."""
+"""A test helper that launches containers using the host's /usr."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The default profile: every call is decided, and a real container lives with it. And the filter for terminals."""
+"""Seccomp: the default profile, custom profiles and the terminal filter, in real containers."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def test_nobody_types_into_a_shared_terminal(containers: Containers, tmp_path: P
     [
         ("{", "profile.json:1:1: Input data was truncated; give a JSON profile in OCI form"),
         ("{}", "missing required field `defaultAction`"),
-        ('{"defaultAction": "SCMP_ACT_NONSENSE"}', "`SCMP_ACT_NONSENSE` is no action of a system call filter"),
+        ('{"defaultAction": "SCMP_ACT_NONSENSE"}', "`SCMP_ACT_NONSENSE` is not an action of a seccomp filter"),
         (
             '{"defaultAction": "SCMP_ACT_ALLOW", "architectures": ["SCMP_ARCH_Z80"]}',
             "`SCMP_ARCH_Z80` is no architecture",

@@ -1,4 +1,4 @@
-"""Control groups: the three layouts as text, and the host's own as it is."""
+"""Cgroups: parsing of v1, v2 and hybrid layouts, and operations on the host's own."""
 
 from __future__ import annotations
 

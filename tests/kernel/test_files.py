@@ -1,4 +1,4 @@
-"""Files replaced as a whole, and trees removed whatever they are like."""
+"""Atomic file replacement and removal of difficult trees."""
 
 from __future__ import annotations
 

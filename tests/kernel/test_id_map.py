@@ -1,4 +1,4 @@
-"""Ids inside and outside, and whose subordinate ids they are."""
+"""Id maps and subordinate id ranges."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes by pidfd and by what /proc tells of them."""
+"""Pidfds and process information from /proc."""
 
 from __future__ import annotations
 

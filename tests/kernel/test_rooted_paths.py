@@ -1,4 +1,4 @@
-"""Nothing that lies in a root leads out of it."""
+"""Path resolution cannot escape its root."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures of the lithos tests; the machine itself is in lithos_machine.py."""
+"""Fixtures of the lithos tests. `machine.py` has the test machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Short ways to say what is wanted, for tests of the core and of the rules."""
+"""Builders of configs and instances for supervisor and validation tests."""
 
 from __future__ import annotations
 

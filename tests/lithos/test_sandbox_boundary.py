@@ -1,4 +1,4 @@
-"""The wall: what hostile containers, and hostile files, try against the host, their neighbours and the master."""
+"""The sandbox boundary: containers and their configs cannot affect the host, other containers or the master."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The supervisor: stories of one instance and of several, without a process in sight."""
+"""Unit tests of the supervisor's state machine, without processes."""
 
 from __future__ import annotations
 

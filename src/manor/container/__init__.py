@@ -1,11 +1,9 @@
-"""A container as plain data, and its launch through bubblewrap and manor-init; shared by vagga and lithos.
+"""The container runtime shared by vagga and lithos. It launches containers and never decides what to run.
 
-    plan.py          what a container is: data that a tool's planner makes and its tests compare
-    launch.py        carries out a plan; imports nearly nothing, since `vagga` starts with it
-    init.c           manor-init, process 1 of every container
-    terminal.py      a terminal shared between the caller and the program
-    seccomp.py       system call filters, compiled once
-    seccomp_allowlist.py  which calls a production container may make
-
-This room never decides what to run or when to start it again. Read `plan.py` first, then `launch.py`.
+plan.py               a container described as plain data; start reading here
+launch.py             launches a plan through bubblewrap and manor-init
+init.c                manor-init, PID 1 of every container
+terminal.py           job control on a terminal shared with the caller
+seccomp.py            compiles and caches seccomp profiles
+seccomp_allowlist.py  the default seccomp profile
 """

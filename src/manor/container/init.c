@@ -88,8 +88,8 @@ enum {
     GROUPS_MAX = 64,       /* ids of --user */
     FILTERS_MAX = 8,       /* the kernel has a limit on their sum */
     DECIMAL_MAX = 12,      /* a pid in decimal, with sign and closing zero */
-    REQUEST_MAX = 65536,   /* bytes of what is asked over --control */
-    CAPABILITIES_MAX = 63, /* how many numbers to try: the kernel tells the last one by EINVAL */
+    REQUEST_MAX = 65536,   /* bytes of an exec request on --control */
+    CAPABILITIES_MAX = 63, /* highest number to try; unknown ones give EINVAL */
     SIGNAL_MAX = 64,       /* the last real-time signal */
     STREAMS_MAX = 2,       /* stdout and stderr */
     COPY_BYTES = 65536,    /* the default capacity of a pipe, so that one read does not split a write */
@@ -163,7 +163,7 @@ static void must(long result, const char *what)
 
 static void misused(const char *option)
 {
-    die(EXIT_OWN, option, "manor-init is called wrongly");
+    die(EXIT_OWN, option, "invalid argument of manor-init");
 }
 
 /* ---- the command line ----------------------------------------------------------------------------------------- */
@@ -196,7 +196,7 @@ static void add(struct list *to, const char *item)
     to->items[to->count++] = item;
 }
 
-/* The whole of a file that our launcher made, with a zero byte after it. */
+/* Read a whole file from the launcher, NUL-terminate it, and close the descriptor. */
 static char *content_of(int fd, size_t *size)
 {
     struct stat status;
@@ -211,7 +211,7 @@ static char *content_of(int fd, size_t *size)
     return text;
 }
 
-/* Strings that end with a zero byte, as a vector with room for `more`. */
+/* Split NUL-terminated strings into a vector with `more` spare entries. */
 static char **vector_of(char *text, size_t size, int more)
 {
     size_t count = 0;
@@ -342,7 +342,7 @@ static void parse_options(char **word)
 
 /* ---- on the host ---------------------------------------------------------------------------------------------- */
 
-/* Move into a user namespace with mounts of its own, and wait until our launcher has given it its maps. */
+/* Create a user and mount namespace, then wait for the launcher to write the id maps. */
 static void enter_stage(int ready, int go)
 {
     char byte;
@@ -355,8 +355,8 @@ static void enter_stage(int ready, int go)
     close(go);
 }
 
-/* Open a directory under this number, so that options of an overlay can name it. Below its base no link is followed:
- * whoever can write there cannot lead us elsewhere. */
+/* Open a directory as descriptor `number`, for use in overlay options. Symlinks below `base` are refused, because
+ * that part is untrusted. */
 static void open_directory(int number, const char *base, const char *beneath)
 {
     struct open_how how = {.flags = O_PATH | O_DIRECTORY, .resolve = RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS};
@@ -369,18 +369,18 @@ static void open_directory(int number, const char *base, const char *beneath)
     close(at);
 }
 
-/* Enter control groups, a network and a stage with overlays, then become PROGRAM.
+/* Enter cgroups and namespaces, mount overlays, then exec PROGRAM.
  *
- * Moving a running process into a group of v2 makes the kernel wait for all processors, for 10 ms and more. A process can
- * be born in a group instead: then this one ends, and the new one, a child of our own parent, goes on. Its pid is the
- * first line of the file --pid. In v1 a thread that moves itself (`0` written to `tasks`) does so in no time. */
+ * Moving a process into a v2 cgroup waits for an RCU grace period, 10 ms or more. So with --born-in we clone a
+ * sibling directly into the cgroup, write its PID to the --pid file, and exit. On v1, writing `0` to `tasks` is
+ * fast. */
 static void before(char **word)
 {
     int born_in = -1, pid_file = -1;
     for (word += 2; *word && strcmp(*word, "--") != 0; word++) {
         if (!strcmp(*word, "--group")) {
             int fd = number_of(&word);
-            must(write(fd, "0", 1), "control group");
+            must(write(fd, "0", 1), "cgroup");
             close(fd);
         } else if (!strcmp(*word, "--network")) {
             int fd = number_of(&word);
@@ -415,17 +415,17 @@ static void before(char **word)
     }
     if (born_in >= 0) {
         struct clone_args how = {.flags = CLONE_INTO_CGROUP | CLONE_PARENT, .cgroup = (uint64_t)born_in};
-        int told[2]; /* closed when we have ended: bubblewrap writes into the same file, and must come second */
+        int told[2]; /* closes when we exit: bubblewrap writes to the same file, and must come second */
         char byte;
         must(pipe2(told, O_CLOEXEC), "pipe");
         long pid = syscall(SYS_clone3, &how, sizeof how);
-        must(pid, "control group");
+        must(pid, "cgroup");
         if (pid > 0) {
             must(dprintf(pid_file, "%ld\n", pid), "pid file");
             _exit(0);
         }
         close(told[1]);
-        must(read(told[0], &byte, 1), "control group");
+        must(read(told[0], &byte, 1), "cgroup");
         close(born_in);
     }
     execve(word[1], word + 1, (char *[]){NULL});
@@ -457,7 +457,7 @@ static void hide(const char *path)
     }
 }
 
-/* What tells of the host, or wakes hardware, even to a reader without privileges; and what changes the host. */
+/* Masked paths expose the host or wake hardware, even without privileges. Read-only paths could change the host. */
 static const char *const HIDDEN[] = {
     "/proc/acpi", "/proc/asound", "/proc/interrupts", "/proc/kcore", "/proc/keys", "/proc/latency_stats",
     "/proc/timer_list", "/proc/timer_stats", "/proc/sched_debug", "/proc/scsi",
@@ -465,7 +465,7 @@ static const char *const HIDDEN[] = {
 };
 static const char *const READ_ONLY[] = {"/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger", NULL};
 
-/* The nodes that bubblewrap shows are the host's own: its root may use them in here, not change their mode or owner. */
+/* bubblewrap binds the host's own device nodes, so root inside must not change their mode or owner. */
 static const char *const DEVICES[] = {
     "/dev/full", "/dev/null", "/dev/random", "/dev/tty", "/dev/urandom", "/dev/zero", NULL,
 };
@@ -490,7 +490,7 @@ static void arrange_mounts(void)
     for (int i = 0; i < moves.count; i += 2) {
         must(mount(moves.items[i], moves.items[i + 1], NULL, MS_MOVE, NULL), moves.items[i + 1]);
         if (!system_mounts && rmdir(moves.items[i]) < 0) {
-            unlink(moves.items[i]); /* what is left is an empty mount point, of no harm */
+            unlink(moves.items[i]); /* if this fails too, a harmless empty mount point remains */
         }
     }
     if (system_mounts) {
@@ -498,7 +498,7 @@ static void arrange_mounts(void)
         must(mount("devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, "newinstance,ptmxmode=0666,mode=0620"),
              "/dev/pts");
     }
-    /* Whoever may mount could take the covers away, and needs a /proc without them to mount one of his own. */
+    /* With CAP_SYS_ADMIN these mounts could be removed anyway, and they would prevent mounting a new /proc. */
     for (const char *const *path = READ_ONLY; *path && !(capabilities >> CAP_SYS_ADMIN & 1); path++) {
         cover_with_itself(*path);
     }
@@ -511,7 +511,7 @@ static void arrange_mounts(void)
     }
 }
 
-/* ---- who we are ----------------------------------------------------------------------------------------------- */
+/* ---- credentials ------------------------------------------------------------------------------------------------ */
 
 static void drop_bounding_set(void)
 {
@@ -531,7 +531,7 @@ static void write_map(const char *path, const char *text)
     close(fd);
 }
 
-/* The maps of a user namespace can only be written from outside of it: by a child that stays where it was. */
+/* Id maps can only be written from outside a user namespace, so a child stays behind to do it. */
 static void enter_user_namespace(void)
 {
     int entered[2], status;
@@ -541,7 +541,7 @@ static void enter_user_namespace(void)
     if (outside == 0) {
         char byte;
         close(entered[1]);
-        if (read(entered[0], &byte, 1) == 0) { /* it has entered, and closed the other end */
+        if (read(entered[0], &byte, 1) == 0) { /* the parent has entered and closed its end */
             write_map("/proc/1/uid_map", uid_map);
             write_map("/proc/1/gid_map", gid_map);
         }
@@ -555,7 +555,7 @@ static void enter_user_namespace(void)
     }
 }
 
-/* A user namespace of one id forbids to change supplementary groups, and there are none to give up that matter. */
+/* A user namespace that maps a single id forbids setgroups(2). */
 static int may_set_groups(void)
 {
     char word[8] = "";
@@ -569,7 +569,7 @@ static void become_user(void)
 {
     drop_bounding_set();
     if (uid_map) {
-        enter_user_namespace(); /* which gives all capabilities once more */
+        enter_user_namespace(); /* which restores all capabilities */
         drop_bounding_set();
     } else if (users >= 0) {
         must(setns(users, CLONE_NEWUSER), "user namespace");
@@ -623,7 +623,7 @@ static int is_kept(int fd)
     return 0;
 }
 
-/* Close all above stdio but what is kept and what is ours; the latter goes at exec. */
+/* Close everything above stderr except --keep descriptors and our own, which become close-on-exec. */
 static void close_descriptors(void)
 {
     int own[5 + 3 * STREAMS_MAX] = {report, life, control, line, users}, count = 5, highest = STDERR_FILENO;
@@ -656,7 +656,7 @@ static void close_descriptors(void)
 
 /* ---- programs ------------------------------------------------------------------------------------------------- */
 
-/* Become the program, searched in its own PATH if its name has no slash. Returns when that fails, with errno set. */
+/* Exec a program, searching its own PATH if the name has no slash. Returns on failure, with errno set. */
 static void search(char **words, char **variables)
 {
     const char *path = "";
@@ -678,7 +678,7 @@ static void search(char **words, char **variables)
     }
 }
 
-/* In a child: become the program. With stderr as the report, or none, the failure is said there. */
+/* In a child: reset signals, install seccomp filters and exec. Never returns. */
 static void execute(char **words, char **variables)
 {
     struct sigaction standard = {.sa_handler = SIG_DFL};
@@ -691,7 +691,7 @@ static void execute(char **words, char **variables)
     const char *what = directory;
     if (chdir(directory) == 0) {
         for (int i = 0; i < filter_count; i++) {
-            must(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filters[i]), "system call filter");
+            must(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filters[i]), "seccomp filter");
         }
         sigset_t none;
         sigemptyset(&none);
@@ -719,7 +719,7 @@ static void fill_in_pid(void)
     }
 }
 
-/* Returns the pid; the report has its zero byte if the program runs. */
+/* Fork and exec the main process, report success to the launcher, and return the PID. */
 static pid_t start_main(void)
 {
     int failed[2]; /* closed by the exec that succeeds */
@@ -736,9 +736,9 @@ static pid_t start_main(void)
             must(setpgid(0, 0), "process group");
         }
         if (terminal) {
-            must(tcsetpgrp(STDIN_FILENO, getpid()), "terminal"); /* the TTOU that this costs is still blocked */
+            must(tcsetpgrp(STDIN_FILENO, getpid()), "terminal"); /* the resulting SIGTTOU is still blocked */
         }
-        /* The kernel closes `failed` before it renames an executed program, and our name is that of probes. */
+        /* exec closes `failed` before it renames the process, and lithos_ps hides processes named manor-init. */
         const char *name = strrchr(command[0], '/');
         prctl(PR_SET_NAME, name ? name + 1 : command[0], 0, 0, 0);
         for (int i = 0; i < closed.count; i++) {
@@ -764,7 +764,7 @@ static pid_t start_main(void)
     return pid;
 }
 
-/* ---- the state of the main process, for whoever supervises it ------------------------------------------------------ */
+/* ---- status file ------------------------------------------------------------------------------------------------ */
 
 static struct {
     int starts, ends;
@@ -779,8 +779,8 @@ static long long now_ms(void)
     return time.tv_sec * 1000LL + time.tv_nsec / 1000000;
 }
 
-/* One line of fixed length, rewritten in place: STARTS ENDS HOW AT. HOW is `-`, `exit:7`, `signal:9` or `signal:11+core`,
- * AT the time of the last start or end in ms since boot. A reader never sees half of it. */
+/* Rewrite the --life file in one fixed-length write: STARTS ENDS HOW AT. HOW is `-`, `exit:7`, `signal:9` or
+ * `signal:11+core`; AT is the time of the last start or exit in ms since boot. */
 static void note(const char *how)
 {
     char text[80];
@@ -788,7 +788,7 @@ static void note(const char *how)
     state.at = now_ms();
     int length = snprintf(text, sizeof text, "%10d %10d %-16s %16lld\n", state.starts, state.ends, state.how, state.at);
     if (life >= 0 && pwrite(life, text, (size_t)length, 0) < 0) {
-        say("life", strerror(errno)); /* a full disk costs the supervisor its knowledge, not the container its life */
+        say("life", strerror(errno)); /* a full disk must not stop the container */
     }
 }
 
@@ -804,12 +804,13 @@ static void note_end(int status)
     note(how);
 }
 
-/* ---- programs beside the main process ------------------------------------------------------------------------------- */
+/* ---- exec requests ---------------------------------------------------------------------------------------------- */
 
-/* Run the program that is asked for over one connection, as the main process's user, and answer its status in decimal.
- * The request is one packet of strings that end with a zero byte: the number of words, the words, the variables. With it
- * may come three descriptors to be its stdio; else it has none. A fourth is a memory file with a request that is too long
- * for a packet. Who hangs up kills it. Only who holds the socket's file, outside of the container, can ask. */
+/* Serve one exec request: run a program as the main process's user and reply with its status in decimal.
+ *
+ * The request is one packet of NUL-terminated strings: argument count, arguments, environment. It may carry three
+ * descriptors for stdio, and a fourth, a memfd, with a request too long for a packet. Hanging up kills the program.
+ * The socket's path is outside the container. */
 static void serve(int connection)
 {
     static char request[REQUEST_MAX + 1];
@@ -861,7 +862,7 @@ static void serve(int connection)
         for (int fd = 0; fd < 3; fd++) {
             dup2(given[fd], fd);
         }
-        ioctl(STDIN_FILENO, TIOCSCTTY, 0); /* if it is a terminal that nobody has */
+        ioctl(STDIN_FILENO, TIOCSCTTY, 0); /* succeeds only for an unclaimed terminal */
         syscall(SYS_close_range, STDERR_FILENO + 1, ~0U, 0);
         report = -1;
         execute(program, variables);
@@ -874,10 +875,10 @@ static void serve(int connection)
     while (waitpid(pid, &status, WNOHANG) != pid) {
         struct signalfd_siginfo info;
         poll(events, 2, -1);
-        if (events[0].revents) { /* a second word, or the end: both mean that nobody waits for an answer */
+        if (events[0].revents) { /* more data or end of file: the client has cancelled */
             kill(-pid, SIGKILL);
             kill(pid, SIGKILL);
-            waitpid(pid, &status, 0); /* who has hung up may wait until it is gone */
+            waitpid(pid, &status, 0); /* the client may be waiting for it to be gone */
             _exit(0);
         }
         if (events[1].revents && read(events[1].fd, &info, sizeof info) < 0) {
@@ -949,18 +950,18 @@ static void flush_output(void)
 static pid_t main_process;
 static int status_of_main;
 static int all_stopped; /* by TSTP from outside */
-static int stopping; /* a signal has come from outside: nothing is started again */
+static int stopping; /* a stop signal has arrived: no more restarts */
 static long long started_ms;
 
 static void start(void)
 {
     started_ms = now_ms();
     main_process = start_main();
-    state.starts++; /* noted when it runs: who reads this finds the process */
+    state.starts++; /* recorded after the exec, so a reader finds the process */
     note("-");
 }
 
-/* Returns 1 when it is time to end. */
+/* Reap children. Returns 1 when the container should exit. */
 static int reap(void)
 {
     for (;;) {
@@ -977,7 +978,7 @@ static int reap(void)
         }
         if (WIFSTOPPED(status)) {
             if (write(report, "s", 1) < 0) {
-                return 0; /* nobody is there any more who could stop */
+                return 0; /* the launcher is gone */
             }
             continue;
         }
@@ -991,7 +992,7 @@ static int reap(void)
     }
 }
 
-/* Returns 1 when it is time to end. */
+/* Forward a signal from outside. Returns 1 when the container should exit. */
 static int pass_on(const struct signalfd_siginfo *info)
 {
     int number = (int)info->ssi_signo;
@@ -999,11 +1000,11 @@ static int pass_on(const struct signalfd_siginfo *info)
         return 0;
     }
     number = number > SIGSYS ? SIGNAL_MAX - number : number;
-    /* WINCH tells of a terminal, or asks some servers to stop: what is started again has no terminal. */
+    /* WINCH is a terminal resize, or the stop signal of some servers. With --restart there is no terminal. */
     stopping |= number != SIGCONT && number != SIGTSTP && (number != SIGWINCH || restart_ms >= 0);
-    if (number == SIGTSTP) { /* everything stands still, whatever it thinks of TSTP */
+    if (number == SIGTSTP) { /* suspend all processes, even those that handle TSTP */
         all_stopped = 1;
-        kill(-1, SIGSTOP); /* from process 1: everybody in the namespace but itself */
+        kill(-1, SIGSTOP); /* from PID 1: every other process in the namespace */
     } else if (number == SIGCONT && !all_stopped && main_process) {
         kill(same_group ? main_process : -main_process, SIGCONT); /* it has been stopped by itself or its terminal */
     } else if (wait_all || number == SIGCONT) {
@@ -1095,7 +1096,7 @@ int main(int argc, char **argv)
     start();
     if (restart_ms < 0) {
         for (int i = 0; i < keep.count; i++) {
-            close(atoi(keep.items[i])); /* with a restart they wait for the next process */
+            close(atoi(keep.items[i])); /* with --restart they stay open for the next process */
         }
     }
     run();

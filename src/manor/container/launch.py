@@ -1,12 +1,12 @@
-"""The launcher: carries out a plan through bubblewrap and manor-init.
+"""Launch a container plan through bubblewrap and manor-init.
 
-    the caller ── manor-init --before ── bwrap ── manor-init (process 1) ── the program
+    caller ── manor-init --before ── bwrap ── manor-init (PID 1) ── program
 
-Options and variables are in memory files, sources are descriptors: nothing secret is seen in `ps`. bubblewrap cannot be
-trusted with the way to a mount point, since a link on it leads to the host in its view. So mounts go to numbered places
-in a tmpfs, and manor-init moves them to where they belong when the host is out of reach.
+Options and environment variables are passed in memfds, so `ps` shows no secrets. bubblewrap resolves symlinks in a
+mount point's path with the host visible, so mounts go to numbered directories in a tmpfs, and manor-init moves them
+into place after the pivot.
 
-Only what costs nothing is imported here: `vagga` starts a command with this module alone.
+vagga's warm start imports this module, so it may import only cheap modules.
 """
 
 from __future__ import annotations
@@ -30,20 +30,21 @@ INIT = os.path.join(os.path.dirname(__file__), "manor-init")
 INIT_INSIDE = "/dev/.manor-init"
 
 START_TIMEOUT_S = 60.0
-ABOVE_PROGRAM = 16  # descriptors for init begin so many numbers above the program's highest
+ABOVE_PROGRAM = 16  # manor-init's descriptors start this far above the program's highest
 REPORT_BYTES_MAX = 4096
 
 
 class LaunchFailed(Exception):
-    """The program does not run; the text says why, as bubblewrap, manor-init or the kernel has put it."""
+    """The program did not start. The message comes from bubblewrap, manor-init or the kernel."""
 
 
 class Container:
-    """A container whose program runs.
+    """A running container.
 
-    pid: of our child that ends with the program's status: init if we adopt it, else bubblewrap.
-    pidfd: of init, for signals.
-    report: with a terminal, readable each time the program has been stopped.
+    Attributes:
+        pid: our child that exits with the program's status: manor-init if we adopted it, else bubblewrap.
+        pidfd: refers to manor-init, for signals.
+        report: with a terminal, becomes readable whenever the program is suspended.
     """
 
     __slots__ = ("pid", "pidfd", "report")
@@ -55,21 +56,23 @@ class Container:
 
 
 class Surroundings:
-    """Descriptors of the launcher that a container is to have to do with. Those not given do not exist.
+    """Launch options that are not plain data, mostly open descriptors. All are optional.
 
     Attributes:
-        passed: number inside -> ours; the program gets these and stdio only.
-        groups: `tasks` files of groups of v1, opened for writing; the container enters them.
-        born_in: directory of a group of v2.
-        network: a network namespace.
-        line: reading end of a pipe; the container ends when the other end is closed.
-        life, control: see manor-init.
-        info: an empty file that tells the pid of process 1 from then on; by default one in memory.
-        ids: maps of the user namespace that the container gets, in the kernel's form; by default it stays in ours.
-        joins: a user namespace that exists already, and is ours.
-        ignored: signals that the program is to ignore.
-        adopts: we are a child subreaper, so bubblewrap need not stay for the sake of init's status.
-        allowed: asked while the namespaces are being made; the program is started only if this is so.
+        passed: descriptor number inside -> ours. The program gets only these and stdio.
+        groups: `tasks` files of the v1 cgroups to join, open for writing.
+        born_in: the directory of the v2 cgroup to start in.
+        network: a network namespace to join.
+        line: the read end of a pipe; the container exits when the write end closes.
+        life, control: see `--life` and `--control` in init.c.
+        info: an empty file that receives the PID of manor-init; by default a memfd.
+        ids: uid and gid maps of a new user namespace, entered before bubblewrap runs.
+        joins: an existing user namespace, entered before bubblewrap runs.
+        ignored: signals that the program starts out ignoring.
+        adopts: the caller is a child subreaper, so bubblewrap need not stay to relay the exit status.
+        allowed: called while the namespaces are being created; False cancels the start.
+        users: an existing user namespace, entered after all mounts are made.
+        copies: (pipe, log, second destination or None) for each output pipe that manor-init copies.
     """
 
     def __init__(
@@ -109,9 +112,9 @@ class Surroundings:
 
 
 def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: str = INIT) -> Container:
-    """Start a container and return when its program runs. The caller's descriptors stay open.
+    """Start a container and return once its program runs. The caller's descriptors stay open.
 
-    Raises LaunchFailed, or OSError for a source that cannot be opened; then nothing of it is left.
+    Raises LaunchFailed, or OSError for a mount source that cannot be opened. Nothing is left running then.
     """
     descriptors = _Descriptors(max(around.passed, default=2) + ABOVE_PROGRAM)
     report, said = os.pipe()
@@ -153,7 +156,7 @@ def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: 
 
 
 def open_source(source: Source) -> int:
-    """A descriptor (O_PATH) of what is to be mounted. ELOOP when there is a link beneath the base."""
+    """Open a mount source with O_PATH. Raises ELOOP for a symlink below its base."""
     base, beneath = source
     fd = os.open(base, os.O_PATH | os.O_CLOEXEC)
     for part in beneath.split("/"):
@@ -176,7 +179,7 @@ def open_source(source: Source) -> int:
 
 
 class _Descriptors:
-    """Descriptors on their way into the container: each gets a number above all that the program will have."""
+    """Descriptors to pass to bubblewrap and manor-init, numbered above all of the program's own."""
 
     def __init__(self, first: int) -> None:
         self._next = first
@@ -186,25 +189,25 @@ class _Descriptors:
         self._leave = -1
 
     def own(self, fd: int) -> int:
-        """Close it in the end."""
+        """Take ownership: `close` will close it."""
         self._owned.append(fd)
         return fd
 
     def number(self) -> str:
-        """One that nothing else has on the other side."""
+        """Reserve an unused descriptor number in the child."""
         self._next += 1
         return str(self._next)
 
     def through(self, fd: int) -> str:
-        """The number by which the other side knows it."""
+        """Pass a descriptor to the child and return its number there."""
         number = self.number()
         self._passed[self._next] = fd
         return number
 
     def words(self, words: Iterable[str]) -> str:
-        """A memory file with these words, each with a zero byte at its end.
+        """Pass a memfd of NUL-terminated strings.
 
-        Raises OSError for a word that has one inside: its rest could be an option of bubblewrap, and mount the host.
+        Raises OSError for an embedded NUL, which could inject a bubblewrap option.
         """
         encoded = [os.fsencode(word) for word in words]
         if any(b"\0" in word for word in encoded):
@@ -212,7 +215,7 @@ class _Descriptors:
         return self.content(b"\0".join([*encoded, b""]))
 
     def content(self, content: bytes) -> str:
-        """A memory file."""
+        """Pass a memfd with this content."""
         fd = self.own(os.memfd_create("content"))
         while content:
             content = content[os.write(fd, content) :]
@@ -226,7 +229,7 @@ class _Descriptors:
         return self.own(reading)
 
     def stage(self) -> list[str]:
-        """How manor-init waits for the maps of its user namespace."""
+        """Return the arguments that make manor-init create a user namespace and wait for its maps."""
         self._stage = _, says_ready, waits, _ = (*os.pipe(), *os.pipe())
         self._owned += self._stage
         return ["--stage", self.through(says_ready), self.through(waits)]
@@ -250,12 +253,12 @@ class _Descriptors:
             os.write(self._stage[3], b"1")
 
     def leave(self) -> list[str]:
-        """How manor-init waits before it starts the program."""
+        """Return the arguments that make manor-init wait for `release_start`."""
         waits, self._leave = map(self.own, os.pipe())
         return ["--leave", self.through(waits)]
 
     def release_start(self, *, allowed: bool) -> None:
-        """Without it the container ends, and the report tells nothing."""
+        """Let the program start, or cancel the start."""
         if allowed:
             os.write(self._leave, b"1")
         else:
@@ -263,13 +266,13 @@ class _Descriptors:
             os.close(self._leave)
 
     def spawn(self, words: Sequence[str], targets: Mapping[int, int]) -> int:
-        """Start a program with these descriptors (number there -> ours) and all that go through."""
+        """Spawn a program with `targets` (number in the child -> ours) and all passed descriptors."""
         wanted = {**targets, **self._passed}
         # First duplicated above all targets, so that none is overwritten before it was copied.
         copies = {number: fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, max(wanted) + 1) for number, fd in wanted.items()}
         try:
             actions = [(os.POSIX_SPAWN_DUP2, copy, number) for number, copy in copies.items()]
-            # All signals are blocked: one of a terminal would end bubblewrap, while init and the program go on.
+            # Block all signals: one from the terminal would kill bubblewrap and leave the program running.
             signals = _signal.valid_signals()
             return os.posix_spawn(words[0], words, {}, file_actions=actions, setsigmask=signals)  # type: ignore[arg-type]
         finally:
@@ -299,7 +302,7 @@ def create_user_namespace(ids: tuple[str, str], init: str = INIT) -> int:
 
 
 def _host_arguments(plan: Plan, around: Surroundings, descriptors: _Descriptors, info: int, init: str) -> list[str]:
-    """How groups, network and stage are entered on the host; empty when there are none."""
+    """Build the `manor-init --before` prefix that enters cgroups and namespaces; empty if none is needed."""
     words: list[str] = []
     for fd in around.groups:
         words += ["--group", descriptors.through(fd)]
@@ -320,7 +323,7 @@ def _host_arguments(plan: Plan, around: Surroundings, descriptors: _Descriptors,
 
 
 def _namespace_options(plan: Plan) -> list[str]:
-    # Every right is left to init, which gives up all that the plan does not name before it starts anything.
+    # manor-init gets all capabilities, and drops those that the plan does not name before it starts anything.
     options = ["--unshare-pid", "--unshare-ipc", "--as-pid-1", "--cap-add", "ALL"]
     kinds = {"network": "--unshare-net", "uts": "--unshare-uts", "cgroup": "--unshare-cgroup"}
     options += [kinds[kind] for kind in plan.get("namespaces", ())]
@@ -329,7 +332,7 @@ def _namespace_options(plan: Plan) -> list[str]:
 
 
 def _mount_options(plan: Plan, descriptors: _Descriptors, inner: list[str], init: str) -> list[str]:
-    """Options of bubblewrap; what init has to move is added to its words."""
+    """Build bubblewrap's mount options, and append the matching `--move` arguments to `inner`."""
     kind, source, _, _, _ = plan["mounts"][0]
     options = _bind(kind, source, "/", descriptors)
     stage = "/proc" if plan.get("system") else "/dev"  # a tmpfs that bubblewrap can make mount points in
@@ -370,7 +373,7 @@ def _bind(kind: str, source: object, place: str, descriptors: _Descriptors) -> l
 def _init_arguments(
     plan: Plan, stdio: Sequence[int | None], around: Surroundings, descriptors: _Descriptors
 ) -> list[str]:
-    """How manor-init is called, but for moves."""
+    """Build manor-init's arguments, except for `--move`."""
     stderr = stdio[2] if stdio[2] is not None else descriptors.empty()
     words = ["--stderr", descriptors.through(stderr), "--environment", descriptors.words(plan.get("environment", ()))]
     for option, fd in (("--line", around.line), ("--life", around.life), ("--control", around.control)):
@@ -408,7 +411,7 @@ def _init_arguments(
 
 
 def _wait(first: int, report: int, info: int, around: Surroundings) -> tuple[int, int]:
-    """Until the program runs; pid and pidfd of the process that ends with its status."""
+    """Wait until the program runs. Return the PID and pidfd of the process that exits with its status."""
     text = _read_report(report, first, info)
     init, born = parse_pids(os.pread(info, REPORT_BYTES_MAX, 0))
     launchers = [first] if born is None else [first, born]
@@ -425,10 +428,10 @@ def _wait(first: int, report: int, info: int, around: Surroundings) -> tuple[int
 
 
 def _take_over(init: int, bubblewrap: int) -> tuple[int, int]:
-    """End bubblewrap, which only waits by now; init becomes our child.
+    """Kill the now idle bubblewrap, which makes manor-init our child.
 
-    It is stopped first, so that it cannot collect an init that ends at this very moment. If it has done so already, it
-    will end with the same status, and stands for init.
+    bubblewrap is suspended first, so that it cannot reap an init that is just exiting. If it already has, it exits with
+    the same status and is returned instead.
     """
     os.kill(bubblewrap, _signal.SIGSTOP)
     os.waitid(os.P_PID, bubblewrap, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
@@ -444,12 +447,12 @@ def _take_over(init: int, bubblewrap: int) -> tuple[int, int]:
 def _open_pidfd(init: int, bubblewrap: int) -> int:
     try:
         return os.pidfd_open(init)
-    except ProcessLookupError:  # it has ended already, and bubblewrap will with its status
+    except ProcessLookupError:  # it has exited, and bubblewrap will exit with its status
         return os.pidfd_open(bubblewrap)
 
 
 def end_holders(line: int) -> None:
-    """Kill who else has this end of a pipe: what a killed bubblewrap leaves waits for it for ever."""
+    """Kill every other process that holds this pipe. The child of a killed bubblewrap would otherwise wait for ever."""
     name = os.readlink(f"/proc/self/fd/{line}")
     for pid in os.listdir("/proc"):
         if pid.isdigit() and int(pid) != os.getpid():
@@ -461,16 +464,16 @@ def end_holders(line: int) -> None:
 
 
 def _read_report(report: int, first: int, info: int) -> bytes:
-    """Until a zero byte, the end, or the end of patience.
+    """Read the report pipe until the success byte, end of file or the timeout.
 
-    A bubblewrap that was killed early leaves its inner half, which holds the report open and waits for ever. So it is
-    watched, too: it is our first child, or what that one has told before it ended, see `--born-in` of manor-init.
+    A bubblewrap that is killed early leaves a child that holds the pipe open, so bubblewrap is watched too. It is our
+    first child, or the process that this child cloned for `--born-in`.
     """
     text, watched = b"", [os.pidfd_open(first)]
     try:
         while not text.endswith(b"\0") and len(text) < REPORT_BYTES_MAX:
             poll = select.poll()
-            for fd in (*watched[-1:], report):  # in this order: what it said before it ended is seen with its end
+            for fd in (*watched[-1:], report):  # in this order, so that an exit is seen with its last message
                 poll.register(fd, select.POLLIN)
             ready = [fd for fd, _ in poll.poll(START_TIMEOUT_S * 1000)]
             if not ready:
@@ -491,7 +494,7 @@ def _read_report(report: int, first: int, info: int) -> bytes:
 
 
 def parse_pids(text: bytes) -> tuple[int | None, int | None]:
-    """What an `info` file tells: the pid of init, and that of bubblewrap if it was born in a group."""
+    """Parse an `info` file into the PID of manor-init and, with `--born-in`, that of bubblewrap."""
     born, _brace, document = text.partition(b"{")
     _, found, after = document.partition(b'"child-pid":')
     digits = after.replace(b"}", b",").partition(b",")[0].strip()
@@ -499,15 +502,15 @@ def parse_pids(text: bytes) -> tuple[int | None, int | None]:
 
 
 def send_signal(pidfd: int, number: int) -> None:
-    """To the program, through its init; nobody inside can keep it from arriving. ProcessLookupError when it has ended.
+    """Signal the program through manor-init. Raises ProcessLookupError if it has exited.
 
-    Of equal signals that wait the kernel keeps one, but all real-time ones: 64 - N stands for N. See manor-init.
+    Signal N is sent as real-time signal 64 - N, which the kernel never merges with one from inside the container.
     """
     _signal.pidfd_send_signal(pidfd, number if number == _signal.SIGKILL else 64 - number)
 
 
 def end(pid: int) -> None:
-    """Kill a child and collect it. Who is not our child (any more) is left alone: the number may be somebody else's."""
+    """Kill and reap a child. Does nothing if the PID is no longer our child, because PIDs are reused."""
     try:
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         os.kill(pid, _signal.SIGKILL)

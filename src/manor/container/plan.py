@@ -1,8 +1,7 @@
-"""A container as plain data: what a planner makes, the launcher carries out, and tests compare.
+"""The launch plan: a container described as plain data.
 
-A plan is a dict of numbers, texts and tuples, so it can be kept in a file by `marshal` and read back in no time. Its
-paths are those of the container; sources are (base, beneath): `base` is a path of the host that is trusted, links in it
-are followed; `beneath` is looked up below it part by part, and a link in it is refused.
+A plan holds only numbers, strings and tuples, so `marshal` can cache it. Its paths are inside the container. A mount
+source is (base, beneath): `base` is a trusted host path whose symlinks are followed; symlinks in `beneath` are refused.
 """
 
 from __future__ import annotations
@@ -14,37 +13,37 @@ Source = tuple[str, str]
 
 Mount = tuple[
     Literal["read-only", "writable", "device", "tmpfs", "directory", "file", "link"],
-    Source | str | None,  # where it comes from; the target of a `link`, the text of a `file`
-    str,  # its place
+    Source | str | None,  # the source, the target of a `link`, or the text of a `file`
+    str,  # mount point
     int,  # mode of `tmpfs`, `directory` and `file`
     int,  # bytes of a `tmpfs`
 ]
 
 
 class Plan(TypedDict, total=False):
-    """Everything about a container but the descriptors of its launcher. Left out: as the comment says."""
+    """Everything about a container except open descriptors. Keys other than `mounts` and `argv` are optional."""
 
-    # (existing directory of the host, options, directories that these name as {0}, {1} …); only the container sees them
+    # (host mount point, options, directories that the options name as {0}, {1} …); visible only to the container
     overlays: Sequence[tuple[str, str, Sequence[Source]]]
     mounts: Sequence[Mount]  # the first is the root; made in order. /proc and /dev are always there
     argv: Sequence[str]  # a program without a slash is searched in its own PATH
     environment: Sequence[str]  # `NAME=value`; nothing else is inherited
     pid_variables: Sequence[str]  # names whose value is the program's pid as it sees it
-    directory: str  # `/`
-    umask: int  # 0o022
-    closed: Sequence[int]  # which of the streams 0 to 2 it is to find closed
+    directory: str  # working directory; default `/`
+    umask: int  # default 0o022
+    closed: Sequence[int]  # standard streams that start out closed
     limits: Sequence[tuple[int, int, int]]  # number as in the module resource, soft, hard
-    filters: Sequence[str]  # files with compiled system call filters
+    filters: Sequence[str]  # paths of compiled seccomp filters
     user: Sequence[int]  # uid, gid, supplementary groups
-    ids: tuple[str, str] | None  # maps of one more user namespace, in the kernel's form
-    capabilities: int  # a bit each; none
+    ids: tuple[str, str] | None  # uid and gid maps of a nested user namespace
+    capabilities: int  # bit mask; default none
     namespaces: Sequence[Literal["network", "uts", "cgroup"]]  # beside those for mounts, processes and IPC
     hostname: str  # with a "uts" namespace
-    system: bool  # a production container: private mounts, own proc, sysfs and devpts with covers over them
+    system: bool  # a production container: private mounts, and its own masked proc, sysfs and devpts
     group: Literal["own", "caller", "terminal"]  # process group: its own; the caller's; its own, with the terminal
     pid_1: bool  # the program is PID 1 of a PID namespace nested in that of manor-init
-    wait_all: bool  # it is over when no process is left
-    restart_s: float | None  # init starts the program again, not earlier than this after its last start
+    wait_all: bool  # exit only when no process is left
+    restart_s: float | None  # manor-init restarts the program, at least this long after its last start
 
 
 # In the order of linux/capability.h, which is their number.
@@ -57,7 +56,7 @@ CAPABILITIES: Final = """
 
 
 def capability_mask(names: Iterable[str]) -> int:
-    """Names with or without `CAP_` -> a bit each. Raises ValueError for an unknown one."""
+    """Convert names, with or without `CAP_`, to a bit mask. Raises ValueError for an unknown name."""
     return sum({1 << CAPABILITIES.index(name.removeprefix("CAP_")) for name in names})
 
 

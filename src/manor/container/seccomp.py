@@ -1,7 +1,7 @@
-"""System call filters: a profile in the form of the OCI specification, compiled by libseccomp to what the kernel loads.
+"""Compile seccomp profiles in OCI or Docker format to BPF with libseccomp.
 
-Compiling takes 20 ms, loading 0.3 ms: so each profile is compiled once, and kept in a file named by its digest.
-Source: seccomp.h of libseccomp 2.5; OCI runtime specification 1.0.2, config-linux.md, "Seccomp".
+Compiling takes 20 ms and loading 0.3 ms, so compiled filters are cached in files named by digest. Sources: seccomp.h of
+libseccomp 2.5; OCI runtime specification 1.0.2, config-linux.md; profiles/seccomp of moby.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ TIOCLINUX: Final = 0x541C  # pastes text on a virtual console (ioctl_console(2))
 
 
 class BadProfile(ManorError):
-    """`SCMP_ACT_NONSENSE` is no action of a system call filter; ..."""
+    """A seccomp profile cannot be read or compiled."""
 
 
 class _Part(msgspec.Struct, frozen=True, rename="camel"):
-    """Fields of an OCI profile that are not here are passed over, as runtimes do."""
+    """Base of the profile structs. Unknown fields are ignored, as in other runtimes."""
 
 
 class _Argument(_Part, frozen=True):
@@ -107,7 +107,7 @@ class Profile(_Part, frozen=True):
     arch_map: tuple[_ArchitectureGroup, ...] | None = None
 
 
-# Nobody inside may type into a terminal that is shared with the caller. Only the lower 32 bits of the request count for
+# Blocks input injection into a terminal shared with the caller. Only the lower 32 bits of an ioctl request matter to
 # the kernel, so only they are compared.
 NO_TYPING: Final = Profile(
     default_action="SCMP_ACT_ALLOW",
@@ -124,7 +124,10 @@ NO_TYPING: Final = Profile(
 
 
 def filter_file(profile: Profile | dict[str, Any], directory: Path) -> str:
-    """The compiled filter below a directory that only we can write to; made when it is missing. Raises BadProfile."""
+    """Return the path of the compiled filter in a private cache directory, compiling it if needed.
+
+    Raises BadProfile.
+    """
     text = msgspec.json.encode(profile)
     path = directory / f"{hashlib.blake2b(text + platform.release().encode(), digest_size=12).hexdigest()}.bpf"
     if not path.exists():
@@ -178,17 +181,17 @@ def resolve_profile(profile: Profile, capabilities: Iterable[str]) -> Profile:
 
 
 def compiled(profile: Profile) -> bytes:
-    """The program for the kernel. Calls that this libseccomp does not know are left out."""
+    """Compile a profile to BPF, skipping system calls that this libseccomp does not know."""
     library, profile = _library(), resolve_profile(profile, ())
     default = _action(profile.default_action, profile.default_errno_ret)
     context = ctypes.c_void_p(library.seccomp_init(default))
     if not context:
-        raise BadProfile(f"`{profile.default_action}` cannot be the default action of a system call filter")
+        raise BadProfile(f"`{profile.default_action}` cannot be the default action of a seccomp filter")
     try:
         for name in profile.architectures:
             token = library.seccomp_arch_resolve_name(name.removeprefix("SCMP_ARCH_").lower().encode())
             if not token:
-                raise BadProfile(f"`{name}` is no architecture that libseccomp knows; leave it out")
+                raise BadProfile(f"`{name}` is not an architecture that libseccomp knows; leave it out")
             _check(library.seccomp_arch_add(context, token), name, allowed=errno.EEXIST)
         _check(library.seccomp_attr_set(context, _OPTIMIZE, 2), "optimize")
         for rule in profile.syscalls:
@@ -225,13 +228,13 @@ class _Compare(ctypes.Structure):
 
 def _compare(argument: _Argument) -> _Compare:
     if argument.op not in _OPERATIONS:
-        raise BadProfile(f"`{argument.op}` is no comparison; known are {', '.join(_OPERATIONS)}")
+        raise BadProfile(f"`{argument.op}` is not a comparison; use one of {', '.join(_OPERATIONS)}")
     return _Compare(argument.index, _OPERATIONS[argument.op], argument.value, argument.value_two)
 
 
 def _action(name: str, errno_ret: int | None) -> ctypes.c_uint32:
     if name not in _ACTIONS:
-        raise BadProfile(f"`{name}` is no action of a system call filter; known are {', '.join(_ACTIONS)}")
+        raise BadProfile(f"`{name}` is not an action of a seccomp filter; known are {', '.join(_ACTIONS)}")
     number = (errno.EPERM if errno_ret is None else errno_ret) if name == "SCMP_ACT_ERRNO" else 0
     return ctypes.c_uint32(_ACTIONS[name] | number)
 

@@ -1,12 +1,8 @@
-"""The system calls a production container may make: an allow-list, as the common container engines have one.
+"""The default seccomp profile: an allowlist similar to those of other container engines.
 
-Three answers. What is allowed passes. What is denied, because it reaches beyond the container or into rarely used
-parts of the kernel, fails with EPERM, as if a privilege were missing. All the rest, above all calls newer than this
-list, fails with ENOSYS, so that the C library falls back to an older call. `clone3` is of that kind on purpose: its
-flags are in memory, where a filter cannot look, while those of `clone` can be checked.
-
-A name that the runtime's libseccomp does not know is passed over by runc and crun alike. Most calls of the allowed
-list need no more thought than "a program does this to itself"; the reasons stand at the denied ones.
+Calls that reach beyond the container, or into rarely used kernel code, fail with EPERM. Unlisted calls, including any
+newer than this list, fail with ENOSYS, so that libc falls back to an older call. `clone3` is unlisted on purpose: its
+flags are in memory, which a filter cannot inspect, whereas those of `clone` can be checked.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A terminal that the caller of a container shares with it, without a relay between them.
+"""Job control for a terminal that a container shares directly with its caller.
 
-The program leads a process group that has the terminal, so Ctrl-C and Ctrl-Z reach it and nobody else. Outside it must
-look as if caller and program were one job: when the program stops, the caller's whole group does, and when the shell
-continues the job, the terminal goes back to who had it. Like the launcher, this imports next to nothing.
+The program's process group is in the foreground, so Ctrl-C and Ctrl-Z reach only it. To the shell, caller and program
+must look like one job: when the program is suspended the caller suspends itself, and `fg` hands the terminal back.
+vagga's warm start imports this module, so it may import only cheap modules.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from manor.container.launch import Container
 
 
 def is_ours() -> bool:
-    """Are all three streams one terminal, and are we the ones in front of it?"""
+    """Whether stdin, stdout and stderr are one terminal, with our process group in the foreground."""
     try:
         names = {os.ttyname(fd) for fd in (0, 1, 2)}
         return len(names) == 1 and os.tcgetpgrp(0) == os.getpgrp()
@@ -24,15 +24,15 @@ def is_ours() -> bool:
 
 
 class SharedTerminal:
-    """From before the launch until the program has ended. TTOU must be blocked or ignored meanwhile."""
+    """Saves and restores the terminal around a container's run. SIGTTOU must be blocked or ignored meanwhile."""
 
     def __init__(self) -> None:
         self._modes = termios.tcgetattr(0)
 
     def follow(self, container: Container) -> bool:
-        """Its report is readable: the program was stopped, so stop too, and continue it when we are continued.
+        """Handle a readable report pipe: suspend along with the program, and resume it when we are resumed.
 
-        False when there will be no further report, since the program has ended.
+        Returns False once the program has exited.
         """
         if not os.read(container.report, 1):
             return False
@@ -53,7 +53,7 @@ class SharedTerminal:
         return True
 
     def give_back(self) -> None:
-        """To the group and in the mode it had before."""
+        """Restore the terminal's foreground process group and modes."""
         try:
             os.tcsetpgrp(0, os.getpgrp())
             termios.tcsetattr(0, termios.TCSADRAIN, self._modes)

@@ -1,17 +1,16 @@
-"""Linux, typed and without policy. This room knows nothing of manor: no file format, no daemon, no path of ours.
+"""Typed wrappers for Linux facilities, one per module. They contain no policy and raise OSError.
 
-    pidfds.py      processes held by descriptor: signals, exit status, descriptors taken over
-    process.py     what a process sets for itself, and what /proc tells of others
-    namespaces.py  entering and leaving namespaces
-    mounts.py      mounting, unmounting, overlays, the table of mounts
-    id_map.py      user and group ids inside and outside of a user namespace
-    cgroups.py     control groups, whether v1, hybrid or v2
-    fs_credentials.py    files opened with somebody else's rights
-    rooted_paths.py      paths looked up inside somebody else's root (openat2)
-    inotify.py     being told when files change
-    netlink.py       network links, addresses and routes (netlink)
-    syscalls.py    the C library, for what Python has no name for
-
-Read `pidfds.py` first; each file is one facility of the kernel and none needs more than one other. What the kernel
-refuses is an OSError with the kernel's word; errors of our own making say so in their names.
+pidfds.py, process.py            pidfds, prctl and /proc
+namespaces.py                    setns and unshare
+user_namespaces.py, id_map.py    id maps and subordinate ids
+mounts.py                        bind, id-mapped and overlay mounts; mountinfo
+cgroups.py                       cgroup v1, v2 and hybrid
+files.py, file_systems.py        atomic writes, tree removal, locks and syncfs
+rooted_paths.py                  path resolution confined to a directory (openat2)
+fs_credentials.py                per-thread filesystem credentials
+inotify.py                       file change notification
+netlink.py, conntrack.py         links, addresses, routes and tracked connections
+sd_notify.py                     notifications to systemd
+threads.py                       interpreter setup for threaded programs
+syscalls.py                      libc through ctypes
 """

@@ -1,7 +1,7 @@
-"""Control groups of all three layouts: v1, v2, and hybrid (controllers in v1, an empty v2 beside them).
+"""Create, limit, freeze and kill cgroups on v1, v2 and hybrid hosts.
 
-A group is named by its path below the root of every hierarchy, `/lithos.slice/shop:web.0.scope`, the same in each.
-Source: cgroups(7), Documentation/admin-guide/cgroup-v2.rst.
+A cgroup has the same path in every hierarchy, such as `/lithos.slice/shop:web.0.scope`. Sources: cgroups(7),
+Documentation/admin-guide/cgroup-v2.rst.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Kind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Hierarchy:
-    """One mounted hierarchy; with `fstype` and `options` it can be mounted anew, in another cgroup namespace."""
+    """A mounted hierarchy. `fstype` and `options` suffice to mount it again in another cgroup namespace."""
 
     path: Path
     fstype: str  # `cgroup` (v1) or `cgroup2`
@@ -108,7 +108,7 @@ def _with_v2_controllers(hierarchy: Hierarchy) -> Hierarchy:
 
 
 def parse_layout(mounted: Iterable[mounts.Mount]) -> Layout:
-    """What a table of mounts says. One hierarchy mounted twice is told once; the controllers of v2 are not in it."""
+    """Find the hierarchies in a mount table, each once. The controllers of v2 are not filled in."""
     found: dict[str, Hierarchy] = {}
     for one in mounted:
         if one.fstype == "cgroup2":
@@ -122,9 +122,9 @@ def parse_layout(mounted: Iterable[mounts.Mount]) -> Layout:
 
 
 def join(path: str, controllers: Iterable[str] | None = None, pid: int = 0, *, at: Layout | None = None) -> None:
-    """Make the group where it is missing and move a process (0: ourselves) into it.
+    """Create a cgroup if needed and move a process (0: the caller) into it.
 
-    In the hierarchies of these controllers, else in all; controllers that the host does not have are passed over.
+    Uses the hierarchies of `controllers`, by default all. Controllers that the host lacks are skipped.
     """
     at = at or layout()
     wanted = at.hierarchies if controllers is None else map(at.hierarchy, controllers)
@@ -135,7 +135,7 @@ def join(path: str, controllers: Iterable[str] | None = None, pid: int = 0, *, a
 
 
 def _make(hierarchy: Path, group: Path) -> None:
-    """With the groups above it. What is there already costs one call: it is asked for before each start."""
+    """Create a cgroup and its parents. An existing one costs a single system call."""
     try:
         os.mkdir(group)
     except FileExistsError:
@@ -155,7 +155,7 @@ def _make(hierarchy: Path, group: Path) -> None:
 
 
 def _hand_down(parent: Path) -> None:
-    """v2: children have the controllers that their parent gives them, each separately, since one may be refused."""
+    """On v2, enable the parent's controllers for its children, one at a time because any may be refused."""
     with contextlib.suppress(FileNotFoundError):
         for name in (parent / "cgroup.controllers").read_text().split():
             with contextlib.suppress(OSError):  # it has processes of its own, or the controller is bound elsewhere
@@ -164,12 +164,12 @@ def _hand_down(parent: Path) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What the processes of a group may use together; None: no limit."""
+    """Resource limits of a cgroup. None means unlimited."""
 
     memory: int | None = None  # bytes, swap included
-    memory_high: int | None = None  # above it they are slowed down (v2)
+    memory_high: int | None = None  # throttling threshold (v2)
     cpu_shares: int | None = None  # in units of v1: 1024 is the usual weight
-    cpu_quota: float | None = None  # processors at a time
+    cpu_quota: float | None = None  # in CPUs
     io_weight: int | None = None  # 1 to 10,000 (v2)
     tasks: int | None = None
 
@@ -179,7 +179,7 @@ _NO_LIMIT: Final = {"v1": "-1", "v2": "max"}
 
 
 def make(path: str, controllers: Iterable[str] | None = None, *, at: Layout) -> tuple[Path, ...]:
-    """Make the group where it is missing; its directories, one a hierarchy, as for `join`."""
+    """Create a cgroup if needed and return its directory in each hierarchy."""
     wanted = at.hierarchies if controllers is None else map(at.hierarchy, controllers)
     groups = []
     for hierarchy in dict.fromkeys(h for h in wanted if h is not None):
@@ -189,7 +189,7 @@ def make(path: str, controllers: Iterable[str] | None = None, *, at: Layout) -> 
 
 
 def limit(path: str, limits: Limits, *, at: Layout) -> list[str]:
-    """Write the limits of a group that `make` has made; returns the names of those that this host cannot hold."""
+    """Write the limits of an existing cgroup. Returns the names of those that this host cannot enforce."""
     lacking = []
     for files in _limit_files(limits, at):
         group = at.hierarchy(files.controller)
@@ -239,7 +239,7 @@ def _limit_files(limits: Limits, at: Layout) -> Iterator[_LimitFiles]:
 
 
 def _write_limit(group: Path, files: _LimitFiles) -> None:
-    """Of two limits that may not cross, the one that makes room comes first: which it is depends on the old ones."""
+    """Write related limit files. The memory limit may never exceed memory plus swap, so both orders are tried."""
     opened: list[tuple[int, bytes]] = []
     try:
         for name, text in files.texts.items():
@@ -302,7 +302,7 @@ def kill_all(path: str, *, within_s: float = KILL_WITHIN_S, at: Layout | None = 
         if time.monotonic() >= deadline:
             return False
         if not _kill_v2(path, at):
-            with contextlib.suppress(OSError):  # who is frozen dies when he is not any more
+            with contextlib.suppress(OSError):  # a frozen process dies only once it is thawed
                 thaw(path, at=at)
             for pid in pids:
                 _kill_member(path, pid)
@@ -311,7 +311,7 @@ def kill_all(path: str, *, within_s: float = KILL_WITHIN_S, at: Layout | None = 
 
 
 def _kill_v2(path: str, at: Layout) -> bool:
-    """The kernel's own way, at once and with all that is being forked; only where everything is in v2."""
+    """Kill atomically through `cgroup.kill`. Returns False where that is unavailable."""
     if at.kind is not Kind.V2 or at.unified is None:
         return False
     try:
@@ -322,7 +322,7 @@ def _kill_v2(path: str, at: Layout) -> bool:
 
 
 def _kill_member(path: str, pid: int) -> None:
-    """The pid may by now be another process: hold it first, then look whether it is still in the group."""
+    """Open a pidfd, then check membership before killing, because the PID may have been reused."""
     try:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -337,7 +337,7 @@ def _kill_member(path: str, pid: int) -> None:
 
 
 def freeze(path: str, *, at: Layout, within_s: float = FREEZE_WITHIN_S) -> bool:
-    """Stop every process of the group where it stands; False, and nothing stopped, if one cannot be in this time."""
+    """Freeze a cgroup. On timeout, thaw it and return False."""
     file, word, seen = _freezer(path, at)
     file.write_text(word)
     deadline = time.monotonic() + within_s
@@ -350,13 +350,13 @@ def freeze(path: str, *, at: Layout, within_s: float = FREEZE_WITHIN_S) -> bool:
 
 
 def thaw(path: str, *, at: Layout) -> None:
-    """Let it go on. Raises OSError when there is no such group."""
+    """Thaw a cgroup. Raises OSError if it does not exist."""
     file, word, _ = _freezer(path, at)
     file.write_text("0" if word == "1" else "THAWED")
 
 
 def _freezer(path: str, at: Layout) -> tuple[Path, str, tuple[str, str]]:
-    """The file to write, the word that freezes, and which file then says what."""
+    """Return the control file, the value that freezes, and the (file, text) that confirms it."""
     v1 = at.controllers.get("freezer")
     if v1 is not None:
         return _group(v1, path) / "freezer.state", "FROZEN", ("freezer.state", "FROZEN")
@@ -380,7 +380,7 @@ def _is_below(group: str, path: str) -> bool:
 
 @lru_cache(maxsize=4096)  # all groups of hundreds of containers, which are asked for at each start
 def _group(hierarchy: Path, path: str) -> Path:
-    """The directory of a group; a path that names a root or leaves it is a mistake of the caller."""
+    """Return a cgroup's directory. Raises ValueError for the root or a path that escapes it."""
     words = [word for word in path.split("/") if word]
     if not words or ".." in words or "." in words:
         raise ValueError(f"`{path}` is not the path of a control group; write one such as `/lithos.slice`")

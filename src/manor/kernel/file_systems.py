@@ -1,4 +1,4 @@
-"""Whole file systems: what is written reaches the disk."""
+"""Flush a whole filesystem to disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files that are old or new for every reader, never half; and the removal of trees that somebody else has grown."""
+"""Atomic file replacement, directory locks, and removal of untrusted directory trees."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-UNFINISHED: Final = ".tmp."  # how the name of what is not finished begins
+UNFINISHED: Final = ".tmp."  # name prefix of temporary files
 
 
 def write_whole(path: Path, content: bytes, *, mode: int = 0o644, durable: bool = False) -> None:
-    """Replace a file in one moment, beside whoever else does so. Raises OSError; the old file is then still there.
+    """Replace a file atomically, even with concurrent writers. On OSError the old file remains.
 
-    durable: the new content also survives a power cut that comes after the return. Costs a wait for the disk.
+    With `durable`, also fsync the file and its directory.
     """
     beside = path.with_name(f"{UNFINISHED}{path.name}.{os.urandom(4).hex()}")
     try:
@@ -28,7 +28,7 @@ def write_whole(path: Path, content: bytes, *, mode: int = 0o644, durable: bool 
             if durable:
                 os.fsync(file.fileno())
         os.rename(beside, path)
-    except BaseException:  # such as a full disk, or being told to end
+    except BaseException:  # such as a full disk or a signal
         with contextlib.suppress(OSError):  # it may never have been made
             beside.unlink()
         raise
@@ -37,7 +37,7 @@ def write_whole(path: Path, content: bytes, *, mode: int = 0o644, durable: bool 
 
 
 def sync_directory(path: Path) -> None:
-    """Make sure that names made, changed or removed in a directory stay so after a power cut."""
+    """Fsync a directory, so that changes to its entries survive a power loss."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -57,11 +57,10 @@ def locked_directory(path: Path, operation: int = fcntl.LOCK_EX) -> Iterator[Non
 
 
 def remove_tree(path: str | Path, *, dir_fd: int | None = None) -> None:
-    """Delete a file, a link or a tree of any depth, size and modes. Missing is fine.
+    """Delete a file, symlink or tree of any depth and permissions, if it exists. A mount inside is an error.
 
-    No directory is ever entered deeper than one level: one that is not empty moves up beside the first and waits for
-    its turn. So the depth costs neither memory nor descriptors, and no path can become too long.
-    What is mounted in it is an error.
+    Non-empty subdirectories are renamed to the top level instead of entered, so depth costs no stack, descriptors or
+    path length.
     """
     try:
         _remove_one(os.fspath(path), dir_fd)
@@ -123,15 +122,15 @@ def _open_directory(name: str, dir_fd: int | None) -> int:
         pass
     held = os.open(name, os.O_PATH | flags, dir_fd=dir_fd)
     try:
-        os.chmod(f"/proc/self/fd/{held}", stat.S_IRWXU)  # its owner may forbid things to himself
+        os.chmod(f"/proc/self/fd/{held}", stat.S_IRWXU)  # the owner may have removed their own permissions
     finally:
         os.close(held)
     return os.open(name, os.O_RDONLY | flags, dir_fd=dir_fd)
 
 
 def _moves_up(name: str, source: int, new_name: str, target: int) -> bool:
-    """False where directories cannot be moved: those of the lower layers of an overlay."""
-    os.close(_open_directory(name, source))  # a directory can only be moved by who may write to it
+    """Move a directory to the top level. Returns False for one in a lower layer of an overlay."""
+    os.close(_open_directory(name, source))  # renaming a directory needs write permission on it
     try:
         os.rename(name, new_name, src_dir_fd=source, dst_dir_fd=target)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Opening files with somebody else's rights: one thread does, the others stay who they are."""
+"""Switch one thread's filesystem credentials to those of another user."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from manor.kernel import syscalls
 
 @dataclass(frozen=True, slots=True)
 class FileIdentity:
-    """Whom the kernel takes a thread for when it opens files. Numbers as the caller's user namespace has them."""
+    """The fsuid, fsgid and supplementary groups, as ids of the caller's user namespace."""
 
     uid: int
     gid: int
@@ -33,14 +33,14 @@ class _Capabilities(ctypes.Structure):
 
 
 _CAPABILITY_VERSION: Final = 0x2008_0522
-_SETGROUPS: Final = {"x86_64": 116, "aarch64": 159}  # the C library's own changes all threads
+_SETGROUPS: Final = {"x86_64": 116, "aarch64": 159}  # libc's wrapper would change all threads
 
 
 @contextlib.contextmanager
 def opening_files_as(identity: FileIdentity, *, keep_capabilities: bool = False) -> Iterator[None]:
-    """This thread, and no other, opens files with the rights of somebody else and without capabilities.
+    """Access files as another user in this thread only, by default without capabilities.
 
-    For root only; who is not root is himself. Source: credentials(7), capabilities(7).
+    Does nothing unless we are root. Sources: credentials(7), capabilities(7).
     """
     if os.geteuid() != 0:
         yield

@@ -1,4 +1,4 @@
-"""User and group ids inside and outside of a user namespace. Source: user_namespaces(7), subuid(5), newuidmap(1)."""
+"""Id maps of user namespaces, and subordinate id ranges. Sources: user_namespaces(7), subuid(5)."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ class SubordinateRange:
 
 
 class BadSubordinateFile(ValueError):
-    """/etc/subuid:3:1: malformed line; write `NAME:FIRST:COUNT`"""
+    """/etc/subuid or /etc/subgid is invalid."""
 
 
 class IdNotMapped(LookupError):
-    """id 5 has no counterpart in the map"""
+    """An id is not covered by the map."""
 
 
 class TooFewIds(ValueError):

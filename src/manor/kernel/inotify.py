@@ -1,4 +1,4 @@
-"""Being told when files change (inotify(7)): one descriptor, readable when something has happened."""
+"""File change notification through inotify(7)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _BUFFER_BYTES: Final = 65_536
 
 
 class Watches:
-    """Files that are watched, each by its number. The same file has the same number."""
+    """An inotify instance. `fd` becomes readable when a watched file changes."""
 
     def __init__(self) -> None:
         self.fd = syscalls.check(syscalls.libc.inotify_init1(_FLAGS))
@@ -30,11 +30,11 @@ class Watches:
         return syscalls.check(syscalls.libc.inotify_add_watch(self.fd, os.fsencode(path), mask), path)
 
     def remove(self, number: int) -> None:
-        """Who has gone by itself is no error."""
+        """Remove a watch, if it still exists."""
         syscalls.libc.inotify_rm_watch(self.fd, number)
 
     def read(self) -> set[int]:
-        """Whose files have changed; empty when none has. -1: too much has happened, look at all."""
+        """Return the watch descriptors that have fired, without blocking. -1 means that the queue overflowed."""
         try:
             block = os.read(self.fd, _BUFFER_BYTES)
         except BlockingIOError:

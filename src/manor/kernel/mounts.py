@@ -1,4 +1,4 @@
-"""Mounting, unmounting, and reading what is mounted."""
+"""Bind, id-mapped and overlay mounts, pivot_root, and the mount table."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def mount(source: str | Path, target: str | Path, fstype: str, flags: int = 0, d
 
 
 def bind(source: str | Path, target: str | Path, *, read_only: bool = False, recursive: bool = True) -> None:
-    """Show a file or directory at another place as well. Read-only holds for all mounts that come along."""
+    """Bind-mount a file or directory. `read_only` also applies to submounts."""
     mount(source, target, "none", MS_BIND | (MS_REC if recursive else 0))
     if not read_only:
         return
@@ -180,12 +180,12 @@ def unmount(target: str | Path, *, lazy: bool = False) -> None:
 
 
 def make_private(path: str | Path, *, recursive: bool = True) -> None:
-    """Mounts below neither reach other namespaces any more nor come from there."""
+    """Stop mount propagation in both directions."""
     mount("none", path, "none", MS_PRIVATE | (MS_REC if recursive else 0))
 
 
 def make_slave(path: str | Path, *, recursive: bool = True) -> None:
-    """Mounts below come from other namespaces, but reach them no more."""
+    """Receive mount propagation, but send none."""
     mount("none", path, "none", MS_SLAVE | (MS_REC if recursive else 0))
 
 

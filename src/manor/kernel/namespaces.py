@@ -1,4 +1,4 @@
-"""Entering and leaving namespaces. What the kernel counts per thread is done in a thread that ends afterwards."""
+"""Create and join namespaces, using short-lived threads where the caller must stay outside."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Processes held by descriptor: a pidfd never comes to mean another process, as a pid does when it is used again.
+"""Process file descriptors, which unlike PIDs are never reused.
 
-A pidfd is readable once its process has ended. Whoever is the parent collects the status; nobody else is told.
+A pidfd becomes readable when its process exits. Only the parent can collect the exit status.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a process may set for itself, and what /proc tells of others."""
+"""Process attributes (prctl) and process information from /proc."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _prctl(option: int, argument: object) -> None:
 
 
 def set_child_subreaper() -> None:
-    """From now on orphans below this process become its children. Kept over exec, not given to children."""
+    """Adopt orphaned descendants. The setting survives exec and is not inherited."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
@@ -102,7 +102,7 @@ def _children_of_thread(task: Path) -> list[int]:
 def descendants(pid: int | None = None) -> Iterator[int]:
     """Pids of all processes below one, parents first. A tree that changes meanwhile may be seen in part."""
     waiting = children(pid)[::-1]
-    while waiting:  # no recursion: somebody may have made thousands of generations
+    while waiting:  # iterative, because the tree can be thousands deep
         yield (found := waiting.pop())
         waiting += reversed(children(found))
 

@@ -1,6 +1,6 @@
-"""Paths that belong to somebody else's root, looked up so that no symbolic link or `..` leads out of it.
+"""Resolve paths inside an untrusted directory, so that no symlink or `..` escapes it.
 
-The kernel does the looking up (openat2, Linux 5.6): a check of our own could be overtaken by a rename.
+The kernel resolves them (openat2), because a check in user space would race with renames.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def make_directories_inside(root: Root, path: str | Path, mode: int = 0o755) -> 
             os.mkdir(name, mode, dir_fd=parent)
             fd = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
             try:
-                os.chmod(f"/proc/self/fd/{fd}", mode)  # whatever the umask is, and whatever has its name by now
+                os.chmod(f"/proc/self/fd/{fd}", mode)  # by descriptor, regardless of the umask
             finally:
                 os.close(fd)
     return open_inside(root, "/".join(words) or "/", os.O_PATH | os.O_DIRECTORY)

@@ -1,4 +1,4 @@
-"""The C library, called by the few functions of this room that Python has no name for."""
+"""libc through ctypes, for system calls that Python does not expose."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ libc.syscall.restype = ctypes.c_long
 
 
 def check(result: int, *names: str | os.PathLike[str]) -> int:
-    """The result of a call that answers -1 on error; raises OSError with the kernel's word and at most two names."""
+    """Return a libc result, or raise OSError from errno, naming up to two files."""
     if result >= 0:
         return result
     number = ctypes.get_errno()

@@ -1,4 +1,4 @@
-"""What a program does before its first thread."""
+"""Interpreter setup to run before a program starts threads."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ SHORT_TURN_S: Final = 0.0005
 
 
 def take_short_turns() -> None:
-    """For threads that make many system calls: after each they wait for their turn, by default up to 5 ms."""
+    """Shorten the GIL switch interval. By default a thread may wait 5 ms after each system call."""
     sys.setswitchinterval(SHORT_TURN_S)
 
 
 def preload_msgspec_types() -> None:
-    """Let msgspec look at all structs that are defined.
+    """Build msgspec's type information for all structs defined so far.
 
-    It does so when a type is first decoded. Two threads that begin with the same type at the same moment crash the
-    process: the second one finds what the first has half done.
+    msgspec does this at the first decode, and two threads doing so for one type crash the process.
     """
     left: list[type[msgspec.Struct]] = [msgspec.Struct]
     while left:

@@ -1,9 +1,10 @@
-"""lithos: keep these processes running here. Supervises the containers of one machine from files.
+"""lithos: the container supervisor of one machine. Start reading at `commands/tree.py`.
 
-This room never knows of other machines. Read `commands/tree.py` first; `process_config.py` is the one module guests
-may import. The way of the data:
-
-    files/  the files as frozen structs  ->  rules/  what must hold between them  ->  configured.py  all of it, with
-    every problem at its place  ->  supervision/  decides, without I/O  ->  master.py  performs, by means of
-    containers/  one container from start to removal
+formats/           config and state files as frozen structs
+validation/        checks the files against each other and derives the desired state
+supervisor.py      decides what to start and stop, without I/O
+master/            the daemon, which performs those decisions
+instance/          one container: start, volumes, health checks, log rotation
+network/           container networking and service discovery
+process_config.py  the only module that other tools may import
 """

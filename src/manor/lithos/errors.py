@@ -1,12 +1,11 @@
 """Expected failures of lithos.
 
-ManorError
-  LithosError              exit 1
-    Fatal                  the master cannot start: bad master config, directories, another master alive
-      NotFound             exit 127: no runtime, no init
-    StartRefused           one instance cannot start as things are; tried again after `restart-timeout`
-    RecordError            a record file that is none
-    UsageError             exit 2
+LithosError        exit status 1
+  Fatal            the command cannot continue
+    NotFound       exit status 127: bubblewrap or manor-init is missing
+  StartRefused     one instance cannot start; retried after `restart-timeout`
+  RecordError      a corrupt container record
+  UsageError       exit status 2
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ class LithosError(ManorError):
 
 
 class Fatal(LithosError):
-    """Fatal error: /etc/lithos/master.yaml:3:1: Validation Error: unknown keys: foo; ..."""
+    """The command cannot continue, for example because of an invalid master.yaml or another running master."""
 
 
 class NotFound(Fatal):
@@ -27,11 +26,11 @@ class NotFound(Fatal):
 
 
 class StartRefused(LithosError):
-    """/config/web.yaml: volume `/db`: ...: names file and option; who logs it adds the name of the instance."""
+    """An instance cannot start. The message names file and option; the caller adds the instance's name."""
 
 
 class RecordError(LithosError):
-    """/run/lithos/containers/x.json:1:1: not a record: ..."""
+    """A container record cannot be parsed."""
 
 
 class UsageError(LithosError):

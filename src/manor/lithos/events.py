@@ -1,4 +1,4 @@
-"""What the supervisor is told (events), and what it asks for (actions)."""
+"""The supervisor's inputs (events) and outputs (actions)."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Literal
 from manor.lithos.formats.state import Life, Record
 from manor.lithos.validation.results import Instance, ResolvedProbe
 
-# --- events. `id` is that of a container; what is told of one that is gone by now changes nothing ---------------------
+# --- events. `id` is a container id; events for unknown containers are ignored ----------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A container of an earlier master. If it has ended since, `Ended` follows like any other.
+    """A container to adopt from an earlier master. If it has exited, `Ended` follows.
 
-    heard: somebody has listened to its notifications all the time.
+    `heard` is true if its notify socket stayed open, so that no notification was lost.
     """
 
     record: Record
@@ -31,7 +31,7 @@ class Launched:
 
 @dataclass(frozen=True, slots=True)
 class NotLaunched:
-    """Nothing of it runs. refused: nothing was even tried."""
+    """The start failed. `refused` means that it failed before the launch."""
 
     id: str
     reason: str
@@ -57,14 +57,14 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Removed:
-    """Nothing of an ended container is left."""
+    """The files of an exited container have been removed."""
 
     id: str
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeDone:
-    """The answer to RunProbe. failure: what went wrong; waited: it had no turn, which says nothing."""
+    """The result of RunProbe. `waited` means that the probe was skipped because too many were running."""
 
     id: str
     failure: str | None
@@ -81,7 +81,7 @@ class Notified:
 
 @dataclass(frozen=True, slots=True)
 class InternalError:
-    """Something done for this container has failed that should not."""
+    """An operation for this container raised an unexpected exception."""
 
     id: str
     reason: str
@@ -89,12 +89,12 @@ class InternalError:
 
 @dataclass(frozen=True, slots=True)
 class StopAll:
-    """The master is asked to end."""
+    """The master is shutting down."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """No more starts: the master is about to execute itself."""
+    """Suspend starts, because the master is about to re-execute."""
 
 
 Event = (
@@ -129,7 +129,7 @@ class WriteRecord:
 
 @dataclass(frozen=True, slots=True)
 class SendSignal:
-    """To the init of the container, which passes it on."""
+    """Signal the main process through manor-init."""
 
     id: str
     number: int
@@ -137,7 +137,7 @@ class SendSignal:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Remove what an ended container has left, its control group too if it is retired; then say Removed."""
+    """Remove an exited container's files, and its cgroup if `retired`; then send Removed."""
 
     record: Record
     retired: bool
@@ -161,7 +161,7 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class WriteOutput:
-    """A line beside the output of the processes."""
+    """Add a marker line to the instance's log."""
 
     record: Record
     text: str
@@ -169,7 +169,7 @@ class WriteOutput:
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """More `starts`, `deaths`, `failures` or `unhealthy` of an entry."""
+    """Increment a counter metric of an entry."""
 
     entry: str
     counter: Literal["starts", "deaths", "failures", "unhealthy", "oom_kills"]

@@ -1,4 +1,4 @@
-"""The log of lithos itself: `[2026-03-01T10:29:40Z][WARN] text`, in master.log, on stderr, and at syslog if wanted."""
+"""Logging of lithos itself, to master.log, stderr and syslog: `[2026-03-01T10:29:40Z][WARN] text`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def level_number(name: str) -> int:
 
 
 class _BestEffortHandler(logging.Handler):
-    """A full disk costs the line, not the supervision; it is told on stderr once per episode."""
+    """Drops lines that cannot be written, and says so once on stderr."""
 
     _failed = False
 
@@ -48,7 +48,7 @@ class _OwnFile(_BestEffortHandler, RotatingFileHandler):
 
 
 class _SharedFile(_BestEffortHandler, WatchedFileHandler):
-    """Beside the master, which rotates it."""
+    """master.log as written by lithos_cmd; the master rotates it."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -68,7 +68,7 @@ class _Syslog(_BestEffortHandler, SysLogHandler):
 
 
 def open_log(config: MasterConfig, directory: Path, *, level: str | None, to_stderr: bool, is_master: bool) -> None:
-    """From now on `log` goes where the config says. The file is opened when there is a first line, and tried again."""
+    """Configure the handlers of `log`. The file is opened lazily."""
     for number in LEVELS.values():
         logging.addLevelName(number, next(name for name, other in LEVELS.items() if other == number).upper())
     wanted = level_number(level or config.log_level)

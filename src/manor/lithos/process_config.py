@@ -1,14 +1,14 @@
-"""The public door of lithos: structs and readers of its config files, of status.json, and of what processes wrote.
+"""The public Python API of lithos: read its config files, status.json and container logs.
 
-    read_master(path)                     /etc/lithos/master.yaml; `Places.of(...)` has the paths that follow
-    read_sandbox(path)                    SANDBOXES_DIR/NAME.yaml
+    read_master(path)                     master.yaml; `Places.of` derives the other paths
+    sandbox_of(places, role)              a role's sandbox file, or the default sandbox
     read_processes(path)                  PROCESSES_DIR/NAME.yaml
-    read_container(image, "/config/x.yaml")   a file inside an image, looked up as if the image were `/`
+    read_container(image, path)           a container config inside an image
     read_status(path)                     RUNTIME_DIR/status.json
-    output_files(places.output, sandbox)  the logs of a sandbox or process; an `OutputReader` reads and follows one
+    output_files(places.output, sandbox)  log files, which an `OutputReader` reads and follows
 
-Each config reader gives a `Document`: the value, and the place of everything in it. What cannot be read, or is wrong,
-is a ConfigError with all problems. What one file alone cannot say (is the user allowed?) is in `rules/`.
+Config readers return a `Document` (the value with source positions) or raise ConfigError with all problems. Checks
+across files are in `validation/`.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def read_master(path: Path = DEFAULT_MASTER_CONFIG) -> Document[MasterConfig]:
 
 
 def sandbox_names(directory: Path) -> list[str]:
-    """The names of the sandbox files of a directory, in order; whether a name is legal is not asked. Raises OSError."""
+    """List the `*.yaml` files of a directory by name, sorted and unvalidated. Raises OSError."""
     return sorted(
         path.name.removesuffix(SANDBOX_SUFFIX)
         for path in directory.iterdir()
@@ -124,7 +124,7 @@ def sandbox_names(directory: Path) -> list[str]:
 
 
 def read_sandbox(path: Path, *, warn: Warn | None = None) -> Document[SandboxConfig]:
-    """The name of a sandbox is that of its file, and must be one that instances can bear."""
+    """Read a sandbox file. Its file name must be a valid sandbox name."""
     name = path.name.removesuffix(SANDBOX_SUFFIX)
     _require_sandbox_name(name, path)
     document = load_file(path, SandboxConfig, LITHOS, warn=warn)
@@ -179,7 +179,9 @@ def volume_names(sandbox: SandboxConfig) -> list[str]:
 
 def _require_sandbox_name(name: str, path: Path) -> None:
     if not is_plain_name(name):
-        text = f"sandbox name `{name}` is longer than 64 characters, or has others than letters, digits, `_.-`"
+        text = (
+            f"sandbox name `{name}` is longer than 64 characters, or has characters other than letters, digits, `_.-`"
+        )
         raise ConfigError([Problem(Position(str(path), 1, 1), f"{text}; rename the file", "Validation Error")])
 
 
@@ -199,9 +201,9 @@ def _with_legal_names(document: Document[ProcessesConfig]) -> Document[Processes
 
 
 def read_container(image: Path, config: str, *, warn: Warn | None = None) -> Document[ContainerConfig]:
-    """A container config in an image directory, with the secrets of its `secret-environ-file`.
+    """Read a container config from an image, including its `extends` and `secret-environ-file`.
 
-    No symbolic link and no `..` leads out of the image.
+    No symlink or `..` can lead out of the image.
     """
 
     def read_base(name: str, extended_by: str) -> tuple[bytes, str]:

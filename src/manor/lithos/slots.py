@@ -1,4 +1,4 @@
-"""The life of one instance as a table, and what the supervisor remembers of it."""
+"""The state machine of one instance, and the supervisor's per-instance state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ALL_ADDRESSES: Final = ("0.0.0.0", "::")
 
 
 class Phase(Enum):
-    WAITING = "waiting"  # no container; for `restart-timeout`, for `after`, or for a free place among the starts
+    WAITING = "waiting"  # no container; waits for `restart-timeout`, `after` or a free start slot
     LAUNCHING = "launching"
     STARTING = "starting"  # runs, not ready yet
     READY = "ready"
@@ -54,7 +54,7 @@ TRANSITIONS: Final[Mapping[Phase, Mapping[Step, Phase]]] = {
     Phase.STOPPING: {Step.PROCESS_CHANGED: Phase.STOPPING, Step.KILL: Phase.KILLED, Step.ENDED: Phase.WAITING},
     Phase.KILLED: {Step.PROCESS_CHANGED: Phase.KILLED, Step.ENDED: Phase.WAITING},
 }
-# Tuples: these are asked for each instance whenever one changes, and the hash of an enum is slow.
+# Tuples, not sets: these are tested very often, and hashing an enum is slow.
 STOPPING_PHASES: Final = (Phase.DRAINING, Phase.STOPPING, Phase.KILLED)
 ALIVE: Final = (Phase.READY, Phase.STARTING, *STOPPING_PHASES)
 
@@ -71,23 +71,23 @@ class ProbeState:
 
 @dataclass(slots=True)
 class Slot:
-    """One name: at most one container, and what is wanted for it. Times are on the supervisor's clock."""
+    """The desired and actual state of one instance, which has at most one container. Times are since boot."""
 
     name: InstanceName
     since: float
-    instance: Instance | None = None  # what to start; None: nothing is, or not while it is broken
+    instance: Instance | None = None  # what to start; None if unconfigured or broken
     broken: Broken | None = None
     phase: Phase = Phase.WAITING
     record: Record | None = None  # of its container
     upgrading: bool = False  # the container is an older one, to be replaced
     not_before: float = 0.0  # of the next start
     ever_ready: bool = False
-    unheard: bool = False  # it may have said that it is ready while there was no master
+    unheard: bool = False  # it may have sent READY=1 while no master was running
     restarts: int = 0
     oom_kills: int = 0
     started_before: bool = False
     error: str | None = None
-    stop_asked_at: float | None = None  # a stop that waits for its dependents, until then
+    stop_asked_at: float | None = None  # at shutdown, how long to wait for its dependents
     probe: ProbeState | None = None
 
     @property
@@ -104,7 +104,7 @@ class Slot:
         return self.instance.health if self.phase is Phase.READY else None
 
     def step(self, step: Step, now: float) -> None:
-        """AssertionError names what is not in the table: a mistake of ours."""
+        """Make a transition. One that is not in TRANSITIONS is a bug and raises AssertionError."""
         assert step in TRANSITIONS[self.phase], f"{self.name}: no `{step.value}` from `{self.phase.value}`"
         if not (self.phase in STOPPING_PHASES and step in (Step.TERM, Step.KILL)):  # it is `stopping` all the time
             self.since = now
@@ -120,7 +120,7 @@ class Slot:
             yield from (port.address for port in self.instance.ports if port.shared)
 
     def status(self, now: float, to_epoch_s: float, output: Path) -> InstanceStatus:
-        """What status.json says of it."""
+        """Build its entry in status.json."""
         record, instance = self.record, self.instance
         shown: ProcessEntry | Broken = self.broken or Broken("", "", "")
         if record is not None and (instance is None or instance.config != record.config):
@@ -170,7 +170,7 @@ class Slot:
 
 
 def counts_as_failure(record: Record, ending: Ending, *, killed: bool) -> bool:
-    """killed: after its kill timeout. The first line that fits decides."""
+    """Whether an exit is a failure. `killed` means that it outlasted its kill timeout."""
     if killed or record.stop_reason is not None:
         return True
     if ending.code is not None and ending.code in record.normal_exit_codes:

@@ -1,14 +1,11 @@
-"""The supervision of all instances of one machine, without I/O.
+"""The supervisor: decides when to start, health-check, stop and restart instances. It does no I/O.
 
-Theory of operation. The files are read once per life of the process (a changed file means that the master executes
-itself again), so what is wanted is fixed here, and only what runs changes. Each instance has a slot with at most one
-container, and the table in `slots.py` says how it may move. There is one path for every container: an earlier master's
-is `Found`, and from then on it makes no difference who started it, nor whether anybody watched when it ended.
+The desired state is fixed, because the master re-executes to reload its config. Each instance has a slot that follows
+the state machine in `slots.py`. An adopted container enters it through `Found` and is then treated like any other.
 
-The caller tells of every record of this boot, then performs actions and tells what came of them (`receive`), and calls
-`tick` not later than `next_tick_at`. All times are seconds of one clock that does not jump and goes on across exec;
-records carry them from one life of the master to the next. What an ended container has left is removed beside all this:
-the next one has another id, and need not wait.
+The caller first reports every record of this boot. It then performs the returned actions, reports results to `receive`,
+and calls `tick` by `next_tick_at`. Times are CLOCK_BOOTTIME seconds. Container ids are unique, so a replacement need
+not wait for its predecessor's files to be removed.
 """
 
 from __future__ import annotations
@@ -30,9 +27,9 @@ from manor.lithos.validation.results import Address, DesiredState, Instance, sta
 
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist
 HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that are under way
-REFUSED_AGAIN_S: Final = 1.0  # what is refused costs no time, and would be tried without pause
-SLOW_START_S: Final = 2.0  # a start that takes longer waits for something else than a processor, and others may begin
-REMOVALS_MAX: Final = 3  # of one instance that are not finished: its next start waits for one of them
+REFUSED_AGAIN_S: Final = 1.0  # a refused start takes no time and would otherwise spin
+SLOW_START_S: Final = 2.0  # a slower start is not CPU-bound, so it gives up its start slot
+REMOVALS_MAX: Final = 3  # unfinished removals per instance before its next start waits
 
 
 Actions = list[e.Action]
@@ -54,10 +51,12 @@ class Supervisor:
         to_epoch_s: float = 0.0,
         drain_delay: Callable[[Record], float] = lambda _: 0.0,
     ) -> None:
-        """Args:
-        output, cgroup: where logs lie, and the control groups of instances.
-        earlier: what the master before published.
-        to_epoch_s: added to a time here it gives seconds since 1970.
+        """Create a slot for each desired instance.
+
+        Args:
+            output, cgroup: the parents of the instances' logs and cgroups.
+            earlier: the statuses that the previous master published.
+            to_epoch_s: the offset from this clock to Unix time.
         """
         self._wanted = wanted
         self._boot_id = boot_id
@@ -88,13 +87,13 @@ class Supervisor:
             slot.error = before.error
         slot.started_before = before.state not in ("waiting", "broken") or bool(before.restarts or before.error)
         if before.next_start is not None and slot.instance is not None:
-            latest = self._began_at + slot.instance.container.restart_timeout  # whatever the clock of the wall did
+            latest = self._began_at + slot.instance.container.restart_timeout  # the wall clock may have jumped
             slot.not_before = min(before.next_start / 1000 - self._to_epoch_s, latest)
 
     # --- events and time ----------------------------------------------------------------------------------------------
 
     def receive(self, event: e.Event, now: float) -> Actions:
-        """What follows from one event; what follows from time comes with the next tick."""
+        """Handle one event. Actions that depend on time come from the next `tick`."""
         match event:
             case e.StopAll():
                 return self._stop_all(now)
@@ -127,23 +126,20 @@ class Supervisor:
                 return self._record_error(slot, event.reason)
 
     def tick(self, now: float) -> Actions:
-        """Everything that is due."""
+        """Return the actions that are due."""
         self._ticked_at = now
         actions: Actions = []
         for slot in list(self._slots.values()):
             try:
                 actions += self._due(slot, now)
-            except Exception as error:  # one instance's trouble stays its own
+            except Exception as error:  # an error must not affect other instances
                 actions += self._record_error(slot, f"{type(error).__name__}: {error}")
         for text in [text for text, slot in self._slots.items() if self._is_gone(slot)]:
             del self._slots[text]
         return [*actions, *self._starts(now)]
 
     def next_tick_at(self) -> float | None:
-        """After a tick: when time alone will next have something to do; None: only an event can.
-
-        What was due by the last tick and is still there waits for an event, such as the readiness of another entry.
-        """
+        """Return the next deadline after the last tick, or None if only an event can cause more work."""
         return min((moment for moment in self._moments() if moment > self._ticked_at), default=None)
 
     def _moments(self) -> Iterator[float]:
@@ -166,7 +162,7 @@ class Supervisor:
             elif slot.stop_asked_at is not None:
                 yield slot.stop_asked_at
             elif (settled := slot.active_probe) is not None:
-                if slot.probe is None or not slot.probe.in_flight:  # else the answer comes by itself
+                if slot.probe is None or not slot.probe.in_flight:  # otherwise ProbeDone will arrive
                     yield slot.probe.next_at if slot.probe else slot.since
                 if slot.phase is Phase.STARTING:
                     yield record.process_started_at + settled.probe.deadline
@@ -189,13 +185,13 @@ class Supervisor:
         return []
 
     def _replaced(self, slot: Slot, record: Record) -> str | None:
-        """Why a container that runs has to go, if it has: its entry has changed, or is gone."""
+        """Return why a running container must stop (its entry changed or was removed), or None."""
         if slot.instance is not None:
             return None if slot.instance.config == record.config else "Upgrading"
         return None if slot.broken is not None or self._wanted.keeps(slot.name.sandbox) else "Retired"
 
     def _slot_of(self, container_id: str) -> Slot | None:
-        """By the id alone: SANDBOX+PROCESS.N+START."""
+        """Find a container's slot from its id, SANDBOX+PROCESS.N+START."""
         name = container_id.rpartition("+")[0].replace("+", "/", 1)
         slot = self._slots.get(name)
         return slot if slot is not None and slot.record is not None and slot.record.id == container_id else None
@@ -208,10 +204,10 @@ class Supervisor:
         slot.error = reason
         return [e.Log("error", f'"{slot.name}": {reason}')]
 
-    # --- containers of an earlier master ------------------------------------------------------------------------------
+    # --- adoption -----------------------------------------------------------------------------------------------------
 
     def _found(self, record: Record, now: float, *, heard: bool) -> Actions:
-        """Just as if we had started it. What is to become of it the next tick decides."""
+        """Adopt a container. The next tick decides whether it stays."""
         if record.state == "ended":
             return [self._removal(record)]
         slot = self._slots.get(record.name)
@@ -252,13 +248,13 @@ class Supervisor:
         launching = sum(slot.phase is Phase.LAUNCHING and slot.since > young for slot in self._slots.values())
         actions: Actions = []
         due = [slot for slot in self._slots.values() if slot.phase is Phase.WAITING and slot.not_before <= now]
-        for slot in sorted(due, key=lambda slot: slot.not_before):  # else those that end at once take every turn
+        for slot in sorted(due, key=lambda slot: slot.not_before):  # oldest first, or crash loops starve the rest
             if launching >= self._starts_at_once:
                 break
             if slot.instance is None:
                 continue
             if self._removals and list(self._removals.values()).count(str(slot.name)) >= REMOVALS_MAX:
-                slot.error = "waits until what earlier containers left is removed"
+                slot.error = "waits for the files of earlier containers to be removed"
                 continue
             waits_for, said = self._awaited(slot.instance, now)
             actions += said
@@ -350,7 +346,7 @@ class Supervisor:
         assert slot.record is not None
         slot.step(Step.BECAME_READY, now)
         slot.ever_ready = True
-        if not slot.restarts:  # else it stays as the reason of the last one
+        if not slot.restarts:  # otherwise keep the reason for the last restart
             slot.error = None
         slot.record = _changed(slot.record, ready_at=now)
         return [e.WriteRecord(slot.record)]
@@ -361,7 +357,7 @@ class Supervisor:
             return []
         starting, deadline_at = slot.phase is Phase.STARTING, record.process_started_at + settled.probe.deadline
         if starting and now >= deadline_at and slot.unheard and settled.probe.notify is not None:
-            return self._became_ready(slot, now)  # it says so only once
+            return self._became_ready(slot, now)  # READY=1 is sent once, and may have been missed
         if starting and now >= deadline_at:
             last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
             return self._stop_unhealthy(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
@@ -469,10 +465,10 @@ class Supervisor:
             e.SendSignal(record.id, signal.SIGKILL),
         ]
 
-    # --- ends ---------------------------------------------------------------------------------------------------------
+    # --- exits --------------------------------------------------------------------------------------------------------
 
     def _process_changed(self, slot: Slot, event: e.ProcessChanged, now: float) -> Actions:
-        """The container lives on, with another main process in it or none yet."""
+        """Handle an exit or restart of the main process under `restart-process-only`."""
         life, before = event.life, slot.record
         assert before is not None
         starts = life.starts - before.starts
@@ -505,7 +501,7 @@ class Supervisor:
         return [*actions, self._removal(record)]
 
     def _count_ends(self, slot: Slot, life: Life, now: float) -> Actions:
-        """Tell and count the ends that are new; of several only the last one's cause is known."""
+        """Log and count new exits. Of several, only the last one's status is known."""
         record = slot.record
         assert record is not None
         deaths = life.ends - record.ends
@@ -536,15 +532,15 @@ class Supervisor:
         retired = record.name not in self._wanted.instances and record.name not in self._wanted.broken
         return e.Remove(_changed(record, state="ended"), retired=retired or self.stopping)
 
-    # --- what others want to know -------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def finished(self) -> bool:
-        """Asked to end, and nothing is left."""
+        """Whether shutdown is complete."""
         return self.stopping and not self._slots and not self._removals
 
     def may_leave(self, now: float) -> bool:
-        """Held, and no start is under way, or one that takes too long."""
+        """Whether a requested reload may proceed: starts in progress have finished or timed out."""
         busy = any(slot.phase is Phase.LAUNCHING for slot in self._slots.values())
         return self._holding_until is not None and (not busy or now >= self._holding_until)
 
@@ -568,7 +564,7 @@ class Supervisor:
 
     @property
     def retired(self) -> int:
-        """Containers that run, are not configured and on their way out."""
+        """The number of running containers that are no longer configured."""
         return sum(slot.alive and self._is_unwanted(slot) for slot in self._slots.values())
 
     def _is_unwanted(self, slot: Slot) -> bool:

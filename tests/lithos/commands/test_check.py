@@ -1,4 +1,4 @@
-"""What lithos_check and lithos_switch say of wrong files, and what a master does with them."""
+"""How lithos_check, lithos_switch and the master handle invalid config files."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_probes_that_prove_nothing_and_orders_that_never_begin(machine: Machine)
         "port 8080 is a socket held by lithos",
         "a probe has exactly one of tcp, http, exec, notify, file; found `tcp` and `notify`",
         "port 65536 does not exist",
-        "`after` goes in a circle: shop/a after shop/b after shop/a",
+        "`after` forms a cycle: shop/a after shop/b after shop/a",
         "`shop/nobody` is no Daemon of these files",
     ):
         assert any(expected in line for line in lines), (expected, lines)
@@ -132,7 +132,7 @@ def test_a_directory_that_another_sandbox_could_replace_by_a_link(machine: Machi
     checked = machine.check()
     assert checked.returncode == 1
     (told,) = [line for line in checked.stderr.splitlines() if "writes to" in line]
-    assert "shop.yaml:1:" in told and "/srv/logs lies in a directory that sandbox `other` writes to" in told
+    assert "shop.yaml:1:" in told and "/srv/logs is in a directory that sandbox `other` writes to" in told
 
 
 def test_a_broken_neighbour_does_not_block_a_switch(machine: Machine) -> None:

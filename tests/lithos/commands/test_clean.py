@@ -1,4 +1,4 @@
-"""lithos_clean: what is in use now, was lately, or may be needed, stays."""
+"""lithos_clean keeps images that are in use or were used recently."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_images_of_lately_stay_and_without_a_history_all_do(machine: Machine) ->
     assert sorted(os.listdir(machine.images)) == [".hidden", "link", "now", "yesterday"]
     log.unlink()
     refused = machine.run(*clean, "--delete-unused", "-D", "2")
-    assert refused.returncode == 1 and "no history tells what is in use" in refused.stderr
+    assert refused.returncode == 1 and "cannot tell which images are in use" in refused.stderr
     assert (machine.images / "yesterday").exists()
 
 
@@ -65,7 +65,10 @@ def test_an_image_that_a_link_names_stays_and_a_bad_record_keeps_all(machine: Ma
     (machine.run_dir / "containers").mkdir()
     (machine.run_dir / "containers/shop+web.0+1.json").write_text("{}")
     refused = machine.run(*clean)
-    assert (refused.returncode, refused.stdout) == (1, "") and "nobody knows which image it uses" in refused.stderr
+    assert (refused.returncode, refused.stdout) == (
+        1,
+        "",
+    ) and "its image is unknown, so nothing can be deleted" in refused.stderr
 
 
 def test_sandboxes_that_share_images_must_agree(machine: Machine) -> None:

@@ -1,4 +1,4 @@
-"""Files that lithos reads, and those it keeps for itself and for others: records, status, logs, locks."""
+"""Config formats, records, status.json, the master's log and its lock."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ def test_an_empty_master_config_means_all_defaults(tmp_path: Path) -> None:
     [
         ("runtime-dir: run", 'the path "run" is relative'),
         ("log-level: loud", "write error, warn, info, debug or trace"),
-        ("cgroup-name: /x", "is no group below the root"),
-        ("cgroup-name: a/../b", "is no group below the root"),
+        ("cgroup-name: /x", "is not a cgroup path"),
+        ("cgroup-name: a/../b", "is not a cgroup path"),
         ("syslog-facility: loudly", 'unknown value "loudly"'),
         ("bridge: a/b", "write a letter"),
         ("bridge-addresses: 10.0.0.0/30", "the prefix is /30; write one from /8 to /28"),
@@ -121,7 +121,7 @@ def test_times_have_units_or_are_seconds() -> None:
 
 
 def test_names_of_processes_and_instances() -> None:
-    with pytest.raises(ConfigError, match="which is kept for commands"):
+    with pytest.raises(ConfigError, match="which is reserved for commands"):
         process_config.parse_processes(b"cmd.x: {image: a, config: /c}", "p")
     for bad in ("a/b", "x" * 65):
         with pytest.raises(ConfigError, match="is longer than 64 characters, or has others than"):

@@ -1,4 +1,4 @@
-"""What a program in a container counts, as cantal sees it from outside."""
+"""cantal collects the metrics of an application in a container."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Readiness, health and order: what status.json says, and what follows from it."""
+"""Readiness checks, liveness checks and start order, as seen in status.json."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What processes write: logs that rotate under them, and readers that follow without losing a line."""
+"""Log rotation loses no line, for writers or for readers that follow."""
 
 from __future__ import annotations
 

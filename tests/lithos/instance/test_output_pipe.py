@@ -1,11 +1,14 @@
 """Container output passes through a pipe that manor-init copies to the log and, with --tee, to the caller."""
 
+import os
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from tests.lithos.machine import BIN, PATIENCE_S, shell, wait_until
+from tests.lithos.master.test_crash_recovery import changed
 
 pytestmark = pytest.mark.system
 
@@ -46,3 +49,33 @@ def test_signals_are_forwarded_while_the_reader_stalls(machine):
         finally:
             command.terminate()
             command.communicate(timeout=PATIENCE_S)
+
+
+# The first release made the log the process's stdout, and its records had neither OOM counter nor sandbox settings.
+OLDER_MASTER = """
+from manor.lithos.instance import start
+from manor.lithos.validation import machine_config
+start._piped_stdio = lambda request, output, *_: (None, output, output)
+start.cgroups.oom_kills = lambda *_, **__: None
+machine_config.start_time_settings = lambda _: {}
+"""
+
+
+def test_a_container_without_the_pipe_is_adopted_and_its_log_rotated(machine):
+    machine.sandbox("shop", **{"output-size": "64Ki"})
+    script = "trap 'seq 20000' USR1; trap 'echo after' USR2; echo up; sleep 1000 & while :; do wait; done"
+    machine.image("first", {"web": shell(script)})
+    machine.processes({"web": {"image": "first", "config": "/config/web.yaml"}})
+    machine.start(program=changed(machine, OLDER_MASTER))
+    before = machine.wait_states(web_0="ready")["shop/web.0"]
+    assert os.readlink(f"/proc/{before.pid}/fd/1") == before.output
+    machine.kill()
+    master = machine.start()
+    wait_until(lambda: machine.status().master == master.pid and machine.said("up"), machine.describe)
+    os.kill(before.pid, signal.SIGUSR1)
+    rotated = Path(f"{before.output}.1")
+    wait_until(rotated.exists, machine.describe)
+    os.kill(before.pid, signal.SIGUSR2)
+    wait_until(lambda: machine.said("after"), machine.describe)
+    assert (rotated.read_text() + machine.output()).splitlines()[1:] == ["up", *map(str, range(1, 20_001)), "after"]
+    assert (machine.pid("shop/web.0"), machine.instances()["shop/web.0"].pending) == (before.pid, None)

@@ -1,4 +1,4 @@
-"""Whatever happens to a master, no container notices; whatever happens to a container, only its own instance does."""
+"""Containers survive master crashes and reloads, and one instance's failure affects no other."""
 
 from __future__ import annotations
 

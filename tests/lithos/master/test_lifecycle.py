@@ -1,4 +1,4 @@
-"""A master and its containers through starts, deaths, changes and ends."""
+"""The master starts, restarts, upgrades and stops containers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Random events without end: kills, switches, restarts, crashes, full disks, broken files, missing programs.
+"""Soak test with random kills, switches, reloads, crashes, full disks, invalid files and missing programs.
 
-After each of them what should run runs, what should not does not, nothing is left behind, and no connection to a held
-socket was refused all the time. A failure tells its seed, which replays the events.
+After each event exactly the desired containers run, nothing leaks, and no connection to a held socket has been refused.
+A failure prints the seed that replays it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules between the files: who may run as whom, with which ports, volumes and variables."""
+"""Validation across files: users, ports, volumes and variables."""
 
 from __future__ import annotations
 

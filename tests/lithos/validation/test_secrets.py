@@ -1,4 +1,4 @@
-"""Secrets: made by anybody with the ordinary age format, read by one sandbox, left nowhere."""
+"""Secrets in age format are readable by one sandbox only and never reach a disk."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_keys_that_cannot_be_trusted_or_do_not_fit_refuse_the_start(machine: Mac
     write_key(machine, ssh_key(tmp_path, passphrase="long")[0])
     refused(f"{file}:3: this key has a passphrase")
     write_key(machine, other)
-    refused(f"secret `A`: none of the keys fits; encrypt it for {other.to_public()}")
+    refused(f"secret `A`: no key matches; encrypt it for {other.to_public()}")
     file.write_text("AGE-SECRET-KEY-1BROKEN\n")
     refused(f"{file}:1: this key cannot be used")
     write_key(machine, key)
@@ -106,7 +106,7 @@ def test_keys_that_cannot_be_trusted_or_do_not_fit_refuse_the_start(machine: Mac
     refused("is named by sandbox `other` too")
     (machine.root / "sandboxes/other.yaml").unlink()
     machine.image("first", {"web": {**config, "secret-environ": {"A": text.replace("\n", " ")}}})
-    refused("this is no age file; write it as a block with |")
+    refused("this is not an age file; write it as a block with |")
 
 
 @pytest.mark.case("lithos-61")
@@ -125,7 +125,7 @@ def test_keys_are_changed_without_a_pause(machine: Machine) -> None:
     for name in ("old", "new"):
         os.kill(machine.pid(f"shop/{name}.0"), 9)
     wait_until(lambda: machine.said("shop/new.0 has new") == 2, machine.describe)
-    wait_until(lambda: "none of the keys fits" in machine.error("shop/old.0"), machine.describe)
+    wait_until(lambda: "no key matches" in machine.error("shop/old.0"), machine.describe)
     assert machine.said("shop/old.0 has old") == 1
 
 

@@ -1,1 +1,1 @@
-"""The commands of lithos: one file each, imported when it is called. Read `tree.py` first."""
+"""The lithos command-line programs, one module each. `tree.py` is the daemon."""

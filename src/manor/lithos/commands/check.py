@@ -1,4 +1,4 @@
-"""lithos_check: is everything that is configured fit to run? All problems are shown, with file, line and column."""
+"""lithos_check: validate the configuration and report every problem with file, line and column."""
 
 from __future__ import annotations
 
@@ -26,10 +26,18 @@ def main(argv: Sequence[str] | None = None) -> int:
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made = parser(PROGRAM, "Check the configuration of this machine, or container configs by themselves.")
     add_config(made, "-C", "--config")
-    made.add_argument("-v", "--verbose", action="store_true", help="also print every file, and what sandboxes relax")
-    made.add_argument("--sandbox", metavar="NAME", help="the sandbox of --alternate-config")
-    made.add_argument("--alternate-config", type=Path, metavar="FILE", help="use FILE instead of its processes file")
-    made.add_argument("--check-container", type=Path, action="append", metavar="FILE", help="check only this one")
+    made.add_argument("-v", "--verbose", action="store_true", help="list the files checked and relaxed sandbox options")
+    made.add_argument("--sandbox", metavar="NAME", help="the sandbox that --alternate-config applies to")
+    made.add_argument(
+        "--alternate-config", type=Path, metavar="FILE", help="check FILE in place of the sandbox's processes file"
+    )
+    made.add_argument(
+        "--check-container",
+        type=Path,
+        action="append",
+        metavar="FILE",
+        help="check only this container config (repeatable)",
+    )
     return made.parse_args(argv)
 
 
@@ -47,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
         text = read_bounded(options.alternate_config, str(options.alternate_config), LITHOS)
         alternate = Alternate(options.sandbox, str(options.alternate_config), text)
     report = check(places, alternate, print if verbose else lambda _: None)
-    return _told(report.all_errors, report.warnings)
+    return _print_problems(report.all_errors, report.warnings)
 
 
 def _check_containers(paths: Sequence[Path], *, verbose: bool) -> int:
@@ -55,11 +63,11 @@ def _check_containers(paths: Sequence[Path], *, verbose: bool) -> int:
     for path in paths:
         if verbose:
             print(f"container config {path}")
-        failed |= _told(*check_container_file(path))
+        failed |= _print_problems(*check_container_file(path))
     return failed
 
 
-def _told(errors: Sequence[str], warnings: Iterable[str]) -> int:
+def _print_problems(errors: Sequence[str], warnings: Iterable[str]) -> int:
     for line in (*(f"warning: {warning}" for warning in warnings), *errors):
         print(line, file=sys.stderr)
     return 1 if errors else 0

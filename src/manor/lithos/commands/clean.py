@@ -1,4 +1,4 @@
-"""lithos_clean: images that no sandbox uses any more, shown or deleted. The master never deletes images."""
+"""lithos_clean: image garbage collection. Lists or deletes unused images; the master never deletes any."""
 
 from __future__ import annotations
 
@@ -36,18 +36,28 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made = parser(PROGRAM, "Show or delete the images that no sandbox uses any more.")
     add_config(made, "-C", "--config")
     what = made.add_mutually_exclusive_group()
-    what.add_argument("--used", action="store_true", help="print the images in use (what is done if nothing is said)")
-    what.add_argument("--unused", action="store_true", help="print those not in use")
-    what.add_argument("--delete-unused", action="store_true", help="delete those")
-    made.add_argument("-D", "--history-days", type=float, metavar="DAYS", help="keep what was in use within DAYS days")
+    what.add_argument("--used", action="store_true", help="list the images in use (the default)")
+    what.add_argument("--unused", action="store_true", help="list unused images")
+    what.add_argument("--delete-unused", action="store_true", help="delete unused images")
+    made.add_argument("-D", "--history-days", type=float, metavar="DAYS", help="keep images used in the last DAYS days")
     made.add_argument(
-        "--versions-min", type=int, default=0, metavar="NUM", help="keep those of the NUM newest versions"
+        "--versions-min", type=int, default=0, metavar="NUM", help="keep the images of the last NUM processes files"
     )
-    made.add_argument("--versions-max", type=int, default=1000, metavar="NUM", help="look at most at so many versions")
     made.add_argument(
-        "--keep-recent", type=_seconds, default=0.0, metavar="DELTA", help="keep what is newer: 1h, 30min"
+        "--versions-max",
+        type=int,
+        default=1000,
+        metavar="NUM",
+        help="consider only the last NUM processes files (default: 1000)",
     )
-    made.add_argument("-v", "--verbose", action="store_true", help="name what is deleted")
+    made.add_argument(
+        "--keep-recent",
+        type=_seconds,
+        default=0.0,
+        metavar="DELTA",
+        help="keep images changed within this time, such as 1h or 30min",
+    )
+    made.add_argument("-v", "--verbose", action="store_true", help="print each deleted image")
     return made.parse_args(argv)
 
 
@@ -59,7 +69,7 @@ def _seconds(text: str) -> float:
 
 
 class Images(NamedTuple):
-    """One image directory, for all sandboxes that share it. problem: why nothing in it may be deleted."""
+    """The images in use in one image directory. `problem` says why nothing there may be deleted."""
 
     levels: int
     used: set[Path]
@@ -120,7 +130,7 @@ def _is_recent(path: Path, within_s: float) -> bool:
 
 
 def read_images(places: Places, options: argparse.Namespace, now: float) -> dict[Path, Images]:
-    """By image directory. Raises ManorError when the config of a sandbox cannot be read: nothing is safe then."""
+    """Find the images in use, by image directory. Raises ManorError for an unreadable sandbox."""
     try:
         names = active_sandbox_names(places)
     except OSError as error:
@@ -135,7 +145,7 @@ def read_images(places: Places, options: argparse.Namespace, now: float) -> dict
         sharing.setdefault(Path(limits.image_dir), {})[name] = limits
     records, errors = RecordStore(places.records).read_all()
     if errors:
-        raise LithosError(f"{errors[0]}; nobody knows which image it uses")
+        raise LithosError(f"{errors[0]}; its image is unknown, so nothing can be deleted")
     found: dict[Path, Images] = {}
     for directory, sandboxes in sharing.items():
         levels = next(iter(sandboxes.values())).image_dir_levels
@@ -160,7 +170,7 @@ def read_images(places: Places, options: argparse.Namespace, now: float) -> dict
 def _used_by(
     places: Places, name: str, limits: SandboxConfig, options: argparse.Namespace, now: float
 ) -> tuple[set[str], str | None]:
-    """Images of one sandbox, and why they may not be all."""
+    """Return the images that a sandbox uses, and the reason if that set may be incomplete."""
     try:
         processes = read_processes(places.processes_file(name)).value
     except ManorError as error:
@@ -172,21 +182,24 @@ def _used_by(
             return used | {line.strip() for line in lines if line.strip()}, None
         versions = read_versions(places.config_log(name))
     except OSError as error:
-        return used, f"sandbox {name}: cannot read {error.filename}: {error.strerror}; no history tells what is in use"
+        return (
+            used,
+            f"sandbox {name}: cannot read {error.filename}: {error.strerror}; cannot tell which images are in use",
+        )
     except ValueError as error:
         return used, f"sandbox {name}: {error}"
     return used | used_versions(versions, options, now), None
 
 
 class Version(NamedTuple):
-    """A processes file as it was from some time on, in seconds since 1970."""
+    """The images of one revision of a processes file. `since` is a Unix time."""
 
     since: float
     images: frozenset[str]
 
 
 def read_versions(path: Path) -> list[Version]:
-    """The config log. Raises OSError, or ValueError for a line that is none."""
+    """Parse the config log. Raises OSError, or ValueError for a malformed line."""
     found = []
     for number, line in enumerate(path.read_text().splitlines(), 1):
         stamp, _, document = line.partition(" ")
@@ -199,7 +212,7 @@ def read_versions(path: Path) -> list[Version]:
 
 
 def used_versions(versions: Sequence[Version], options: argparse.Namespace, now: float) -> set[str]:
-    """A version was in use until the next one came; the last is in use still."""
+    """Return the images of the revisions to retain. A revision was in use until the next one replaced it."""
     kept: set[str] = set()
     newest_first = list(reversed(versions))[: options.versions_max]
     for age, version in enumerate(newest_first):

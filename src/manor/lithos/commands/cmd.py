@@ -1,4 +1,4 @@
-"""lithos_cmd: run a `Command` of a sandbox in a new container, or a program inside of one that runs, in front."""
+"""lithos_cmd: run a `Command` in a new container, or a program in a running one, in the foreground."""
 
 from __future__ import annotations
 
@@ -49,12 +49,23 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         "lithos_cmd [OPTION...] SANDBOX NAME [ARGUMENT...]\n"
         "       lithos_cmd [--master FILE] --in SANDBOX/PROCESS.N PROGRAM [ARGUMENT...]"
     )
-    made.add_argument("--master", type=Path, default=DEFAULT_MASTER_CONFIG, metavar="FILE", help="master config")
+    made.add_argument(
+        "--master",
+        type=Path,
+        default=DEFAULT_MASTER_CONFIG,
+        metavar="FILE",
+        help="master config (default: %(default)s)",
+    )
     made.add_argument("--in", dest="inside", metavar="INSTANCE", help="run a program inside this running container")
     made.add_argument("--tee", action="store_true", help="print the command's output as well as logging it")
     made.add_argument("--batch", action="store_true", help="ignore `interactive: true`: no stdin, output to the log")
     add_log_options(made)
-    made.add_argument("words", metavar="SANDBOX NAME ARGUMENT", nargs=argparse.REMAINDER)
+    made.add_argument(
+        "words",
+        metavar="SANDBOX NAME ARGUMENT",
+        nargs=argparse.REMAINDER,
+        help="the sandbox, its command, and arguments to append",
+    )
     options = made.parse_args(argv)
     if len(options.words) < (1 if options.inside else 2):
         made.error("a program is missing" if options.inside else "SANDBOX and NAME are missing")
@@ -94,7 +105,7 @@ def run(options: argparse.Namespace) -> int:
     try:
         started = start(request, host)
         log.warning('Started "%s" (pid %s)', instance.name, started.record.main_pid or started.record.init_pid)
-        if not interactive and not options.tee and sys.stderr.isatty():  # a person would wonder, a script would stumble
+        if not interactive and not options.tee and sys.stderr.isatty():  # a hint for people only
             print(f"{name} writes to {record.output}", file=sys.stderr, flush=True)
         return _wait(instance, started, shared, host)
     except (StartRefused, LaunchFailed) as error:
@@ -103,8 +114,8 @@ def run(options: argparse.Namespace) -> int:
     finally:
         try:
             remove(record, host, retired=True)
-        except OSError as error:  # the status is worth more; the next master tries again
-            log.error("Cannot remove what %s has left: %s: %s", record.id, error.filename, error.strerror)
+        except OSError as error:  # keep the exit status; the next master retries
+            log.error("Cannot remove the files of %s: %s: %s", record.id, error.filename, error.strerror)
 
 
 def _configured(places: Places, sandbox: str) -> ConfiguredSandbox:
@@ -182,7 +193,7 @@ def _wait(instance: Instance, started: Started, shared: terminal.SharedTerminal 
     log.warning('Container "%s" (pid: %s) %s', name, record.main_pid or record.init_pid, ending)
     if record.output is not None:
         uptime_s = int(process.boottime() - record.started_at)
-        with contextlib.suppress(OSError):  # the status is worth more than the line
+        with contextlib.suppress(OSError):  # a failed log write must not change the exit status
             write_line(record.output, name, f'Process "{name}" {ending}, uptime {uptime_s}s')
             if record.output != JOURNAL:
                 note_time(Path(record.output))
@@ -197,14 +208,14 @@ def exit_status(ending: Ending, normal_exit_codes: Sequence[int]) -> int:
 
 
 def _exec_in_instance(places: Places, name: str, command: Sequence[str]) -> int:
-    """A program beside the main process, with its environment."""
+    """Run a program in a running container, with the environment of its main process."""
     if not command[0].startswith("/") and "/" in command[0]:
         raise UsageError(f"`{command[0]}`: write a path from the root, or a name to be found in PATH")
     records = (record for record in RecordStore(places.records).read_all()[0] if record.name == name)
     record = next((one for one in records if one.state in ("running", "stopping") and one.init_pid is not None), None)
     if record is None or record.init_pid is None:
         raise Fatal(f"{name} does not run; see lithos_ps")
-    # Not the one of the record: init may have started another since, and the pid may be anybody's.
+    # The recorded main PID may be stale after a restart in place.
     main_pid = find_main_process(record.init_pid) if is_alive(record.init_pid, record.init_start_time) else None
     if main_pid is None:
         raise Fatal(f"{name} has no process at this moment; see lithos_ps")
@@ -215,11 +226,11 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str]) -> int:
         found = _find_program(record.init_pid, command[0], variables)
         return run_inside(places.files_of(record.id), record.init_pid, uid, [found, *command[1:]], variables)
     except OSError as error:
-        raise Fatal(f"{name}: {error.strerror}; has it just ended?") from error
+        raise Fatal(f"{name}: {error.strerror}; it may have just exited") from error
 
 
 def _find_program(init_pid: int, program: str, variables: Sequence[str]) -> str:
-    """As a shell there would find it."""
+    """Look up a program in the container's PATH and the usual directories."""
     if program.startswith("/"):
         return program
     given = next((one.partition("=")[2] for one in variables if one.startswith("PATH=")), "")

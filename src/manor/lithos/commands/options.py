@@ -1,4 +1,4 @@
-"""Options that several commands have, and how their usage errors look."""
+"""Command-line options and error handling shared by the lithos commands."""
 
 from __future__ import annotations
 
@@ -30,25 +30,29 @@ def add_config(made: argparse.ArgumentParser, *names: str) -> None:
         type=Path,
         default=DEFAULT_MASTER_CONFIG,
         metavar="FILE",
-        help=f"master config, {DEFAULT_MASTER_CONFIG} if not given",
+        help=f"master config (default: {DEFAULT_MASTER_CONFIG})",
     )
 
 
 def add_log_options(made: argparse.ArgumentParser) -> None:
     made.add_argument("--log-stderr", action="store_true", help="copy the log to stderr")
-    made.add_argument("--log-level", type=_log_level, metavar="LEVEL", help="instead of `log-level` of the config")
+    made.add_argument(
+        "--log-level", type=_log_level, metavar="LEVEL", help="override `log-level`: error, warn, info, debug or trace"
+    )
 
 
 def _log_level(text: str) -> str:
     try:
         level_number(text)
     except KeyError:
-        raise argparse.ArgumentTypeError(f"`{text}` is no log level; write error, warn, info, debug or trace") from None
+        raise argparse.ArgumentTypeError(
+            f"`{text}` is not a log level; write error, warn, info, debug or trace"
+        ) from None
     return text
 
 
 def require_sandbox(places: Places, name: str) -> None:
-    """A name on a command line is no path. Raises Fatal, too when there is no such sandbox."""
+    """Raise Fatal unless the name is valid and has a sandbox, its own or the default."""
     if not is_plain_name(name):
         raise Fatal(f"`{name}` cannot be the name of a sandbox; see {places.sandboxes}")
     if not places.effective_sandbox_file(name).exists():
@@ -74,7 +78,7 @@ def run_reporting_errors(program: str, work: Callable[[], int]) -> int:
         print(f"{program}: {error}", file=sys.stderr)
         return error.exit_status
     except BrokenPipeError:
-        return 1  # whoever read our output has had enough
+        return 1  # the reader closed our stdout
     except OSError as error:
         print(f"Fatal error: {f'{error.filename}: ' if error.filename else ''}{error.strerror}", file=sys.stderr)
         return 1

@@ -1,4 +1,4 @@
-"""lithos_ps: what runs on this machine, as a tree, a table that refreshes itself, or JSON."""
+"""lithos_ps: list running containers as a tree, a live table or JSON."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
-    made = parser(PROGRAM, "Show the containers of this machine and what they use.")
-    made.add_argument("-C", "--config", type=Path, metavar="FILE", help="only the master with this config")
+    made = parser(PROGRAM, "Show the containers of this machine and their resource usage.")
+    made.add_argument("-C", "--config", type=Path, metavar="FILE", help="show only the master with this config file")
     form = made.add_mutually_exclusive_group()
-    form.add_argument("--json", action="store_true", help="one JSON document")
-    form.add_argument("--watch", action="store_true", help="a table, until interrupted")
+    form.add_argument("--json", action="store_true", help="print JSON")
+    form.add_argument("--watch", action="store_true", help="show a table that refreshes every second")
     form.add_argument("--pid", metavar="NAME", help="print the pid of the main process of instance NAME")
     return made.parse_args(argv)
 
@@ -81,7 +81,7 @@ UNITS: Final = (("GiB", 2**30), ("MiB", 2**20), ("kiB", 2**10))
 
 
 class Paint:
-    """Colour where it is wanted."""
+    """Adds ANSI colours when enabled."""
 
     def __init__(self, *, on: bool) -> None:
         self._on = on

@@ -1,4 +1,4 @@
-"""Masters, instances and their processes, as records, status.json and /proc have them at one moment."""
+"""Take a snapshot of masters, instances and processes from the records, status.json and /proc."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunningInstance:
-    """One instance or command; heads are the direct children of init with all below them, but for its helpers."""
+    """A running instance or command. `heads` has the usage of each child of init, excluding health checks."""
 
     name: InstanceName
     init_pid: int
@@ -87,7 +87,7 @@ def _masters() -> Iterator[tuple[int, Path]]:
 
 
 def _is_master(directory: Path) -> bool:
-    """Of root, and in our own pid namespace: anybody may give his process this name, in a container or not."""
+    """Require root and our PID namespace, because any process can name itself lithos_tree."""
     status = (directory / "status").read_text(errors="replace").splitlines()
     fields = {name: words.split() for name, _, words in (line.partition(":") for line in status)}
     return fields["Uid"][0] == "0" and len(fields.get("NSpid", "1")) == 1

@@ -1,4 +1,4 @@
-"""lithos_switch: check a processes file, put it in the place of the present one, and have the master take it."""
+"""lithos_switch: validate a processes file, install it and reload the master."""
 
 from __future__ import annotations
 
@@ -31,11 +31,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
-    made = parser(PROGRAM, "Check and install a processes file, then have the running master take it.")
-    made.add_argument("--master", type=Path, default=DEFAULT_MASTER_CONFIG, metavar="FILE", help="master config")
-    made.add_argument("-v", "--verbose", action="store_true", help="say what is done")
-    made.add_argument("sandbox", metavar="SANDBOX")
-    made.add_argument("new_config", type=Path, metavar="NEW_CONFIG")
+    made = parser(PROGRAM, "Check and install a processes file, then reload the master.")
+    made.add_argument(
+        "--master",
+        type=Path,
+        default=DEFAULT_MASTER_CONFIG,
+        metavar="FILE",
+        help="master config (default: %(default)s)",
+    )
+    made.add_argument("-v", "--verbose", action="store_true", help="print each step")
+    made.add_argument("sandbox", metavar="SANDBOX", help="the sandbox whose processes file to replace")
+    made.add_argument("new_config", type=Path, metavar="NEW_CONFIG", help="the new processes file")
     return made.parse_args(argv)
 
 
@@ -61,11 +67,13 @@ def run(options: argparse.Namespace) -> int:
     say(f"installed {target}")
     master = running_master(places.pid_file)
     if master is None:
-        print(f"warning: no lithos_tree runs for {options.master}; the file is taken when one starts", file=sys.stderr)
+        print(
+            f"warning: no lithos_tree runs for {options.master}; the file takes effect when it starts", file=sys.stderr
+        )
         return 0
     with contextlib.suppress(ProcessLookupError):  # it ended just now
         os.kill(master, signal.SIGQUIT)
-    say(f"told the master (pid {master})")
+    say(f"signalled the master (pid {master})")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""lithos_tree: keep this machine's containers running. Start reading here, then `master/lifecycle.py`."""
+"""lithos_tree: the supervisor daemon (the master). Continue reading at `master/lifecycle.py`."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from manor.lithos.master.bootstrap import MULTIPROC_DIR, PROCESS_NAME, block_sig
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    block_signals()  # a stop that comes while we still begin must stop the containers too
+    block_signals()  # a stop signal during startup must still stop the containers
     options = parse_options(argv)
     return run_reporting_errors(PROCESS_NAME, lambda: run(options))
 
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
-    made = parser(PROCESS_NAME, "Keep the containers of this machine running, as the files under /etc/lithos say.")
+    made = parser(PROCESS_NAME, "Supervise the containers configured in /etc/lithos.")
     add_config(made, "-C", "--config")
     add_log_options(made)
     return made.parse_args(argv)
 
 
 def run(options: argparse.Namespace) -> int:
-    """One life of the master: until a clean stop, or until it executes itself again."""
+    """Run the master until it stops or re-executes itself to reload."""
     try:
         config, places = read_master_config(options.config)
         reexec_with_metrics_dir(places.metrics)
         from manor.lithos.master.lifecycle import (
-            MasterProcess,  # not before: a process that executes itself again needs none of it
+            MasterProcess,  # imported late: the re-exec above does not need it
         )
 
         preload_msgspec_types()
@@ -49,13 +49,13 @@ def run(options: argparse.Namespace) -> int:
 
 
 def reexec_with_metrics_dir(directory: Path) -> None:
-    """cantal finds metrics by the environment a process began with, so one that has not the right one begins again."""
+    """Re-execute with PROMETHEUS_MULTIPROC_DIR set, because cantal reads a process's initial environment."""
     if os.environ.get(MULTIPROC_DIR) != str(directory):
         reexec({**os.environ, MULTIPROC_DIR: str(directory)})
 
 
 def reexec(environ: Mapping[str, str]) -> NoReturn:
-    """The same interpreter, arguments and process: children stay ours, descriptors made inheritable stay open."""
+    """Re-execute this program, keeping the PID, children and inheritable descriptors."""
     sys.stdout.flush()
     sys.stderr.flush()
     os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environ)

@@ -1,4 +1,4 @@
-"""The files lithos reads and writes, each as frozen data: four kinds of config, records, status.json, output.
+"""File formats as frozen structs: the four kinds of config, container records, status.json and logs.
 
-Nothing here looks at the host: a reader gets the bytes or the path. Guests come in through `lithos.process_config`.
+Other tools use them through `lithos.process_config`.
 """

@@ -1,4 +1,4 @@
-"""A container config: a file inside the image that says how one process runs. Untrusted by the host."""
+"""The container config: an untrusted file inside the image that describes how one process runs."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ RESERVED_PLACES: Final = ("/proc", "/sys", "/dev")
 
 
 def reserved_place(path: str) -> str | None:
-    """The directory of the system that a normal path is, or lies in."""
+    """Return /proc, /sys or /dev if a normalised path is in it."""
     return next((place for place in RESERVED_PLACES if path == place or path.startswith(f"{place}/")), None)
 
 
@@ -151,7 +151,7 @@ class HttpProbe(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Probe(msgspec.Struct, frozen=True, kw_only=True):
-    """Exactly one of the five kinds, and its times."""
+    """A readiness or liveness check: exactly one probe type, and its timing."""
 
     tcp: PortText | None = None
     http: HttpProbe | None = None
@@ -267,7 +267,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("secret_environ_file",), "`secret-environ` is given too; write the secrets in one place"
         for name in self.variables:
             if ":" in name:
-                yield ("variables", name), f"variable `{name}` has a colon, which is kept for built-in variables"
+                yield ("variables", name), f"variable `{name}` has a colon, which is reserved for built-in variables"
         if len(self.supplementary_groups) > SUPPLEMENTARY_GROUPS_MAX:
             yield ("supplementary_groups",), f"too many groups; list at most {SUPPLEMENTARY_GROUPS_MAX}"
         if self.pid_1 and self.restart_process_only:
@@ -297,7 +297,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def probes(self) -> Iterator[tuple[str, Probe]]:
-        """By the name of their option."""
+        """The configured probes, as (option name, probe)."""
         for option, probe in (("readiness", self.readiness), ("health", self.health)):
             if probe is not None:
                 yield option, probe

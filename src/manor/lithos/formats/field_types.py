@@ -1,4 +1,4 @@
-"""The small words that several files share: names, ranges of numbers, id maps, addresses."""
+"""Field types shared by the config formats: names, ranges, paths, id maps and addresses."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class InstanceName:
         return f"{self.sandbox}/{self.process}.{self.index}"
 
     def container_id(self, now: float) -> str:
-        """Of the container that starts now (seconds since boot): never used again."""
+        """Return a unique id for a container that starts at `now`, in seconds since boot."""
         return f"{self.sandbox}+{self.process}.{self.index}+{int(now * 1000)}"
 
     @property

@@ -1,4 +1,4 @@
-"""master.yaml: where lithos finds and keeps everything on this machine."""
+"""master.yaml, and the paths derived from it."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("routed_addresses",), "`routed-addresses` overlaps `service-addresses`; choose separate ranges"
         parts = self.cgroup_name.split("/")
         if "" in parts or ".." in parts or "." in parts:
-            yield ("cgroup_name",), f"`{self.cgroup_name}` is no group below the root; write names joined by `/`"
+            yield ("cgroup_name",), f"`{self.cgroup_name}` is not a cgroup path; write names joined by `/`"
 
 
 class Places(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,7 +152,7 @@ class Places(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def output(self) -> Path:
-        """What processes write: a directory a sandbox."""
+        """Container logs, in one directory per sandbox."""
         return self.logs / "output"
 
     def files_of(self, container_id: str) -> Path:

@@ -1,4 +1,4 @@
-"""A processes file: what runs in one sandbox. Written by the orchestrator, installed by lithos_switch."""
+"""The processes file: what runs in one sandbox. An orchestrator writes it and lithos_switch installs it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 from manor.config.units import AbsolutePath, Range
 from manor.lithos.formats.field_types import COMMAND_PREFIX, OptionPath, is_process_name
 
-VARIABLES_MAX: Final = 65_536  # characters: they are in each record, which has a limit, too
+VARIABLES_MAX: Final = 65_536  # characters; they are copied into each record, whose size is limited
 
 
 class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,12 +43,12 @@ ProcessesConfig = dict[str, ProcessEntry]
 
 
 def name_problems(entries: Mapping[str, ProcessEntry]) -> Iterable[tuple[OptionPath, str]]:
-    """Names that no instance could bear."""
+    """Report invalid process names."""
     for name in entries:
         if name.startswith(COMMAND_PREFIX):
-            yield (name,), f"process name `{name}` starts with `{COMMAND_PREFIX}`, which is kept for commands"
+            yield (name,), f"process name `{name}` starts with `{COMMAND_PREFIX}`, which is reserved for commands"
         elif not is_process_name(name):
-            text = f"process name `{name}` is longer than 64 characters, or has others than letters, digits, `_.-`"
+            text = f"process name `{name}` must be at most 64 characters: letters, digits and `_.-`"
             yield (name,), text
 
 

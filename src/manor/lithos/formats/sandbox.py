@@ -1,4 +1,4 @@
-"""A sandbox file: the limits under which one application runs. Trusted, written by who maintains the machine."""
+"""The sandbox file: the administrator's limits for one application. Also defines the default sandbox."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
         yield from id_map_problems("gid_map", self.gid_map)
         if bool(self.uid_map) != bool(self.gid_map):
             given, missing = ("uid-map", "gid-map") if self.uid_map else ("gid-map", "uid-map")
-            yield (given.replace("-", "_"),), f"`{given}` stands without `{missing}`; give both"
+            yield (given.replace("-", "_"),), f"`{given}` is set without `{missing}`; give both"
         if self.own_ids and self.uid_map:
             yield ("own_ids",), "`own-ids` creates its own id maps; remove `uid-map` and `gid-map`"
         if self.capabilities == "all":

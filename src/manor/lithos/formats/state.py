@@ -1,7 +1,6 @@
-"""What runs, written down: a record and a `life` for each container, and status.json for everybody who asks.
+"""Runtime state files: a record and a `life` file per container, and the public status.json.
 
-Times in records and lives are seconds of CLOCK_BOOTTIME, which goes on over exec and means something only together with
-`boot_id`; in status.json they are ms since 1970.
+Records and `life` files use CLOCK_BOOTTIME seconds, valid only with `boot_id`. status.json uses Unix milliseconds.
 """
 
 from __future__ import annotations
@@ -26,17 +25,19 @@ RECORD_BYTES_MAX: Final = 2**20
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """RUNTIME_DIR/containers/ID.json: what a master must know about one container to adopt it after its own death.
+    """RUNTIME_DIR/containers/ID.json: what a new master needs to adopt a container.
 
-    Written before anything else of the container exists, removed last. Holds no secrets.
+    It is written before anything else of the container exists and removed last. It holds no secrets.
 
     Attributes:
-        restart_min: no successor starts before.
-        starts, ends: of its main process, as far as they are counted; several with `restart-process-only`.
-        process_started_at: the present main process.
-        stop_reason: why it is stopped, if that is a failure.
-        ports: addresses of shared sockets -> descriptor inside.
-        unknown: fields of newer versions.
+        restart_min: the earliest start of a replacement.
+        starts, ends: of the main process, as counted so far; above 1 only with `restart-process-only`.
+        process_started_at: the start of the current main process.
+        stop_reason: the failure for which it is being stopped.
+        ports: address of a shared socket -> descriptor inside.
+        oom_count: the cgroup's OOM kill counter when the main process started.
+        sandbox_settings: see `validation/sandbox_changes.py`.
+        unknown: fields from newer releases, preserved on rewrite.
     """
 
     version: int = RECORD_VERSION
@@ -87,7 +88,7 @@ def encode_record(record: Record) -> bytes:
 
 
 def decode_record(text: bytes, file: Path) -> Record:
-    """Another version is read too, as far as pid, name and config can be had from it."""
+    """Parse a record. From another format version, only the fields with the expected types are kept."""
     try:
         document = msgspec.json.decode(text)
         if not isinstance(document, Mapping):
@@ -101,7 +102,7 @@ def decode_record(text: bytes, file: Path) -> Record:
         entry_of_instance(record.config)
         return record
     except (msgspec.MsgspecError, ValueError) as error:
-        raise RecordError(f"{file}:1:1: not a record: {error}; what runs of it is ended") from error
+        raise RecordError(f"{file}:1:1: not a record: {error}; its processes will be killed") from error
 
 
 def _is_usable(name: str, value: object) -> bool:
@@ -114,7 +115,7 @@ def _is_usable(name: str, value: object) -> bool:
 
 
 class RecordStore:
-    """The directory of records: whole files or none, whoever writes or dies meanwhile."""
+    """The directory of container records. Writes are atomic."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -123,21 +124,21 @@ class RecordStore:
         return self._directory / f"{container_id}.json"
 
     def write(self, record: Record) -> None:
-        """Not synced to disk: after a crash of the machine no container of the record lives either."""
+        """Write without fsync: no container survives a machine crash either."""
         write_whole(self.path(record.id), encode_record(record))
 
     def remove(self, container_id: str) -> None:
         self.path(container_id).unlink(missing_ok=True)
 
     def read_all(self) -> tuple[list[Record], list[RecordError]]:
-        """Every record in order of id, and one error for each file that is none."""
+        """Return all records sorted by id, and an error for each corrupt file."""
         records: list[Record] = []
         errors: list[RecordError] = []
         for path in sorted(self._directory.glob("*.json")):
             if path.name.startswith("."):
                 continue
             try:
-                with open(path, "rb") as file:  # at most so much that what is longer is no JSON any more
+                with open(path, "rb") as file:  # a longer file is cut off and fails to parse
                     records.append(decode_record(file.read(RECORD_BYTES_MAX), path))
             except FileNotFoundError:
                 continue  # a lithos_cmd ended just now
@@ -146,7 +147,7 @@ class RecordStore:
         return records, errors
 
 
-# --- how a main process fares, as its init notes it -------------------------------------------------------------------
+# --- the `life` file, in which manor-init records starts and exits ----------------------------------------------------
 
 LIFE_BYTES_MAX: Final = 200
 
@@ -177,7 +178,7 @@ def _signal_name(number: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Life:
-    """Numbers of starts and ends so far; ending is of the last process, None while it runs. at: of the last of them."""
+    """Start and exit counts of a main process, its last exit (None while it runs), and the time of the last change."""
 
     starts: int
     ends: int
@@ -187,7 +188,7 @@ class Life:
 
 
 def read_life(path: Path) -> Life | None:
-    """None when the container has never got so far that its init could note anything."""
+    """Read a `life` file. Returns None if manor-init never wrote it."""
     try:
         with open(path, "rb") as file:
             words = file.read(LIFE_BYTES_MAX).decode(errors="replace").split()
@@ -210,7 +211,7 @@ def parse_ending(how: str) -> Ending | None:
 
 
 def finished(life: Life | None, now: float) -> Life:
-    """The life of a container whose init is gone. An end that was not noted was KILL: nothing else ends an init."""
+    """Complete the state of a container whose init is gone. An unrecorded exit can only have been SIGKILL."""
     if life is None:
         return Life(1, 1, Ending(signal=signal.SIGKILL), now)
     return Life(life.starts, life.starts, life.ending or Ending(signal=signal.SIGKILL), life.at if life.ending else now)
@@ -219,20 +220,23 @@ def finished(life: Life | None, now: float) -> Life:
 # --- status.json ------------------------------------------------------------------------------------------------------
 
 STATUS_VERSION: Final = 1
-STATUS_BYTES_MAX: Final = 64 * 2**20  # 100,000 instances are below
+STATUS_BYTES_MAX: Final = 64 * 2**20  # enough for 100,000 instances
 
 InstanceState = Literal["starting", "ready", "unhealthy", "stopping", "waiting", "broken"]
 
 
 class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One instance. Fields are only added while the file's version is 1.
+    """One instance in status.json. Within version 1, fields are only added.
 
     Attributes:
-        since: of this state.
-        ports: port on the host -> descriptor in the process. address: the one all of them are bound to, if not all.
-        output: its file, None with `output-to: journal`.
+        since: when it entered this state.
+        ports: host port -> descriptor in the process.
+        address: the address that all those ports are bound to, unless it is a wildcard.
+        output: its log file; None with `output-to: journal`.
         error: the last reason for `waiting`, `broken` or a restart.
-        next_start: while `waiting` for `restart-timeout`.
+        next_start: when `restart-timeout` ends, while `waiting`.
+        oom_kills: how many of its exits the OOM killer caused.
+        pending: a configuration change that the running container has not picked up.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""One container: what the host gives it, its start, its output, its probes, its removal.
+"""Operations on one container: start, root filesystem, volumes, sockets, health checks, log rotation and removal.
 
-Nothing here decides when. Read `start.py` first.
+The supervisor decides when they happen. Start reading at `start.py`.
 """

@@ -1,4 +1,4 @@
-"""Programs run beside the main process of a container, by its init: `exec` probes, and `lithos_cmd --in`."""
+"""Run a program in a running container through its manor-init, for `exec` probes and `lithos_cmd --in`."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from pathlib import Path
 from typing import Final
 
 ANSWER_BYTES_MAX: Final = 32
-PACKET_BYTES_MAX: Final = 60_000  # init takes a little more
+PACKET_BYTES_MAX: Final = 60_000  # just below manor-init's limit
 BLOCK_BYTES: Final = 65_536
 _TIOCSPTLCK: Final = 0x4004_5431  # asm-generic/ioctls.h
 _TIOCGPTPEER: Final = 0x5441
 
 
 def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], stdio: Sequence[int]) -> socket.socket:
-    """Have init run it. The connection says the status when it has ended; who closes it, or says more, kills it.
+    """Send an exec request. The returned connection receives the exit status; closing it kills the program.
 
-    files: the container's directory. Raises OSError: BlockingIOError when too many have asked.
+    `files` is the container's runtime directory. Raises OSError, or BlockingIOError if the backlog is full.
     """
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     directory = os.open(files, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -52,10 +52,9 @@ def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], 
 
 
 def run_inside(files: Path, init_pid: int, owner: int, command: Sequence[str], variables: Sequence[str]) -> int:
-    """Run a program in front of the caller; its exit status, or 128+N after signal N.
+    """Run a program in the foreground and return its exit status, 128+N for signal N.
 
-    Args:
-        owner: the uid of the main process on the host.
+    `owner` is the host uid of the main process.
     """
     if not all(os.isatty(fd) for fd in (0, 1)):
         with request_exec(files, command, variables, (0, 1, 2)) as connection:
@@ -66,7 +65,7 @@ def run_inside(files: Path, init_pid: int, owner: int, command: Sequence[str], v
         _copy_size(master)
         with request_exec(files, command, variables, (slave, slave, slave)) as connection:
             os.close(slave)
-            tty.setraw(0, termios.TCSADRAIN)  # what is typed already is for the program
+            tty.setraw(0, termios.TCSADRAIN)  # keep type-ahead for the program
             status = asyncio.run(_wait(connection, lambda: _relay(master)))
         _write_rest(master)
         return status
@@ -76,7 +75,7 @@ def run_inside(files: Path, init_pid: int, owner: int, command: Sequence[str], v
 
 
 def _terminal_inside(init_pid: int, owner: int) -> tuple[int, int]:
-    """A terminal of the container's own /dev/pts, so that `tty` finds it there: our end and the program's."""
+    """Open a pty in the container's own /dev/pts, so that `tty` finds it. Returns (master, slave)."""
     master = os.open(f"/proc/{init_pid}/root/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
     fcntl.ioctl(master, _TIOCSPTLCK, struct.pack("i", 0))
     slave = fcntl.ioctl(master, _TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
@@ -98,13 +97,13 @@ async def _wait(connection: socket.socket, begin: Callable[[], None]) -> int:
 
 
 def _relay(master: int) -> None:
-    """What is typed goes in, what the program writes comes out, until the loop ends."""
+    """Relay between our terminal and the pty until the event loop stops."""
     loop = asyncio.get_running_loop()
 
     def copy(source: int, target: int) -> None:
         try:
             block = os.read(source, BLOCK_BYTES)
-        except OSError:  # EIO: nobody has the other end any more
+        except OSError:  # EIO: the other end is closed
             block = b""
         if not block:
             loop.remove_reader(source)
@@ -117,7 +116,7 @@ def _relay(master: int) -> None:
 
 
 def _write_rest(master: int) -> None:
-    """What the program has written just before it ended."""
+    """Flush the output that remains in the pty."""
     os.set_blocking(master, False)
     with contextlib.suppress(OSError):
         while block := os.read(master, BLOCK_BYTES):

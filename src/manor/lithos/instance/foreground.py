@@ -1,4 +1,4 @@
-"""A container in the foreground: signals are passed on, its terminal is the caller's, its status comes out."""
+"""Wait for a container in the foreground, forwarding signals and sharing the terminal."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ TERMINATING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 def hold_signals() -> None:
-    """Before a container is started: what comes now must neither kill us nor get lost, but wait."""
+    """Block the forwarded signals, so that one that arrives during the start is delivered afterwards."""
     signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED_SIGNALS, signal.SIGTTOU})
 
 
 async def wait_in_foreground(
     container: Container, life: Path, kill_timeout_s: float, terminal: SharedTerminal | None, late: Callable[[], None]
 ) -> Ending:
-    """How it ended. Signals are passed on meanwhile; after a deadly one the kill timeout runs, then `late`."""
+    """Wait for the exit. If it outlasts the kill timeout after SIGINT or SIGTERM, call `late` and kill it."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     timers: list[asyncio.TimerHandle] = []

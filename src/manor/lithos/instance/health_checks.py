@@ -1,4 +1,4 @@
-"""Asking one instance whether it is ready or well: `tcp`, `http`, `exec` and `file`. `notify` comes by itself."""
+"""Health checks (readiness and liveness probes): `tcp`, `http`, `exec` and `file`. For `notify`, see `notify.py`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from manor.lithos.instance.http_check import fetch_status
 from manor.lithos.instance.plan import environment
 from manor.lithos.validation.results import Address
 
-CONCURRENT_PROBES_PER_SANDBOX: Final = 2  # for `exec` and `file`: what hangs delays its own sandbox only
+CONCURRENT_PROBES_PER_SANDBOX: Final = 2  # of `exec` and `file`, so hung probes delay only their own sandbox
 LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_V6: Final = "::1"
 TCP_TABLES: Final = ("tcp", "tcp6")
@@ -32,7 +32,7 @@ InThread = Callable[[Callable[[], str | None]], Awaitable[str | None]]
 
 
 class Prober:
-    """All probes of one master. in_thread: has something done that may hang."""
+    """Runs all probes of a master. `in_thread` runs a call that may block."""
 
     def __init__(self, host: Host, in_thread: InThread) -> None:
         self._host = host
@@ -40,11 +40,11 @@ class Prober:
         self._places: dict[str, asyncio.Semaphore] = {}
 
     async def run(self, asked: RunProbe) -> ProbeDone:
-        """What has failed, if something has. Takes at most the probe's timeout twice, and a moment."""
+        """Run one probe. Takes at most twice its timeout: once to wait for a slot, once to run."""
         probe, container_id = asked.probe.probe, asked.record.id
         try:
             if probe.exec is not None or probe.file is not None:
-                return await self._run_with_place(asked)
+                return await self._run_in_slot(asked)
             failure = await _check_port(asked, self._in_thread)
         except TimeoutError:
             failure = f"no response within {probe.timeout:g} s"
@@ -52,7 +52,7 @@ class Prober:
             failure = getattr(error, "strerror", None) or str(error)
         return ProbeDone(container_id, None if failure is None else f"{probe.describe()}: {failure}")
 
-    async def _run_with_place(self, asked: RunProbe) -> ProbeDone:
+    async def _run_in_slot(self, asked: RunProbe) -> ProbeDone:
         probe, container_id = asked.probe.probe, asked.record.id
         place = self._places.setdefault(asked.instance.name.sandbox, asyncio.Semaphore(CONCURRENT_PROBES_PER_SANDBOX))
         try:
@@ -66,7 +66,7 @@ class Prober:
         gone.add_done_callback(lambda _: place.release())
         await asyncio.wait({gone}, timeout=probe.timeout)
         if not gone.done():
-            hang_up.set()  # which kills it; it keeps its place until then
+            hang_up.set()  # kills it; the slot stays taken until it is gone
             return ProbeDone(container_id, f"{probe.describe()}: still running after {probe.timeout:g} s")
         failure = gone.result()
         return ProbeDone(container_id, None if failure is None else f"{probe.describe()}: {failure}")
@@ -81,7 +81,7 @@ class Prober:
         command, loop = asked.probe.probe.exec, asyncio.get_running_loop()
         assert command is not None
         with contextlib.ExitStack() as opened:
-            # A pipe is its own bound: a command that says more than fits into it waits, and times out.
+            # The pipe bounds the output: a command that fills it blocks and times out.
             said, output = os.pipe2(os.O_CLOEXEC)
             opened.callback(os.close, said)
             empty = os.open("/dev/null", os.O_RDONLY | os.O_CLOEXEC)
@@ -103,11 +103,11 @@ class Prober:
             status = await answer
             if not status:
                 return "the container's init has ended, or has no task left under `pids-limit` to run it"
-            return None if status == b"0" else _told(int(status), said)
+            return None if status == b"0" else _describe_exit(int(status), said)
 
 
-def _told(status: int, said: int) -> str:
-    """The status, and the first line that the command has said."""
+def _describe_exit(status: int, said: int) -> str:
+    """Format the exit status and the first line of output."""
     os.set_blocking(said, False)
     try:
         words = os.read(said, OUTPUT_BYTES_MAX).decode(errors="replace").split("\n")[0].strip()
@@ -170,7 +170,7 @@ async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.Stre
 
 
 def _queued(record: Record, port: int, remote_port: int) -> str | None:
-    """As the network of the container tells it. With ten thousand connections that takes a tenth of a second."""
+    """Check the container's TCP tables for an unaccepted connection. Takes 0.1 s with 10,000 connections."""
     tables = (Path(f"/proc/{record.init_pid}/net/{name}") for name in TCP_TABLES)
     waits = any(waits_to_be_accepted(table.read_text(), port, remote_port) for table in tables if table.exists())
     return "not accepted" if waits else None

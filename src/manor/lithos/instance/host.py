@@ -1,4 +1,4 @@
-"""What all containers of one master share on this machine: directories, devices, the control group; and back again."""
+"""Set up and tear down what all containers of a master share: directories, /dev and the parent cgroup."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ LINKS: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """Found once per start of a command."""
+    """The paths, master config and cgroup layout of this machine."""
 
     places: Places
     config: MasterConfig
@@ -52,7 +52,7 @@ class Host:
 
 
 def prepare(config: MasterConfig, places: Places) -> Host:
-    """Make what is missing of all that containers need. Raises Fatal, with exit status 127 for missing programs."""
+    """Create the shared directories and /dev. Raises Fatal, with exit status 127 for missing programs."""
     find_programs()
     try:
         host = Host(places=places, config=config, layout=cgroups.layout())
@@ -66,16 +66,16 @@ def prepare(config: MasterConfig, places: Places) -> Host:
 
 
 def _allow_open_files() -> None:
-    """As many as possible: containers get what their configs say, up to this."""
+    """Raise RLIMIT_NOFILE as far as possible, because it caps `fileno-limit`."""
     most, hard = int(OPEN_FILES_MAX.read_text()), resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with contextlib.suppress(ValueError):  # we may be root without the right to it
+    with contextlib.suppress(ValueError):  # root may lack CAP_SYS_RESOURCE
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         return
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def require_root(program: str) -> None:
-    """Raises Fatal for anybody else."""
+    """Raise Fatal unless we are root."""
     if os.geteuid() != 0:
         raise Fatal(f"{program} must run as root; use sudo")
 
@@ -84,7 +84,7 @@ def require_root(program: str) -> None:
 
 
 def _make_directories(places: Places) -> None:
-    """Raises Fatal for a missing parent, and for what is there and is no directory."""
+    """Create the runtime and log directories. Raises Fatal."""
     for path in (places.runtime, places.state, places.logs):
         _make(path, with_parents=any(path.is_relative_to(parent) for parent in MADE_WITH_PARENTS))
     for path, mode in (
@@ -115,13 +115,13 @@ def _make(path: Path, *, with_parents: bool = False, mode: int = 0o755) -> None:
     try:
         path.mkdir(mode=mode, parents=with_parents, exist_ok=True)
     except FileExistsError:
-        raise Fatal(f"{path} is there and is no directory; move it away, or name another in master.yaml") from None
+        raise Fatal(f"{path} exists and is not a directory; move it away, or name another in master.yaml") from None
     except OSError as error:
-        raise Fatal(f"cannot make the directory {path}: {error.strerror}; make its parent first") from error
+        raise Fatal(f"cannot create the directory {path}: {error.strerror}; make its parent first") from error
 
 
 def is_on_tmpfs(path: Path) -> bool:
-    """What is written there never reaches a disk."""
+    """Whether the path is on an in-memory filesystem."""
     real = os.path.realpath(path)
     above = [m for m in mounts.read_mounts() if real == m.target or real.startswith(m.target.rstrip("/") + "/")]
     return bool(above) and max(above, key=lambda mount: len(mount.target)).fstype in ("tmpfs", "ramfs")
@@ -132,19 +132,19 @@ def is_on_tmpfs(path: Path) -> bool:
 
 @contextlib.contextmanager
 def host_lock(places: Places) -> Iterator[None]:
-    """One process at a time makes or removes what is shared: a lithos_cmd may begin while a master ends.
+    """Serialise setup and teardown, because a lithos_cmd may start while a master stops.
 
-    The lock is on a directory that nobody else can open: who can open a file can lock it, and keep us waiting for ever.
+    The locked directory is private to root; any user who could open it could block us.
     """
     with locked_directory(places.filters):
         yield
 
 
 def _make_devices(places: Places) -> None:
-    """The directory that all containers see as /dev: a read-only tmpfs with nodes of its own.
+    """Create the /dev of all containers: a read-only tmpfs with its own nodes and a copy of manor-init.
 
-    Root inside a container may change the mode of a device that it sees, so it must not see the host's. An init of
-    another release is covered by a new tmpfs; containers that run keep the old one. Raises Fatal.
+    Root in a container could chmod the host's nodes. After an upgrade a new tmpfs covers the old one, which running
+    containers keep. Raises Fatal.
     """
     init = places.devices / Path(INIT_INSIDE).name
     try:
@@ -163,10 +163,10 @@ def _make_devices(places: Places) -> None:
         init.chmod(0o755)
         mounts.mount("none", places.devices, "none", mounts.MS_REMOUNT | mounts.MS_RDONLY | mounts.MS_NOSUID)
     except OSError as error:
-        raise Fatal(f"cannot make the devices of containers: {error.filename}: {error.strerror}") from error
+        raise Fatal(f"cannot create the devices of containers: {error.filename}: {error.strerror}") from error
 
 
-# --- at the end -------------------------------------------------------------------------------------------------------
+# --- teardown ---------------------------------------------------------------------------------------------------------
 
 
 def take_down(host: Host) -> bool:
@@ -176,7 +176,7 @@ def take_down(host: Host) -> bool:
         left = list(places.records.iterdir())
         if not all(path.name.startswith(UNFINISHED) for path in left):
             return False
-        for path in left:  # of who was killed while he wrote
+        for path in left:  # temporary files of a killed writer
             path.unlink(missing_ok=True)
         while mounts.is_mount_point(places.devices):
             mounts.unmount(places.devices, lazy=True)
@@ -201,7 +201,7 @@ def join_group(host: Host) -> None:
 
 
 def leave_group(host: Host, *, and_remove: bool) -> None:
-    """At a clean stop: out of our group. It is not to be removed while a lithos_cmd needs it, or begins to."""
+    """Leave the master's cgroup at shutdown. Pass `and_remove` only if no lithos_cmd is running."""
     for hierarchy in host.layout.hierarchies:
         with contextlib.suppress(OSError):
             (hierarchy / "cgroup.procs").write_text(str(os.getpid()))

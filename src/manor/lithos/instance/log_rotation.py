@@ -1,7 +1,7 @@
-"""The logs of processes, as `formats/output.py` lays them out: opened at starts, cut when large, timed while they grow.
+"""Open, timestamp and rotate container logs. `formats/output.py` describes the files.
 
-A log is the process's own stdout, so no pipe can break when the master does. While processes write, a log is copied and
-then cut to nothing; for the last part of that they stand still, so that no line is lost.
+manor-init keeps the log open, so output survives a master restart; in containers from older releases the process itself
+does. Log rotation is therefore copy-and-truncate, with the cgroup frozen for the last part so that nothing is lost.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ JOURNAL_PRIORITY: Final = 6  # info, of syslog(3)
 
 TIMES_BYTES_MAX: Final = 2**20
 COPY_BYTES: Final = 2**20
-LAST_BYTES: Final = 2**18  # what may be left to copy when the processes are stopped
+LAST_BYTES: Final = 2**18  # the most that is left to copy when the cgroup is frozen
 FAR_TOO_LARGE: Final = 4  # times `output-size`: then only the end is copied
 
 
 def open_log(log: str, name: str, limits: SandboxConfig, owner: tuple[int, int] = (0, 0)) -> int:
-    """To be stdout and stderr of a process that starts now; rotated if it has become large. Raises OSError."""
+    """Open a log for a starting container, rotating it first if it is large. Raises OSError."""
     if log == JOURNAL:
         return _open_journal(name)
     path, readers = Path(log), log_readers()
@@ -48,7 +48,7 @@ def open_log(log: str, name: str, limits: SandboxConfig, owner: tuple[int, int] 
 def _open_journal(name: str) -> int:
     """A stream to journald. Source: systemd's `sd_journal_stream_fd`, whose header this is."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as stream:
-        stream.setblocking(False)  # a journald that hangs must not have the master hang
+        stream.setblocking(False)  # a hung journald must not block the master
         try:
             stream.connect(JOURNAL_SOCKET)
         except OSError as error:
@@ -61,14 +61,14 @@ def _open_journal(name: str) -> int:
 
 
 def write_line(log: str, name: str, text: str, fd: int | None = None) -> None:
-    """A line of ours beside those of the processes, in a single write. Raises OSError. fd: the log, if it is open."""
+    """Append a `----- text -----` marker in a single write, to `fd` if given. Raises OSError."""
     line = f"----- {' | '.join(text.splitlines())} -----\n"
     if log != JOURNAL:
         line = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}: {line}"
     if fd is not None:
         os.write(fd, line.encode(errors="backslashreplace"))
         return
-    # Without waiting: the process owns its log, and may have taken a lease of it (fcntl(2)) that it does not give back.
+    # Non-blocking: a process that has the log as its stdout may hold a lease on it (fcntl(2)).
     flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_CLOEXEC
     opened = _open_journal(name) if log == JOURNAL else os.open(log, flags)
     try:
@@ -78,7 +78,7 @@ def write_line(log: str, name: str, text: str, fd: int | None = None) -> None:
 
 
 def note_time(log: Path) -> int:
-    """Write down how long the log is by now; that length. Raises OSError."""
+    """Append the log's length and the time to its `.times` file. Returns the length. Raises OSError."""
     length = log.stat().st_size
     fd = os.open(times_of(log), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
@@ -98,7 +98,7 @@ def is_large(log: Path, size_max: int) -> bool:
 
 
 def rotate_closed(log: Path, count: int) -> None:
-    """Nobody writes: a rename does."""
+    """Rotate a log that has no writer, by renaming it."""
     _move_up(log, count)
     for path in (times_of(log), log):
         with contextlib.suppress(FileNotFoundError):
@@ -109,7 +109,7 @@ def rotate_closed(log: Path, count: int) -> None:
 
 
 def rotate_open(log: Path, limits: SandboxConfig, stop: Callable[[], bool], go_on: Callable[[], None]) -> bool:
-    """Processes write. False, and nothing done, when they cannot be stopped for a moment. Raises OSError."""
+    """Rotate a log in use. Returns False, changing nothing, if `stop` cannot freeze the writers. Raises OSError."""
     copy = log.with_name(f"{UNFINISHED}{log.name}")
     with contextlib.ExitStack() as opened:
         source, target = opened.enter_context(open(log, "rb")), opened.enter_context(open(copy, "wb"))
@@ -139,9 +139,9 @@ def rotate_open(log: Path, limits: SandboxConfig, stop: Callable[[], bool], go_o
 
 
 def _copy(source: BinaryIO, target: BinaryIO, limits: SandboxConfig, leave: int) -> bool:
-    """Copy until so much is left, or too much was copied. True if some of it is missing.
+    """Copy until at most `leave` bytes remain or the size limit is reached. Returns True if bytes were skipped.
 
-    A process may make its log any length at any moment, also while it is copied: of far too much only the end is.
+    A log can grow without bound during the copy, so only the tail of an oversized one is kept.
     """
     most, skipped = FAR_TOO_LARGE * limits.output_size, False
     copied = 0
@@ -159,7 +159,7 @@ def _copy(source: BinaryIO, target: BinaryIO, limits: SandboxConfig, leave: int)
 
 
 def _move_up(log: Path, count: int) -> None:
-    """The oldest goes, the others get the next number. The times first: a reader finds his part by them."""
+    """Delete the oldest part and renumber the rest, `.times` first because readers identify a part by it."""
     for path in (times_of(log), log):
         part(path, count).unlink(missing_ok=True) if count else None
     for number in range(count - 1, 0, -1):
@@ -169,7 +169,7 @@ def _move_up(log: Path, count: int) -> None:
 
 
 def _move_times(log: Path, skipped: bool, length: int) -> None:
-    """Where the beginning was left out, only the last time is true of the copy."""
+    """Rotate the `.times` file. If bytes were skipped, only its last timestamp remains valid."""
     times = times_of(log)
     if skipped:
         last = times.read_text().split()[-1]

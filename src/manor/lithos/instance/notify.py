@@ -1,7 +1,7 @@
-"""The sockets that containers tell of their readiness, by systemd's convention: datagrams such as `READY=1`.
+"""Receive sd_notify messages (`READY=1`, `WATCHDOG=1`) from containers, for `notify` health checks.
 
-One socket a container, in a directory of its own that is mounted into it: a new master's socket takes the old one's
-place, and the process notices nothing. Over a restart in place the sockets are inherited, so that no word is lost.
+Each socket is in its own directory, which is mounted into the container, so a new master can replace the socket. Across
+a reload the sockets are inherited and no message is lost.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from manor.kernel.files import remove_tree
 
 MESSAGE_BYTES_MAX: Final = 4096
 DESCRIPTORS_MAX: Final = 253  # of one message, linux/net/scm.h
-MESSAGES_AT_ONCE: Final = 64  # who sends more waits in the kernel
+MESSAGES_AT_ONCE: Final = 64  # a faster sender blocks in the kernel
 NOTICES: Final = frozenset({"READY=1", "WATCHDOG=1"})
 SOCKET: Final = "socket"
 
@@ -33,14 +33,14 @@ class NotifySockets:
         self._sockets: dict[str, socket.socket] = {}
 
     def open(self, container_id: str) -> Path:
-        """A socket in the place of whatever was there; the directory to be mounted. Raises OSError."""
+        """Bind a new socket, replacing any old one. Returns the directory to mount. Raises OSError."""
         place = self._directory / container_id
         place.mkdir(mode=0o755, exist_ok=True)
         (place / SOCKET).unlink(missing_ok=True)
         made = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         directory = os.open(place, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            made.bind(f"/proc/self/fd/{directory}/{SOCKET}")  # a short name: an address has room for 107 bytes
+            made.bind(f"/proc/self/fd/{directory}/{SOCKET}")  # socket paths are limited to 107 bytes
         except OSError:
             made.close()
             raise
@@ -55,15 +55,15 @@ class NotifySockets:
         return None if held is None else held.fileno()
 
     def receive_nowait(self, container_id: str) -> list[str]:
-        """What a container has said since, each word once."""
+        """Return the pending notifications, without duplicates."""
         held = self._sockets.get(container_id)
         return [] if held is None else _received(held)
 
     def close(self, container_id: str) -> None:
-        """Raises nothing: who has no socket has none."""
+        """Close and remove a container's socket, if it has one."""
         held = self._sockets.pop(container_id, None)
         if held is not None:
-            _received(held)  # else what came with the last messages is closed as its sender has set it
+            _received(held)  # descriptors in unread messages could otherwise block the close
             held.close()
             remove_tree(self._directory / container_id)
 
@@ -72,7 +72,7 @@ class NotifySockets:
             held.set_inheritable(True)
 
     def find_inherited(self) -> None:
-        """The sockets this process was born with."""
+        """Pick up the sockets inherited across a re-exec."""
         for name in os.listdir("/proc/self/fd"):
             container_id = self._owner(int(name)) if int(name) > 2 else None
             if container_id is not None:
@@ -80,7 +80,7 @@ class NotifySockets:
                 held.set_inheritable(False)
 
     def _owner(self, fd: int) -> str | None:
-        """Whose socket it is: its own name is only that of a descriptor which is closed by now."""
+        """Return a socket's container id. Its bound name is a stale /proc/self/fd path, so look up its file."""
         try:
             file = fcntl.ioctl(fd, _SIOCUNIXFILE)
         except OSError:
@@ -105,7 +105,7 @@ def _received(held: socket.socket) -> list[str]:
 
 
 def _close_at_once(fd: int) -> None:
-    """What somebody has sent: perhaps a connection that nobody else has any more, and that takes hours to close."""
+    """Close a received descriptor, first disabling SO_LINGER, which could block for hours."""
     try:
         sent = socket.socket(fileno=fd)
     except OSError:  # no socket

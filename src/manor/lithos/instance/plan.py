@@ -1,4 +1,4 @@
-"""The plan of one container: a pure function of what is wanted and of what was prepared on the host."""
+"""Build a container's launch plan and environment. Pure functions."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ LISTEN_FDS, LISTEN_FDNAMES, LISTEN_PID = SYSTEMD_VARIABLES
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prepared:
-    """What was made on the host for one start.
+    """What was prepared on the host for one start.
 
     Attributes:
         files: the directory with `hosts`, `resolv.conf` and `secrets`.
-        covered: which of /etc/hosts and /etc/resolv.conf are mounted over.
-        secrets: decrypted variables.
-        terminal: shared with the caller.
+        covered: which of /etc/hosts and /etc/resolv.conf to mount.
+        secrets: decrypted environment variables.
+        terminal: the terminal shared with the caller.
     """
 
     image: Path
@@ -76,7 +76,7 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
 
 
 def environment(instance: Instance, *, term: str, secrets: Mapping[str, str]) -> tuple[str, ...]:
-    """`NAME=value`: everything the main process finds but the variables with a pid, and nothing else."""
+    """Return the main process's environment as `NAME=value`, except for the variables that hold its PID."""
     config = instance.container
     variables = {"TERM": term, "HOME": "/", **dict(instance.environ)}
     if config.socket_activated:

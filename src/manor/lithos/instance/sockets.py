@@ -1,7 +1,7 @@
-"""The listening sockets that containers share, by address. They live in the master and outlive every container.
+"""Socket activation: listening sockets that the master holds and containers share.
 
-A container gets a duplicate. The master closes a socket as soon as nothing that runs, and no upgrade under way, needs
-it: a service that only waits to be restarted refuses connections rather than letting them hang.
+A socket stays open across an upgrade, so no connection is refused. It is closed once no container or upgrade needs it,
+so that connections to a crashed service fail instead of hanging.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class SharedSockets:
         return held
 
     def close_unused(self, used: Collection[Address]) -> list[Address]:
-        """Close all that are not in use; tells which."""
+        """Close unused sockets and return their addresses."""
         unused = sorted(address for address in self._sockets if address not in used)
         for address in unused:
             self._sockets.pop(address).close()
@@ -45,16 +45,16 @@ class SharedSockets:
         return unused
 
     def let_inherit(self) -> None:
-        """Just before this process executes itself."""
+        """Keep the sockets open across a re-exec."""
         for held in self._sockets.values():
             held.set_inheritable(True)
 
     def find_inherited(self) -> list[Address]:
-        """Listening sockets this process was born with; duplicates of one address are closed."""
+        """Pick up the sockets inherited across a re-exec, closing duplicates."""
         return [self._keep(found) for found in _inherited_listening()]
 
     def recover(self, record: Record) -> list[Address]:
-        """Take the sockets of a living container back from it, after a crash of the master; what could be had."""
+        """After a master crash, duplicate a running container's sockets. Returns the addresses recovered."""
         recovered = []
         for text, fd in record.ports.items():
             address = Address.parse(text)
@@ -78,7 +78,7 @@ class SharedSockets:
 
 
 def _listen_again(held: socket.socket) -> None:
-    """Some servers shut their listening socket down when they end, and with it that of all who share it."""
+    """Listen again if a server called shutdown(2) on exit, which affects all who share the socket."""
     if not held.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
         held.listen()
 
@@ -108,7 +108,7 @@ def open_listening(port: Port, owner: tuple[int, int]) -> socket.socket:
 
 @contextlib.contextmanager
 def _file_system_ids(owner: tuple[int, int]) -> Iterator[None]:
-    """Of the calling thread: what the kernel notes as the owner of a new socket, seen in `ss` and /proc/net/tcp."""
+    """Set this thread's fsuid and fsgid, which `ss` shows as the owner of a new socket."""
     uid, gid = owner
     earlier_gid = syscalls.libc.setfsgid(ctypes.c_uint(gid))
     earlier_uid = syscalls.libc.setfsuid(ctypes.c_uint(uid))

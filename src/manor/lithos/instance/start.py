@@ -1,8 +1,8 @@
-"""The start of one container, step by step, and the removal of all it leaves. Both block.
+"""Start one container, and remove its files after it exits. Both block.
 
-    refuse what the host cannot give -> record -> directories, limits, network, output and its start line -> launch
+    record -> log -> host checks -> cgroup -> secrets and directories -> network -> launch
 
-Whatever fails, nothing of it runs; what it has left on the host is removed like that of any other container.
+A failed start leaves no process. Its files are removed like those of any exited container.
 """
 
 from __future__ import annotations
@@ -47,18 +47,19 @@ from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, sandbox_ke
 from manor.lithos.validation.volumes import volume_above
 
 CONTROL_BACKLOG: Final = 8
-USUAL_CPU_SHARES: Final = 1024  # of every group: no wish that could remain unfulfilled
+USUAL_CPU_SHARES: Final = 1024  # the kernel's default, which needs no CPU controller
 OWN_TASKS: Final = 2  # init and bubblewrap count as well
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """One start.
+    """The parameters of one start.
 
     Attributes:
         sockets: descriptor inside -> ours.
         notify: the directory with its notify socket.
-        interactive: with our own streams, and with our terminal if one is named.
+        interactive: use our standard streams, and `terminal` if given, instead of a log.
+        tee: copy the output to our stdout and stderr as well as to the log.
     """
 
     instance: Instance
@@ -74,7 +75,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A container that runs. lacking: limits that this host's control groups cannot hold."""
+    """A running container. `lacking` names the limits that this host's cgroups cannot enforce."""
 
     record: Record
     container: Container
@@ -82,9 +83,9 @@ class Started:
 
 
 def start(request: Request, host: Host) -> Started:
-    """Raises StartRefused when nothing was tried, LaunchFailed when it was; then nothing of it runs."""
+    """Start a container. Raises StartRefused if it cannot be prepared, LaunchFailed if the launch fails."""
     instance, places, record = request.instance, host.places, request.record
-    RecordStore(places.records).write(record)  # first: whatever else there is, somebody can find
+    RecordStore(places.records).write(record)  # first, so that a crash leaves nothing untracked
     launching = False
     try:
         with contextlib.ExitStack() as opened:
@@ -141,7 +142,7 @@ def _launch(
 
 
 def kill_leftovers(record: Record, host: Host) -> None:
-    """Kill what a start that failed has left; mostly there is nothing."""
+    """Kill any processes that a failed start left in the cgroup."""
     with contextlib.suppress(OSError):
         cgroups.kill_all(record.cgroup or host.cgroup_path(InstanceName.parse(record.name).cgroup), at=host.layout)
 
@@ -159,7 +160,7 @@ def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int |
 
 
 def remove(record: Record, host: Host, *, retired: bool) -> None:
-    """All that an ended container has left, the record last: who dies in between begins again. Raises OSError."""
+    """Remove an exited container's files, the record last so that a crash leads to a retry. Raises OSError."""
     places = host.places
     if retired and record.cgroup:
         with contextlib.suppress(OSError):  # it is used again, or a process cannot die
@@ -170,7 +171,7 @@ def remove(record: Record, host: Host, *, retired: bool) -> None:
 
 
 def with_pids(record: Record, init_pid: int) -> Record:
-    """Of a container whose program runs. A bubblewrap that is still above it was left by a killed launcher."""
+    """Add a running container's PIDs to its record, and kill a bubblewrap that a crashed launcher left."""
     above = process.parent(init_pid)
     if above != os.getpid():
         with contextlib.suppress(OSError):
@@ -194,7 +195,7 @@ def with_oom_cause(life: Life, record: Record, host: Host) -> Life:
 
 
 def is_alive(pid: int | None, start_time: int | None) -> bool:
-    """Is it that process, and not one that only waits to be reaped?"""
+    """Whether the process with this PID and start time exists and is not a zombie."""
     if pid is None:
         return False
     try:
@@ -204,9 +205,9 @@ def is_alive(pid: int | None, start_time: int | None) -> bool:
 
 
 def find_main_process(init_pid: int) -> int | None:
-    """The child that init has made the leader of a group in its own session; None when it has ended already.
+    """Return the PID of the main process, or None if it has exited.
 
-    The other children are helpers of probes, and what earlier processes of the container have left.
+    It is the child of init that leads a process group in init's session. Other children are probe helpers and orphans.
     """
     with contextlib.suppress(ProcessLookupError):
         session = os.getsid(init_pid)
@@ -222,9 +223,9 @@ def find_main_process(init_pid: int) -> int | None:
 
 @contextlib.contextmanager
 def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str], list[int], int | None]]:
-    """The instance's control group with its limits: those it cannot hold, and the descriptors by which it is entered.
+    """Create the instance's cgroup and set its limits. The cgroup keeps its counters across restarts.
 
-    The group keeps its name and counters over all starts of the instance.
+    Yields the unenforceable limits, the v1 `tasks` descriptors and the v2 directory descriptor.
     """
     config, tasks, layout = instance.container, instance.limits.pids_limit, host.layout
     groups = cgroups.make(path, CONTROLLERS, at=layout)
@@ -252,11 +253,11 @@ def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str
         yield lacking, entered, born_in
 
 
-# --- what is prepared on the host -------------------------------------------------------------------------------------
+# --- preparation on the host ------------------------------------------------------------------------------------------
 
 
 def _refuse_if_impossible(instance: Instance) -> None:
-    """What only the host can say. Raises StartRefused with every reason."""
+    """Run the checks that depend on the host. Raises StartRefused with every reason."""
     findings = image_findings(instance, starting=True)
     most, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], instance.container.fileno_limit
     if wanted > most and not instance.limits.own_ids:  # a published image takes what there is
@@ -290,7 +291,7 @@ def _prepare(request: Request, record: Record, host: Host) -> Prepared:
 
 
 def _write_secrets(instance: Instance, files: Path) -> dict[str, str]:
-    """The variables; files of !Secrets volumes are written, each volume into a directory of its number."""
+    """Decrypt secrets: write each !Secrets volume to a numbered directory, and return the environment variables."""
     config, limits = instance.container, instance.limits
     if not has_secrets(config):
         return {}
@@ -321,7 +322,7 @@ def _write_secret_files(directory: Path, volume: Secrets, owner: tuple[int, int]
 
 
 def _make_state_dir(directory: Path, instance: Instance) -> None:
-    """With the directories of !Statedir volumes, and the mount points in them; only if there are any."""
+    """Create the directories of !Statedir volumes and the mount points inside them."""
     own = [planned for planned in instance.volumes if isinstance(planned.volume, Statedir)]
     if not own:
         return
@@ -340,7 +341,7 @@ def _make_state_dir(directory: Path, instance: Instance) -> None:
 
 
 def _make_missing(planned: PlannedVolume) -> None:
-    """With `mkdir: true`, a missing host directory and its parents; the last gets owner and mode. Links are refused."""
+    """Create the host directory of a volume with `mkdir: true`, refusing symlinks."""
     volume, part = planned.volume, planned.host
     if part is None or not isinstance(volume, Persistent) or not volume.mkdir:
         return
@@ -365,7 +366,7 @@ def _make_missing(planned: PlannedVolume) -> None:
 
 
 def _write_network_files(instance: Instance, files: Path) -> tuple[str, ...]:
-    """`hosts` and `resolv.conf`, where the image has a regular file to cover."""
+    """Write `hosts` and `resolv.conf` if they can be mounted. Returns their paths in the container."""
     limits, covered = instance.limits, []
     if limits.own_ids or is_regular_in_image(instance.image, HOSTS):
         lines = "".join(f"{address} {name}\n" for name, address in sorted(limits.additional_hosts.items()))
@@ -425,11 +426,11 @@ def _own_file(path: Path, opened: contextlib.ExitStack) -> int:
 
 
 def _control(files: Path, opened: contextlib.ExitStack) -> int:
-    """The socket over which init runs probes. Whoever may enter the directory can connect to it."""
+    """Create the socket for exec requests. The directory's mode restricts it to root."""
     made = opened.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC))
     directory = os.open(files, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     opened.callback(os.close, directory)
-    made.bind(f"/proc/self/fd/{directory}/control")  # a short name: an address has room for 107 bytes
+    made.bind(f"/proc/self/fd/{directory}/control")  # socket paths are limited to 107 bytes
     made.listen(CONTROL_BACKLOG)
     return made.fileno()
 
@@ -474,5 +475,5 @@ def _write_start_line(request: Request, output: int | None) -> None:
     record, instance = request.record, request.instance
     if not request.interactive and record.output is not None:
         words = (instance.container.executable, *instance.arguments, *request.more_arguments)
-        with contextlib.suppress(OSError):  # a full disk costs the line, not the start
+        with contextlib.suppress(OSError):  # a full disk must not prevent the start
             write_line(record.output, record.name, start_line(record.name, words), output)

@@ -1,4 +1,4 @@
-"""The master: what it sets up, the loop that performs what the supervisor asks for, and what it publishes.
+"""The master daemon: startup, the event loop around the supervisor, and status reporting.
 
 Read `lifecycle.py` first, then `loop.py`.
 """

@@ -1,4 +1,4 @@
-"""What a master needs before anything else, and commands too: so it imports little."""
+"""Signal blocking and master config loading: the first steps of every command, with few imports."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ RESTART_SIGNALS: Final = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.
 
 
 def block_signals() -> None:
-    """What comes from here on waits, also over an execution: it neither kills nor gets lost."""
+    """Block stop and reload signals. They stay pending, even across exec, until the event loop handles them."""
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS))
 
 
 def read_master_config(path: Path) -> tuple[MasterConfig, Places]:
-    """Raises Fatal with file and place."""
+    """Read master.yaml. Raises Fatal."""
     try:
         config = read_master(path).value
     except ConfigError as error:

@@ -1,8 +1,7 @@
-"""Files that processes change, and what follows: logs get their times and are rotated, lives are read.
+"""Watch container logs, to timestamp and rotate them, and `life` files, to notice restarts in place.
 
-All is learnt from inotify. A log's watch fires once and is armed again 2 s later: who is quiet costs nothing, and who
-writes without pause costs one look every 2 s. What cannot be watched, since other programs of root or a container have
-all that the kernel allows, is looked at every 2 s.
+A log's inotify watch fires once and is rearmed after 2 s, so a quiet container costs nothing and a busy one a check
+every 2 s. When inotify's limits are exhausted, files are polled at that rate.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class _WatchedLog:
 
 
 class FileWatcher:
-    """The files of all containers that run. spawn: begins work that may take long, by container id."""
+    """Watches the files of all running containers. `spawn` starts a background task for a container id."""
 
     def __init__(self, layout: cgroups.Layout, spawn: Callable[[str, Coroutine[Any, Any, None]], None]) -> None:
         self._layout = layout
@@ -51,7 +50,7 @@ class FileWatcher:
         self._lives: dict[str, int | asyncio.TimerHandle] = {}
 
     def begin(self, record: Record, limits: SandboxConfig, life: Path, life_changed: Callable[[], None]) -> None:
-        """A container runs. life_changed: called when its main process is another one."""
+        """Start watching a container. `life_changed` is called when its main process exits or restarts."""
         if record.restart_process_only:
             self._watch_life(record.id, life, life_changed)
         if record.output not in (None, JOURNAL):
@@ -59,7 +58,7 @@ class FileWatcher:
             self._look(record.id, kept)
 
     def end(self, container_id: str) -> None:
-        """It has ended, and its last lines are written."""
+        """Stop watching a container and timestamp its last lines."""
         watch = self._lives.pop(container_id, None)
         if isinstance(watch, asyncio.TimerHandle):
             watch.cancel()
@@ -73,7 +72,7 @@ class FileWatcher:
             self._note(kept)
 
     def close(self) -> None:
-        """Nothing is looked at any more."""
+        """Stop watching all containers."""
         for container_id in [*self._logs, *self._lives]:
             self.end(container_id)
         if self._watches is not None:
@@ -81,7 +80,7 @@ class FileWatcher:
             self._watches.close()
 
     def _watch(self, path: Path, mask: int, then: Callable[[], None]) -> int | None:
-        """None when it cannot be, which is told once."""
+        """Add a watch. On failure, log once and return None."""
         try:
             if self._watches is None:
                 self._watches = inotify.Watches()
@@ -107,7 +106,7 @@ class FileWatcher:
                 then()
 
     def _watch_life(self, container_id: str, life: Path, changed: Callable[[], None]) -> None:
-        """Seen at once when it changes, and then not for a moment: processes may end without pause."""
+        """Watch a `life` file, rate-limited because a process may be crash-looping."""
         loop = asyncio.get_running_loop()
 
         def fired() -> None:
@@ -123,7 +122,7 @@ class FileWatcher:
         self._lives[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
 
     def _look(self, container_id: str, kept: _WatchedLog) -> None:
-        """Note the time if it has grown, and look again; else wait until it does."""
+        """Timestamp the log and schedule another check if it has grown; otherwise wait for it to change."""
         if kept.watch is not None:
             self._by_watch.pop(kept.watch, None)  # it has fired, and is gone
             kept.watch = None
@@ -151,7 +150,7 @@ class FileWatcher:
             if await in_thread(lambda: rotate_open(kept.log, kept.limits, stop, go_on)):
                 kept.noted = 0
             else:
-                log.warning("%s grows on: its processes cannot be stopped for a moment", kept.log)
+                log.warning("cannot rotate %s: its cgroup cannot be frozen", kept.log)
         except OSError as error:
             log.error("cannot rotate %s: %s", kept.log, error.strerror)
         if self._logs.get(container_id) is kept:
@@ -164,7 +163,7 @@ class FileWatcher:
         try:
             kept.noted = note_time(kept.log)
         except OSError as error:
-            kept.noted = self._length(kept)  # a full disk costs times
+            kept.noted = self._length(kept)  # on a full disk, only timestamps are lost
             log.error("cannot write the times of %s: %s", kept.log, error.strerror)
         return True
 

@@ -1,4 +1,4 @@
-"""One life of the master process, between two executions: what is set up before the loop and taken down after it."""
+"""Startup and shutdown of the master process: locking, reading the config, finding containers to adopt, cleanup."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ from manor.lithos.validation.results import DesiredState
 
 
 class MasterProcess:
-    """Made, then `live`; if that says so, `prepare_execution` and execute the program again."""
+    """One run of the master. Call `live`; if it returns True, call `prepare_execution` and re-execute."""
 
     def __init__(self, config: MasterConfig, places: Places, *, log_stderr: bool, log_level: str | None) -> None:
-        """Everything whose failure is fatal."""
+        """Prepare the host and take the master lock. Raises Fatal."""
         require_root(PROCESS_NAME)
         process.set_child_subreaper()
         process.set_name(PROCESS_NAME)
@@ -105,22 +105,22 @@ class MasterProcess:
         return False
 
     def prepare_execution(self) -> None:
-        """Sockets and the lock go along. Signals are blocked by now, and stay so until the fresh loop takes them."""
+        """Keep the sockets and the lock open across exec. Signals stay blocked until the new loop runs."""
         notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         self._sockets.let_inherit()
         self._notices.let_inherit()
         self._lock.let_inherit()
 
     def _check_restart(self) -> None:
-        """Can a fresh process use the configuration as it is now, and find our containers? Raises Fatal or NotFound."""
+        """Raise Fatal unless a re-executed master could start and find the running containers."""
         _, places = read_master_config(self._places.config_file)
         if places.records != self._places.records:
-            what = f"`runtime-dir` was {self._places.runtime}, where the containers that run are known"
+            what = f"`runtime-dir` was {self._places.runtime}, which holds the records of running containers"
             raise Fatal(f"{what}; stop lithos and start it, or change it back")
         find_programs()
 
     def _make_ready(self, configured: Configured) -> None:
-        """Make the bridge, and import what starts will need: an upgrade of the package must not mix two versions."""
+        """Set up networking, and import lazy modules now so that a package upgrade cannot mix two versions."""
         import manor.container.plan
 
         entries = [entry for one in configured.sandboxes.values() for entry in one.entries.values()]
@@ -136,7 +136,7 @@ class MasterProcess:
         assert manor.container.plan
 
     def _earlier(self) -> dict[str, InstanceStatus]:
-        """What the master before has published, unless that was another boot or a clean end."""
+        """Return the statuses that the previous master published during this boot."""
         try:
             status = read_status(self._places.status_file)
         except (OSError, ValueError) as error:
@@ -146,13 +146,13 @@ class MasterProcess:
             return {}
         return {one.name: one for one in status.instances}
 
-    # --- what earlier masters and commands have left -----------------------------------------------------------------
+    # --- adoption -----------------------------------------------------------------------------------------------------
 
     def _take_over(self) -> tuple[list[Record], list[Path]]:
-        """The records of containers that we supervise or remove, and directories that belong to none.
+        """Return the records to adopt or remove, and directories that have no record.
 
-        First it is listed, then the records are read: what a lithos_cmd begins meanwhile has its record before anything
-        else. Nothing is removed here: that may take long, or fail, and the supervision must begin.
+        Directories are listed before records are read, because a concurrent lithos_cmd writes its record first. Removal
+        is left to the event loop, since it may be slow or fail.
         """
         places = self._places
         directories = [
@@ -166,7 +166,7 @@ class MasterProcess:
         return list(self._ours(records)), leftovers
 
     def _ours(self, records: Iterable[Record]) -> Iterator[Record]:
-        """But for those of a lithos_cmd that lives."""
+        """Yield all records except those of a running lithos_cmd."""
         boot_id = process.boot_id()
         for record in records:
             if record.boot_id != boot_id:
@@ -181,12 +181,12 @@ class MasterProcess:
                 yield msgspec.structs.replace(record, state="ended")
 
     def _groups(self) -> set[str]:
-        """The control groups of instances that there are."""
+        """List the existing cgroups of instances."""
         above = (hierarchy / self._host.config.cgroup_name for hierarchy in self._host.layout.hierarchies)
         return {path.name for directory in above for path in directory.glob("*:*.scope")}
 
     def _clear_groups(self, groups: set[str], aims: DesiredState) -> None:
-        """Kill what runs in a group of no container. The group stays while its instance is configured."""
+        """Kill the processes in cgroups without a record, and remove the cgroups of unconfigured instances."""
         records = RecordStore(self._places.records).read_all()[0]
         groups -= {InstanceName.parse(record.name).cgroup for record in records}
         configured = {InstanceName.parse(name).cgroup for name in (*aims.instances, *aims.broken)}
@@ -194,7 +194,7 @@ class MasterProcess:
             path = self._host.cgroup_path(name)
             with contextlib.suppress(OSError):
                 if cgroups.processes(path, recursive=True, at=self._host.layout):
-                    log.warning("Killing what runs in the control group %s of no container", path)
+                    log.warning("Killing processes in cgroup %s, which belongs to no container", path)
                     cgroups.kill_all(path, at=self._host.layout)
                 if name not in configured and not aims.keeps(name.partition(":")[0]):
                     cgroups.remove(path, at=self._host.layout)
@@ -206,7 +206,7 @@ def _has_bridge(configured: Configured) -> bool:
 
 
 def _log_problems(configured: Configured, places: Places) -> None:
-    """Every problem once per life of the master, and the processes files into their history."""
+    """Log every config problem, and append the processes files to their config logs."""
     if configured.error is not None:
         log.error("%s; nothing is started or stopped", configured.error)
     for sandbox in configured.sandboxes.values():
@@ -222,7 +222,7 @@ def _log_problems(configured: Configured, places: Places) -> None:
 
 
 def _completed(record: Record, host: Host) -> Record:
-    """Its master died while it was started. What has got as far as running its program is taken over."""
+    """Complete the record of a container whose master died during its start, if its program is running."""
     files = host.places.files_of(record.id)
     try:
         pid = parse_pids((files / "pid").read_bytes())[0]

@@ -1,7 +1,6 @@
-"""master.pid: one master per runtime-dir. The lock, not the pid in the file, says whether one lives.
+"""The lock on master.pid, which allows one master per runtime-dir and tells whether it is running.
 
-Only root can open it: whoever can read a file can lock it, and then no master could begin. The pid is in status.json,
-too, for everybody.
+Only root can open the file, because any reader could lock it. Other users find the PID in status.json.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from manor.lithos.errors import Fatal
 
 
 class MasterLock:
-    """Held from start to end, over restarts in place too."""
+    """The exclusive lock, held across reloads."""
 
     def __init__(self, path: Path, fd: int) -> None:
         self._path = path
@@ -32,7 +31,7 @@ class MasterLock:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 if _is_shared(fd):
-                    os.close(fd)  # somebody asks at this very moment whether there is a master
+                    os.close(fd)  # `running_master` is probing the lock
                     continue
                 pid = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
                 os.close(fd)
@@ -42,7 +41,7 @@ class MasterLock:
                 os.ftruncate(fd, 0)
                 os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
                 return cls(path, fd)
-            os.close(fd)  # of a master that ended just now, and took the file's name along
+            os.close(fd)  # an exiting master has just unlinked this file
 
     def let_inherit(self) -> None:
         os.set_inheritable(self._fd, True)
@@ -53,7 +52,7 @@ class MasterLock:
 
 
 def _is_shared(fd: int) -> bool:
-    """Is it held by those only who ask, see `running_master`?"""
+    """Whether only shared locks are held, as taken by `running_master`."""
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -78,7 +77,7 @@ def running_master(path: Path) -> int | None:
 
 
 def _inherited(path: Path) -> int | None:
-    """The descriptor this process had before it executed itself: a new one could not get the lock that it holds."""
+    """Find the locked descriptor inherited across a re-exec."""
     for name in os.listdir("/proc/self/fd"):
         if int(name) > 2 and _is(int(name), path):
             return int(name)

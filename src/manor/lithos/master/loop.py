@@ -1,7 +1,6 @@
-"""The loop: every event goes through the supervisor, which lets it decide; its actions are performed here.
+"""The master's event loop: feeds events to the supervisor and performs its actions.
 
-What is done for one container runs apart from the rest and in a limited time: an error in it, also one nobody has
-thought of, becomes that instance's `error` and ends there.
+Work for each container runs in its own task. An exception there becomes that instance's `error` and affects no other.
 """
 
 from __future__ import annotations
@@ -58,9 +57,9 @@ from manor.lithos.validation.results import DesiredState, Instance
 STARTS_AT_ONCE_MAX: Final = 8
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
 REMOVE_AGAIN_S: Final = 10.0
-UNDISTURBED_S: Final = 0.5  # a start has the processor for itself, before anything old is removed
+UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
 NOTICES_EVERY_S: Final = 0.1  # how often one container's notifications are looked at
-LAST_SIGNALS_TURNS: Final = 3  # of the loop: from the signal to its handler
+LAST_SIGNALS_TURNS: Final = 3  # event loop iterations from a signal to its handler
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
 
 
@@ -72,7 +71,7 @@ class Outcome(Enum):
 
 
 class Master:
-    """The supervision of one master config from now until it is stopped or restarted."""
+    """Supervises the containers of one master config until shutdown or reload."""
 
     def __init__(
         self,
@@ -86,11 +85,7 @@ class Master:
         bridged: bool,
         check_restart: Callable[[], None],
     ) -> None:
-        """
-        Args:
-            bridged: there are containers behind a bridge.
-            check_restart: raises when a fresh process could not use the configuration.
-        """
+        """`bridged`: some sandbox uses the bridge. `check_restart`: raises if a reload would fail."""
         self._host = host
         self._metrics = metrics
         self._sockets = sockets
@@ -124,10 +119,7 @@ class Master:
         self._all_known = False
 
     async def run(self, records: Iterable[Record], leftovers: Iterable[Path]) -> Outcome:
-        """Adopt, supervise, and return when everything is stopped or when the process may execute itself.
-
-        leftovers: directories of no container, to be removed.
-        """
+        """Adopt `records`, remove the `leftovers` directories, and supervise until shutdown or reload."""
         loop = asyncio.get_running_loop()
         self._ended = asyncio.Event()
         self._files = FileWatcher(self._host.layout, self._spawn)
@@ -167,18 +159,18 @@ class Master:
         return Outcome.RESTART
 
     async def _wait_ended(self) -> None:
-        """Until there is nothing more to do. Signals are blocked then: the loop gives back their default actions."""
+        """Wait for shutdown or reload, then block signals, because closing the loop restores their default actions."""
         while True:
             await self._ended.wait()
             block_signals()
             for _ in range(LAST_SIGNALS_TURNS):
-                await asyncio.sleep(0)  # one may have come just before: its handler decides anew
+                await asyncio.sleep(0)  # let the handler of a last-moment signal run
             if self._supervisor.finished or self._supervisor.may_leave(process.boottime()):
                 return
             self._ended.clear()
             signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS))
 
-    # --- being told to end --------------------------------------------------------------------------------------------
+    # --- shutdown and reload ------------------------------------------------------------------------------------------
 
     def _stop(self) -> None:
         if not self._supervisor.stopping:
@@ -192,7 +184,7 @@ class Master:
             self._spawn("", self._restart())
 
     async def _restart(self) -> None:
-        """Let what is under way finish, then leave the loop; containers notice nothing."""
+        """Reload: wait for starts in progress, then leave the loop. Containers keep running."""
         try:
             await in_thread(self._check_restart)
         except Exception as error:
@@ -217,9 +209,9 @@ class Master:
         self._advance()
 
     def _advance(self) -> None:
-        """What is due, then everything that follows from the state: sockets, status, metrics, the next moment."""
+        """Tick the supervisor, update sockets and status, and schedule the next tick."""
         if not self._all_known:
-            return  # whoever is not known yet would be started, or could not be stopped
+            return  # a container not yet adopted would be started twice
         now, core = process.boottime(), self._supervisor
         self._perform(core.tick(now))
         try:
@@ -237,7 +229,7 @@ class Master:
             self._timer = asyncio.get_running_loop().call_later(max(0.0, moment - now), self._advance)
 
     def _look(self) -> tuple[InstanceStatus, ...]:
-        """For status.json; the levels among the metrics follow it, and are not written at each event either."""
+        """Collect the statuses for status.json, and update the gauges at the same rate."""
         core = self._supervisor
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
         return tuple(map(self._network.hold_back, core.statuses()))
@@ -263,12 +255,12 @@ class Master:
             case e.Remove(record, retired):
                 self._spawn(record.id, self._remove(record, retired=retired))  # first, whatever fails below
                 with contextlib.suppress(OSError):
-                    self._records.write(record)  # at once: the next master must not tell and count this end again
+                    self._records.write(record)  # now, so the next master does not count this exit again
                 self._network.record_changed(record)
                 self._files.end(record.id)
                 if (descriptor := self._notices.descriptor(record.id)) is not None:
                     asyncio.get_running_loop().remove_reader(descriptor)
-                    in_thread(partial(self._notices.close, record.id))  # see `_hear`
+                    in_thread(partial(self._notices.close, record.id))  # closing may block
             case e.RunProbe():
                 self._spawn(action.record.id, self._probe(action))
             case e.Log(level, text):
@@ -283,7 +275,7 @@ class Master:
                 self._metrics.count(entry, counter, by)
 
     def _spawn(self, container_id: str, work: Coroutine[Any, Any, None]) -> None:
-        """Begin something for one container, or for none."""
+        """Start a task, attributing its errors to a container ("" for none)."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
 
@@ -295,7 +287,7 @@ class Master:
         task.add_done_callback(done)
 
     def _report_error(self, container_id: str, error: BaseException) -> None:
-        """An error where none should be: told, and over."""
+        """Log an unexpected exception and record it as the instance's error."""
         text = describe_error(error)
         log.error("%s: %s: %s", container_id or "lithos_tree", type(error).__name__, text, exc_info=error)
         with contextlib.suppress(Exception):
@@ -304,7 +296,7 @@ class Master:
     # --- containers ---------------------------------------------------------------------------------------------------
 
     def _adopt(self, record: Record) -> None:
-        """Tell of an earlier master's container; if it has ended, that follows just as if we had watched it."""
+        """Adopt an earlier master's container. If it has exited meanwhile, report that as a normal exit."""
         if record.oom_count is None and record.cgroup:  # started by an older release
             record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=self._host.layout))
         self._feed(e.Found(record, heard=self._notices.descriptor(record.id) is not None))
@@ -312,7 +304,7 @@ class Master:
             return
         try:
             with contextlib.suppress(OSError):
-                cgroups.thaw(record.cgroup, at=self._host.layout)  # its log was being rotated
+                cgroups.thaw(record.cgroup, at=self._host.layout)  # the master may have died during log rotation
             for address in self._sockets.recover(record):
                 log.info('Recovered the socket %s from "%s"', address, record.name)
         except Exception as error:
@@ -321,16 +313,16 @@ class Master:
             self._spawn(record.id, self._give_up(record))
         elif (pidfd := open_if_alive(record)) is not None:
             if self._notices.descriptor(record.id) is None and (self._host.places.notify / record.id).exists():
-                self._notices.open(record.id)  # the one before has died with its master
+                self._notices.open(record.id)  # the old socket closed with its master
             self._watch(record, pidfd)
             self._life_changed(record.id)
         else:
             self._feed_end(record.id)
 
     async def _give_up(self, record: Record) -> None:
-        """Its master died while it was started."""
+        """Clean up a container whose master died during its start."""
         await in_thread(partial(kill_leftovers, record, self._host))
-        self._feed(e.NotLaunched(record.id, "its master died while it was started", refused=False))
+        self._feed(e.NotLaunched(record.id, "the master died during its start", refused=False))
 
     async def _launch(self, instance: Instance, record: Record) -> None:
         task = asyncio.current_task()
@@ -359,14 +351,14 @@ class Master:
             if not expected:
                 log.error("%s: %s", record.id, type(error).__name__, exc_info=error)
             text = str(error) or type(error).__name__
-            with contextlib.suppress(OSError):  # the reason is to stand there, too
+            with contextlib.suppress(OSError):  # create the log, which gets the reason too
                 if record.output not in (None, JOURNAL) and not os.path.exists(str(record.output)):
                     os.close(open_log(str(record.output), record.name, instance.limits))
             self._feed(e.NotLaunched(record.id, text, refused=not isinstance(error, LaunchFailed)))
         else:
             for name in sorted(set(result.lacking) - self._reported_lacking):
                 self._reported_lacking.add(name)
-                log.warning("the control groups of this machine cannot hold `%s`; it has no effect", name)
+                log.warning("the cgroups of this machine cannot enforce `%s`; it has no effect", name)
             self._watch(result.record, result.container.pidfd)
             self._feed(e.Launched(result.record))
             self._life_changed(record.id)  # it may have ended already
@@ -391,7 +383,7 @@ class Master:
         self._files.begin(record, limits, self._life_of(record.id), partial(self._life_changed, record.id))
 
     def _limits_of(self, name: str) -> SandboxConfig:
-        """Of its sandbox, as far as any instance of it tells."""
+        """Return an instance's sandbox config, or the defaults if it is not configured."""
         if (instance := self._wanted.instances.get(name)) is not None:
             return instance.limits
         return SandboxConfig()
@@ -406,14 +398,14 @@ class Master:
         self._feed_end(container_id)
 
     def _feed_end(self, container_id: str) -> None:
-        """How it has ended its init has noted; there is nothing else to ask, whoever has started it."""
+        """Report a container's exit, with the status from its `life` file."""
         life = finished(read_life(self._life_of(container_id)), process.boottime())
         if (record := self._supervisor.record_of(container_id)) is not None:
             life = with_oom_cause(life, record, self._host)
         self._feed(e.Ended(container_id, life))
 
     def _life_changed(self, container_id: str) -> None:
-        """Only with `restart-process-only` can it be another one than was known."""
+        """Report a change of the main process under `restart-process-only`."""
         record = self._supervisor.record_of(container_id)
         if record is None or not record.restart_process_only or record.init_pid is None:
             return
@@ -423,28 +415,28 @@ class Master:
         self._feed(e.ProcessChanged(container_id, with_oom_cause(life, record, self._host), main_pid))
 
     async def _remove(self, record: Record, *, retired: bool) -> None:
-        """One at a time for each sandbox, so that a million files of one hold up nobody else."""
-        await asyncio.sleep(0)  # the successor's start goes first, and is not disturbed
+        """Remove an exited container's files, serialised per sandbox so that a huge tree delays no other sandbox."""
+        await asyncio.sleep(0)  # let the replacement start first
         if self._launching:
             await asyncio.wait(list(self._launching), timeout=UNDISTURBED_S)
         one_at_a_time = self._removing.setdefault(InstanceName.parse(record.name).sandbox, asyncio.Lock())
         late = self._late.pop(record.id, None)
         while late is not None and not late.done() and not self._supervisor.stopping:
-            await asyncio.wait({late}, timeout=REMOVE_AGAIN_S)  # it may still make things
+            await asyncio.wait({late}, timeout=REMOVE_AGAIN_S)  # a hung start may still create files
         while True:
             try:
                 async with one_at_a_time:
                     await in_thread(partial(remove, record, self._host, retired=retired))
                 break
             except Exception as error:
-                log.error("Cannot remove what %s has left: %s", record.id, describe_error(error))
+                log.error("Cannot remove the files of %s: %s", record.id, describe_error(error))
                 if self._supervisor.stopping:
                     break  # the next master tries again
                 await asyncio.sleep(REMOVE_AGAIN_S)
         self._feed(e.Removed(record.id))
 
     async def _clear(self, leftovers: Iterable[Path]) -> None:
-        """What cannot be removed the next master tries again."""
+        """Remove directories that belong to no container. The next master retries failures."""
         for path in leftovers:
             log.warning("Removing %s, which belongs to no container", path)
             try:
@@ -453,7 +445,7 @@ class Master:
                 log.error("Cannot remove %s: %s", path, error.strerror)
 
     def _with_child(self, work: Callable[[], None]) -> asyncio.Future[None]:
-        """In a thread, something that waits for a child of its own."""
+        """Run work that waits for a subprocess in a thread, suspending `_reap` meanwhile."""
         future = in_thread(work)
         self._launching.add(future)
 
@@ -465,7 +457,7 @@ class Master:
         return future
 
     def _reap(self) -> None:
-        """Children whose status nobody needs. A start that is under way waits for its own, so these have to wait."""
+        """Reap zombies, unless a start in progress is waiting for its own children."""
         with contextlib.suppress(ChildProcessError):
             while not self._launching and os.waitpid(-1, os.WNOHANG)[0]:
                 pass
@@ -484,9 +476,9 @@ class Master:
         self._spawn(container_id, self._read_notifications(container_id, descriptor))
 
     async def _read_notifications(self, container_id: str, descriptor: int) -> None:
-        """Look, then look away for a while: who sends without pause waits in the kernel.
+        """Read a container's notifications, rate-limited.
 
-        In a thread: descriptors may come with a message, and nobody knows how long it takes to close them.
+        This uses a thread because closing a descriptor that came with a message can block.
         """
         for notice in await in_thread(partial(self._notices.receive_nowait, container_id)):
             self._feed(e.Notified(container_id, notice))

@@ -1,4 +1,4 @@
-"""What a master tells others: status.json, metrics, the history of processes files, and its service manager."""
+"""Publish the master's state: status.json, Prometheus metrics and the config log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from manor.lithos.master.bootstrap import MULTIPROC_DIR
 # --- status.json ------------------------------------------------------------------------------------------------------
 
 WRITE_EVERY_S: Final = 0.1
-WRITE_SOON_S: Final = 0.05  # so that a death and the next start are one change, and nothing is written meanwhile
+WRITE_SOON_S: Final = 0.05  # coalesces an exit and the restart into one write
 WRITE_AGAIN_S: Final = 1.0  # after a failure, such as a full disk
 
 
@@ -37,13 +37,13 @@ class StatusPublisher:
         self._failed = False
 
     def touch(self) -> None:
-        """Something may have changed."""
+        """Schedule a write."""
         if self._timer is None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(max(loop.time() + WRITE_SOON_S, self._last_at + WRITE_EVERY_S), self.write)
 
     def write(self) -> None:
-        """Now, if there is anything new. A reader sees the old or the new file."""
+        """Write the file atomically now, if anything changed."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -73,9 +73,9 @@ METRICS_BYTES: Final = 65_536  # of each file at first: about a hundred entries
 
 
 class Metrics:
-    """Files of prometheus_client. Its module looks at the environment when it is imported, so that is done late.
+    """Metrics in prometheus_client's multiprocess files. Counters continue across reloads and crashes.
 
-    Counters go on where this process, in an earlier life, has left them; those of crashed masters stay as they are.
+    The library reads its environment variable at import, so it is imported late.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -91,11 +91,11 @@ class Metrics:
         mark_dead: Any = multiprocess.mark_process_dead
         self._directory = directory
         registry = CollectorRegistry()
-        self._starts = Counter("lithos_master_starts", "Starts and restarts in place of the master", registry=registry)
+        self._starts = Counter("lithos_master_starts", "Starts and reloads of the master", registry=registry)
         self._counters = {
             "starts": Counter("lithos_starts", "Starts of processes", PER_ENTRY, registry=registry),
-            "deaths": Counter("lithos_deaths", "Ends of processes", PER_ENTRY, registry=registry),
-            "failures": Counter("lithos_failures", "Ends that were failures", PER_ENTRY, registry=registry),
+            "deaths": Counter("lithos_deaths", "Exits of processes", PER_ENTRY, registry=registry),
+            "failures": Counter("lithos_failures", "Exits that were failures", PER_ENTRY, registry=registry),
             "oom_kills": Counter("lithos_oom_kills", "Exits caused by the OOM killer", PER_ENTRY, registry=registry),
             "unhealthy": Counter("lithos_unhealthy", "Stopped by a health probe", PER_ENTRY, registry=registry),
         }
@@ -121,7 +121,7 @@ class Metrics:
                 mark_dead(pid, str(directory))
 
     def count_start(self) -> None:
-        """Of the master."""
+        """Count a start or reload of the master."""
         self._starts.inc()
 
     def count(self, entry: str, counter: str, by: int) -> None:
@@ -129,7 +129,7 @@ class Metrics:
         self._counters[counter].labels(sandbox, process).inc(by)
 
     def set_levels(self, levels: Mapping[str, tuple[int, int, int]], *, retired: int, removals: int) -> None:
-        """Configured, running and ready instances by entry; those that are told no more become 0."""
+        """Set the gauges of configured, running and ready instances. Entries that have disappeared become 0."""
         self._retired.set(retired)
         self._removals.set(removals)
         for entry in {*levels, *self._told}:
@@ -153,7 +153,7 @@ class Metrics:
 
 
 def _allocate(file: Path) -> None:
-    """The library writes through memory, where a full disk is no error but a signal that ends us. Raises OSError."""
+    """Preallocate a metrics file: the library uses mmap, where a full disk means SIGBUS. Raises OSError."""
     fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         os.posix_fallocate(fd, 0, max(METRICS_BYTES, os.fstat(fd).st_size))
@@ -172,7 +172,7 @@ LAST_LINE_BYTES_MAX: Final = 2 * 2**20
 
 
 def append_config(path: Path, entries: Mapping[str, ProcessEntry]) -> None:
-    """One line in a single write, unless the last one says the same. Raises OSError."""
+    """Append a processes file to the config log, unless it equals the last entry. Raises OSError."""
     document = config_log_document(entries).encode()
     fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
@@ -186,6 +186,3 @@ def append_config(path: Path, entries: Mapping[str, ProcessEntry]) -> None:
             write_whole(path, newer[newer.index(b"\n") + 1 :], mode=0o640)
     finally:
         os.close(fd)
-
-
-# --- the service manager above us (sd_notify(3)); no container sees its variables -------------------------------------

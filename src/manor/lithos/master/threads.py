@@ -1,4 +1,4 @@
-"""Work that may hang for ever, such as whatever touches a file system: in a thread of its own."""
+"""Run blocking calls, which may hang on a broken filesystem, in detached threads."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Its result, or what it has raised. Who gives up waiting leaves the thread alone: it keeps nobody from ending."""
+    """Run `work` in a new thread. A hung thread does not keep the process from exiting."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
@@ -35,5 +35,5 @@ def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
         with contextlib.suppress(RuntimeError):  # the loop is closed: nobody waits any more
             loop.call_soon_threadsafe(settle, result, error)
 
-    _thread.start_new_thread(run, ())  # `threading` would have us wait until it runs
+    _thread.start_new_thread(run, ())  # `threading` would block until the thread runs
     return future

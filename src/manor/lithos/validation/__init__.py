@@ -1,5 +1,4 @@
-"""What must hold before an instance may start, and what follows for it: pure functions, but for `image.py`.
+"""Validate the config files and resolve them into instances. The master and all commands share this code.
 
-`resolve.py` applies the rules to one instance, `machine_config.py` to all files of a machine; the checker, the master
-and lithos_cmd run that same code. Read `results.py` first: it has what comes out.
+`results.py` defines the output, `resolve.py` handles one instance, and `machine_config.py` a whole machine.
 """

@@ -1,7 +1,7 @@
-"""What only this machine can say of an instance: image, volumes, mount points, executable (rules V9, V10 and V12).
+"""Check an instance against this machine: kernel, image, volumes, mount points and executable.
 
-Asked by the checker, and again before each start: what was there may be gone. What is found here is not relied upon:
-the launcher opens every source by itself, and the working directory is entered when the host is out of reach.
+lithos_check runs these checks, and so does every start. They give early, clear errors; the launcher resolves each path
+again safely.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
         yield from _own_ids_findings(instance)
     for needed in () if instance.limits.own_ids else NEEDED_DIRECTORIES:
         if not _is_directory(instance.image, needed):  # bubblewrap would follow a link, and sees the host
-            yield container((), f"the image has no directory `{needed}`, or a link; make it when the image is built")
+            yield container((), f"the image has no directory `{needed}`, or a link; create it when building the image")
     for volume in instance.volumes:
         yield from _volume_findings(instance, volume, starting=starting)
     yield from _workdir_findings(instance)
@@ -100,7 +100,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
                 text = f"volume `{volume.mount_point}`: `{volume.host.path}` does not exist on the host; {advice}"
                 yield container(path, text, warning=not starting)
         except OSError as error:
-            text = f"volume `{volume.mount_point}`: `{volume.host.path}`: {error.strerror}; no link may be in it"
+            text = f"volume `{volume.mount_point}`: `{volume.host.path}`: {error.strerror}; it must have no symlink"
             yield container(path, text)
     if volume.mount_point == "/dev/shm" or instance.limits.own_ids:
         return  # the directory is ours
@@ -112,7 +112,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
     else:
         there = above.host is not None and _is_in(above.host, volume.mount_point.removeprefix(above.mount_point))
     if not there:
-        text = f"mount point `{volume.mount_point}` does not exist in the image; make it when the image is built"
+        text = f"mount point `{volume.mount_point}` does not exist in the image; create it when building the image"
         yield container(path, text)
 
 
@@ -120,7 +120,7 @@ def _workdir_findings(instance: Instance) -> Iterator[Finding]:
     path = normal(instance.container.workdir)
     above = volume_above(instance.volumes, path, or_at=True)
     if (place := reserved_place(path)) and above is None:
-        yield container("workdir", f"working directory `{path}` lies in `{place}`; name one of image or volumes")
+        yield container("workdir", f"working directory `{path}` is in `{place}`; name one of image or volumes")
         return
     if above is None:
         there = _is_own_directory(instance.image, path)
@@ -145,7 +145,7 @@ def _executable_findings(instance: Instance) -> Iterator[Finding]:
 
 
 def is_regular_in_image(image: Path, path: str) -> bool:
-    """Is it a regular file of the image, in a directory that is none by a link?"""
+    """Whether the path is a regular file in the image, and neither it nor its parent is a symlink."""
     try:
         parent = stat_inside(image, os.path.dirname(path), follow=False)
         return stat.S_ISDIR(parent.st_mode) and stat.S_ISREG(stat_inside(image, path, follow=False).st_mode)
@@ -154,7 +154,7 @@ def is_regular_in_image(image: Path, path: str) -> bool:
 
 
 def _is_directory(root: Path, path: str) -> bool:
-    """Is it one by itself, not by a link?"""
+    """Whether the path is a directory and not a symlink."""
     try:
         return stat.S_ISDIR(stat_inside(root, path, follow=False).st_mode)
     except OSError:
@@ -162,7 +162,7 @@ def _is_directory(root: Path, path: str) -> bool:
 
 
 def _is_own_directory(image: Path, path: str) -> bool:
-    """Is it a directory of the image, and no way into /dev, /proc or /sys?"""
+    """Whether the path resolves to a directory of the image outside /dev, /proc and /sys."""
     try:
         fd = open_inside(image, path, os.O_PATH | os.O_DIRECTORY)
     except OSError:
@@ -174,7 +174,7 @@ def _is_own_directory(image: Path, path: str) -> bool:
 
 
 def _is_in(host: HostPath, beneath: str) -> bool:
-    """Is there a directory below a volume's own, on a way without links?"""
+    """Whether a directory exists inside a volume, with no symlink in its path."""
     try:
         fd = open_source((host.base, f"{host.beneath}/{beneath}"))
     except OSError:

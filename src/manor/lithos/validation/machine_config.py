@@ -1,7 +1,4 @@
-"""Everything the config files of one machine say, with every problem at its place: the checker's and master's view.
-
-read_configured(places) -> Configured -> wanted(configured, records) -> what the supervisor is given
-"""
+"""Read and cross-check all config files of a machine, and derive the supervisor's desired state."""
 
 from __future__ import annotations
 
@@ -37,9 +34,9 @@ class ConfiguredEntry:
 
 @dataclass(slots=True)
 class ConfiguredSandbox:
-    """One sandbox and its processes. A document that is None has its problems in `errors`.
+    """A sandbox and its processes. If a document is None, `errors` says why.
 
-    objections: for the checker only; the master goes on in spite of them.
+    `objections` are errors for lithos_check only; the master runs in spite of them.
     """
 
     name: str
@@ -78,7 +75,7 @@ class Alternate:
 
 
 def read_configured(places: Places, alternate: Alternate | None = None, *, only: str | None = None) -> Configured:
-    """Read every file; nothing raises, every problem is kept where it belongs. only: the processes of one sandbox."""
+    """Read all config files, collecting problems instead of raising. `only` limits processes to one sandbox."""
     configured = Configured()
     try:
         names = process_config.active_sandbox_names(places)
@@ -156,7 +153,7 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
 
 
 def locate_finding(finding: Finding, sandbox: ConfiguredSandbox, entry: ConfiguredEntry) -> Problem:
-    """A finding at its place; one about a container config also says which entry it is about."""
+    """Give a finding its file, line and column."""
     document: Document[SandboxConfig] | Document[ProcessesConfig] | Document[ContainerConfig] | None = {
         SourceFile.SANDBOX: sandbox.document,
         SourceFile.PROCESSES: sandbox.processes,
@@ -168,7 +165,7 @@ def locate_finding(finding: Finding, sandbox: ConfiguredSandbox, entry: Configur
 
 
 def _check_keys(sandboxes: Iterable[ConfiguredSandbox]) -> None:
-    """A key that two sandboxes share would let each read the other's secrets."""
+    """Refuse a shared key without role binding, which would let a sandbox read another's secrets."""
     users: dict[Path, list[ConfiguredSandbox]] = {}
     for sandbox in sandboxes:
         if sandbox.document is not None and (key := sandbox.document.value.secrets_private_key) is not None:
@@ -190,7 +187,7 @@ def _check_keys(sandboxes: Iterable[ConfiguredSandbox]) -> None:
 
 
 def _check_paths(sandboxes: Iterable[ConfiguredSandbox]) -> None:
-    """What lies in a directory that another sandbox writes to could be replaced there by a link to anywhere."""
+    """Refuse paths inside another sandbox's writable directory, where they could be replaced by symlinks."""
     known = [(sandbox, sandbox.document.value, sandbox.document) for sandbox in sandboxes if sandbox.document]
     for sandbox, limits, document in known:
         for option in ("writable_paths", "readonly_paths"):
@@ -198,11 +195,11 @@ def _check_paths(sandboxes: Iterable[ConfiguredSandbox]) -> None:
                 for other, theirs, _ in known:
                     above = (base for base in map(normal, theirs.writable_paths.values()) if base != normal(path))
                     if other is not sandbox and any(is_below(normal(path), base) for base in above):
-                        text = f"{path} lies in a directory that sandbox `{other.name}` writes to; move it out of there"
+                        text = f"{path} is in a directory that sandbox `{other.name}` writes to; move it out of there"
                         sandbox.objections.append(document.problem((option, key), text))
 
 
-# --- `after` (rule V6) ------------------------------------------------------------------------------------------------
+# --- `after` must name existing daemons and form no cycle -------------------------------------------------------------
 
 
 def _check_order(configured: Configured) -> None:
@@ -218,18 +215,18 @@ def _check_order(configured: Configured) -> None:
         assert sandbox.processes is not None
         for index, awaited in enumerate(waits[name]):
             if awaited not in waits:
-                text = f"`{awaited}` is no Daemon of these files; name one that is, or leave it out"
+                text = f"`{awaited}` is not a configured Daemon; correct or remove it"
                 sandbox.objections.append(sandbox.processes.problem((process, "after", index), text))
         cycle = cycle_through(name, waits)
-        if cycle and not reported & set(cycle):  # told once, at its first entry by name
+        if cycle and not reported & set(cycle):  # report each cycle once
             reported |= set(cycle)
-            text = f"`after` goes in a circle: {' after '.join(cycle)}; break it somewhere"
+            text = f"`after` forms a cycle: {' after '.join(cycle)}; break it somewhere"
             place = (process, "after", waits[name].index(cycle[1]))
             sandbox.objections.append(sandbox.processes.problem(place, text))
 
 
 def cycle_through(start: str, waits: Mapping[str, Sequence[str]]) -> list[str]:
-    """The way from an entry back to itself, both ends included; empty if there is none."""
+    """Return a dependency cycle through an entry, including both ends, or an empty list."""
     stack: list[list[str]] = [[start]]
     seen: set[str] = set()
     while stack:
@@ -247,7 +244,7 @@ def cycle_through(start: str, waits: Mapping[str, Sequence[str]]) -> list[str]:
 
 
 def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
-    """What errors stop and what they leave alone: nothing that runs is ever stopped by an error in a file."""
+    """Derive the desired state. A config error never stops a running container."""
     if configured.error is not None:
         return DesiredState(kept=None)
     instances: dict[str, Instance] = {}
@@ -269,7 +266,7 @@ def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
 
 
 def _by_records(sandbox: str, limits: SandboxConfig, records: Iterable[Record]) -> Iterator[tuple[str, Instance]]:
-    """The processes file is broken: what runs is also restarted, as its record says it was started."""
+    """With an invalid processes file, rebuild the instances from their records so that they still restart."""
     for record in records:
         try:
             name = InstanceName.parse(record.name)

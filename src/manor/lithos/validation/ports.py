@@ -1,4 +1,4 @@
-"""The listening sockets of one instance: which port at which descriptor (rule V8)."""
+"""Resolve and validate an instance's listening sockets: allowed ports and distinct descriptors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FIRST_ACTIVATED_FD: Final = 3
 def ports(
     config: ContainerConfig, limits: SandboxConfig, values: Mapping[str, str], fill_in: Callable[[str], str], entry: str
 ) -> tuple[tuple[Port, ...], list[Finding]]:
-    """All ports in order of descriptor. Variables without a valid value are left out: V7 has reported them."""
+    """Return all ports sorted by descriptor. Invalid variables are skipped; `variables.py` reports them."""
     found: list[Port] = []
     findings: list[Finding] = []
     for key, options in config.tcp_ports.items():
@@ -67,7 +67,7 @@ def _new_port(found: list[Port], number: int, path: tuple[str, ...]) -> Iterator
 
 
 def descriptor_findings(config: ContainerConfig) -> Iterator[Finding]:
-    """What can be said of the descriptors without knowing any value."""
+    """Check descriptor numbers, which do not depend on variable values."""
     activated = config.socket_activated
     used: dict[int, str] = {}
     for key, options in config.tcp_ports.items():

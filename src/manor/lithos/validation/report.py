@@ -1,4 +1,4 @@
-"""What lithos_check and lithos_switch say: every file, every rule, and this machine. Problems are data here."""
+"""Run all config and host checks for lithos_check and lithos_switch."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from manor.lithos.validation.secrets import secret_findings
 
 RELAXATIONS: Final = ("seccomp_profile", "capabilities", "pids_limit", "network")
 LOOPBACK: Final = ("127.", "::1")
-RESOLVED_CONF: Final = Path("/run/systemd/resolve/resolv.conf")  # what systemd-resolved itself asks
+RESOLVED_CONF: Final = Path("/run/systemd/resolve/resolv.conf")  # the upstream servers of systemd-resolved
 
 
 @dataclass(slots=True)
 class Report:
-    """Lines for people. sandboxes: name -> errors, so that a switch can tell its own from those of others."""
+    """Error and warning messages. `sandboxes` has each sandbox's own errors."""
 
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -46,14 +46,14 @@ class Report:
 
 
 def find_programs() -> None:
-    """bubblewrap and init. Raises NotFound."""
+    """Raise NotFound unless bubblewrap and manor-init are installed."""
     for program, advice in ((BWRAP, "install the package `bubblewrap`"), (INIT, "install manor again")):
         if shutil.which(program) is None:
             raise NotFound(f"{program} is missing; {advice}")
 
 
 def check(places: Places, alternate: Alternate | None, say: Callable[[str], None]) -> Report:
-    """Everything that `lithos_tree` would meet. say: what was looked at."""
+    """Check everything that `lithos_tree` would use. `say` receives verbose progress."""
     report = Report()
     try:
         find_programs()
@@ -106,7 +106,7 @@ def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
         except seccomp.BadProfile as error:
             yield sandbox(("seccomp_profile",), str(error), warning=isinstance(error.__cause__, PermissionError))
     if not Path(limits.image_dir).is_dir():
-        yield sandbox(("image_dir",), f"`image-dir` {limits.image_dir} is no directory", warning=True)
+        yield sandbox(("image_dir",), f"`image-dir` {limits.image_dir} is not a directory", warning=True)
     if limits.network != "host":
         if shutil.which("nft") is None:
             yield sandbox(("network",), f"`{limits.network}` needs the program nft; install the package `nftables`")
@@ -116,7 +116,7 @@ def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
 
 
 def only_loopback(resolv_conf: str) -> bool:
-    """Does it name servers, and none that another network could reach?"""
+    """Whether all name servers in the file are on loopback, out of reach from another network namespace."""
     try:
         words = [line.split() for line in Path(resolv_conf).read_text(errors="replace").splitlines()]
     except OSError:
@@ -126,7 +126,7 @@ def only_loopback(resolv_conf: str) -> bool:
 
 
 def _host_problems(one: ConfiguredSandbox, entry: ConfiguredEntry) -> Iterator[tuple[Problem, bool]]:
-    """Instances differ in nothing that the host could say, so the first stands for all."""
+    """Run the host checks for an entry's first instance; the others give the same results."""
     for instance in entry.instances[:1]:
         for findings in (
             image_findings(instance, starting=False),

@@ -1,7 +1,6 @@
-"""From the three files of an entry to what one instance is: every rule that needs no look at the host.
+"""Resolve a sandbox, a processes entry and a container config into an instance, or into errors.
 
-`settle` answers with the instance, or with the findings that forbid it. What only the host can say (do the image's
-directories and the volumes exist?) is in `image.py` and asked before each start.
+Nothing here does I/O. Checks that need the host are in `image.py`.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def resolve_instance(
     name: InstanceName, entry: ProcessEntry, limits: SandboxConfig, config: ContainerConfig, image: Path
 ) -> tuple[Instance | None, list[Finding]]:
     """One instance, with warnings; or None, with at least one error."""
-    entry_name = name.process.removeprefix(COMMAND_PREFIX)  # of a Daemon it never begins so
+    entry_name = name.process.removeprefix(COMMAND_PREFIX)  # a daemon's name never has this prefix
     fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
     findings = [
         *_kind_findings(entry, config),
@@ -80,17 +79,17 @@ def resolve_instance(
 
 
 def full_name(sandbox_name: str, reference: str) -> str:
-    """What `after` names: `NAME` of the same sandbox or `SANDBOX/NAME` -> SANDBOX/NAME."""
+    """Expand an `after` reference to SANDBOX/NAME."""
     return reference if "/" in reference else f"{sandbox_name}/{reference}"
 
 
 def standalone_findings(config: ContainerConfig) -> list[Finding]:
-    """What a container config says wrong by itself, whoever uses it: `lithos_check --check-container` shows these."""
+    """Check a container config on its own, as `lithos_check --check-container` does."""
     return [*variables.reference_findings(config), *descriptor_findings(config), *_option_findings(config)]
 
 
 def image_name_problem(image: str, levels: int) -> str | None:
-    """What is wrong with an image name (rule V1), or None."""
+    """Check that an image name is a plain relative path of `levels` components."""
     parts = image.split("/")
     if image.startswith("/"):
         return f"image `{image}` is absolute; write its name below the sandbox's `image-dir`"
@@ -101,7 +100,7 @@ def image_name_problem(image: str, levels: int) -> str | None:
     return None
 
 
-# --- who a process is (rule V5) ---------------------------------------------------------------------------------------
+# --- user and groups must be allowed and mapped by the sandbox --------------------------------------------------------
 
 
 def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity | None, list[Finding]]:
@@ -184,7 +183,9 @@ def _option_findings(config: ContainerConfig) -> Iterator[Finding]:
         yield container("health", text, warning=True)
     for option, probe in config.probes:
         if probe.file is not None and not _is_on_writable_volume(config, probe.file):
-            yield container((option, "file"), f"`{probe.file}` lies on no writable volume; the process cannot make it")
+            yield container(
+                (option, "file"), f"`{probe.file}` is not on a writable volume, so the process cannot create it"
+            )
 
 
 def _is_on_writable_volume(config: ContainerConfig, path: str) -> bool:
@@ -204,7 +205,7 @@ def _probe_findings(
         text = "" if probe.port is None else fill_in(probe.port)
         path = (option, *probe.port_path)
         if not text or "@{" in text:
-            continue  # no port, or rule V7 has said it
+            continue  # no port, or an unknown variable that is already reported
         if not is_port(text):
             yield container(path, f"port {text} does not exist; ports are 1..65535")
         elif int(text) in held_ports and probe.tcp is not None:

@@ -1,4 +1,4 @@
-"""What the rules find out: instances with everything that is known of them, and findings about what is wrong."""
+"""The results of validation: findings, resolved instances and the desired state."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Identity:
 
     @property
     def on_host(self) -> tuple[int, int]:
-        """The rules have made sure that both are mapped."""
+        """The host uid and gid. Validation has ensured that both are mapped."""
         uid = to_outside(self.uid_map, self.uid) if self.uid_map else self.uid
         return uid, to_outside(self.gid_map, self.gid) if self.gid_map else self.gid
 
@@ -139,11 +139,12 @@ class ResolvedProbe:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """Everything that is known of one instance before the host is looked at.
+    """A validated instance with its variables substituted.
 
     Attributes:
-        config: the instance config; a container that runs with another one is to be replaced.
-        environ: as configured, without the variables whose value is the main process's pid: those are `pid_variables`.
+        config: canonical JSON of its entry; a container started with a different one is replaced.
+        limits: its sandbox.
+        environ: its environment, without `pid_variables`, whose value is the main process's PID.
     """
 
     name: InstanceName
@@ -179,16 +180,16 @@ class Instance:
 
 
 def start_line(name: str, command: Sequence[str]) -> str:
-    """What stands in the output when a process starts."""
+    """Format the log marker for a process start."""
     return f'Starting "{name}": {" ".join(json.dumps(word, ensure_ascii=False) for word in command)}'
 
 
-# --- all of them ------------------------------------------------------------------------------------------------------
+# --- the whole machine ------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """An instance that is configured and may not start. What runs under its name stays."""
+    """A configured instance that failed validation. Its running container, if any, is left alone."""
 
     image: str
     config: str

@@ -1,7 +1,4 @@
-"""Secrets: the key file of a sandbox, and the age texts of a container config that only it can decrypt (V4, V11).
-
-No message here ever holds a secret, nor a line of a key file.
-"""
+"""Read a sandbox's age or SSH keys and decrypt secrets. No message contains a secret or key material."""
 
 from __future__ import annotations
 
@@ -28,12 +25,12 @@ ARMOR_BEGIN: Final = "-----BEGIN AGE ENCRYPTED FILE-----"
 
 
 class BadSecret(ValueError):
-    """The key file, or a text, is not what it must be: what is wrong; what would be right."""
+    """A key file is unusable, or a secret cannot be decrypted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """identities are pyrage's; public: how others know them, for messages."""
+    """Private keys as pyrage identities, and their public keys for error messages."""
 
     identities: tuple[Any, ...]
     public: tuple[str, ...]
@@ -55,7 +52,7 @@ def read_keys(path: str) -> Keys:
     with open(fd, "rb") as file:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode) or found.st_uid != 0:
-            raise BadSecret(f"key file {path} is no file of root; chown it")
+            raise BadSecret(f"key file {path} is not a regular file owned by root; chown it")
         if found.st_mode & 0o7177:
             raise BadSecret(f"key file {path} has mode {stat.S_IMODE(found.st_mode):04o}; chmod it to 0600")
         text = file.read(KEY_FILE_BYTES_MAX + 1)
@@ -108,23 +105,23 @@ def _ssh_public_key(body: str, at: str) -> str:
         raise BadSecret(f"{at}: this key is damaged; copy it again") from None
     cipher, _, _, blob = fields
     if cipher != b"none":
-        raise BadSecret(f"{at}: this key has a passphrase, which nobody could type; use one without")
+        raise BadSecret(f"{at}: this key has a passphrase; use one without")
     if b"ssh-ed25519" not in blob[:16]:
-        raise BadSecret(f"{at}: this is no key of type ed25519; make one with `ssh-keygen -t ed25519`")
+        raise BadSecret(f"{at}: this key is not of type ed25519; make one with `ssh-keygen -t ed25519`")
     return f"ssh-ed25519 {base64.b64encode(blob).decode()}"
 
 
 def decrypt(secret: Secret, keys: Keys) -> bytes:
-    """The plaintext of the first text that one of the keys fits. Raises BadSecret."""
+    """Decrypt the first alternative that matches a key and, if required, the role. Raises BadSecret."""
     import pyrage
 
     texts = (secret,) if isinstance(secret, str) else secret
     header = b"" if keys.role is None else bind_secret(keys.role, b"")
-    problem = f"none of the keys fits; encrypt it for {' or '.join(keys.public)}"
+    problem = f"no key matches; encrypt it for {' or '.join(keys.public)}"
     for text in texts:
         armored = text.strip()
         if not armored.startswith(f"{ARMOR_BEGIN}\n"):
-            raise BadSecret("this is no age file; write it as a block with |")
+            raise BadSecret("this is not an age file; write it as a block with |")
         try:
             plain = bytes(pyrage.decrypt(armored.encode() + b"\n", keys.identities))
             if plain.startswith(header):
@@ -153,11 +150,11 @@ def _as_variable(plain: bytes) -> str:
     try:
         return plain.removesuffix(b"\n").decode()
     except UnicodeDecodeError:
-        raise BadSecret("it is no UTF-8; put it into a !Secrets volume") from None
+        raise BadSecret("it is not UTF-8; put it into a !Secrets volume") from None
 
 
 def secret_findings(config: ContainerConfig, limits: SandboxConfig, role: str = "") -> Iterator[Finding]:
-    """What the checker says. Who may not read the key file is told so, and nothing is decrypted."""
+    """Check that all secrets decrypt. Without permission to read the key file, only warn."""
     if not has_secrets(config) or limits.secrets_private_key is None:
         return
     try:

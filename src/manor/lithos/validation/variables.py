@@ -1,4 +1,4 @@
-"""Variables of container configs: their types, their values, and `@{name}` in texts (rule V7)."""
+"""Validate the variables of a container config and substitute `@{name}` references."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What of the host a volume shows: virtual paths, owners, and where a mount point must exist (rule V10).
+"""Resolve volumes to host directories and owners.
 
-A volume names a virtual path such as `/db`. The sandbox's `writable-paths` and `readonly-paths` say which host
-directory stands for it: the key that is the longest prefix, component by component, wins.
+`!Readonly` and `!Persistent` name a virtual path, which the longest matching key of the sandbox's `readonly-paths` or
+`writable-paths` maps to the host. A `!Volume` is a directory in its `volumes-dir`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def _anonymous_path(name: InstanceName | None, mount_point: str) -> str:
 
 
 def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPath | None:
-    """Where the host has what a volume shows; None when the sandbox does not offer it."""
+    """Map a volume's virtual path to the host, or return None if the sandbox does not offer it."""
     tables = [limits.writable_paths]
     if isinstance(volume, Readonly):
         tables.insert(0, limits.readonly_paths)
@@ -69,7 +69,7 @@ def host_part(volume: Readonly | Persistent, limits: SandboxConfig) -> HostPath 
 
 
 def _below_what_is_writable(part: HostPath, limits: SandboxConfig) -> HostPath:
-    """A directory that lies in another one which processes write to may be a link by now: no link is followed there."""
+    """Move the trusted base up to the outermost writable path, below which a container could plant symlinks."""
     path = normal(part.base)
     above = [base for base in map(normal, limits.writable_paths.values()) if is_below(path, base)]
     base = min(above, key=len, default=path)
@@ -88,7 +88,7 @@ def _longest_prefix(table: Mapping[str, str], path: str) -> HostPath | None:
 
 
 def volume_above(planned: tuple[PlannedVolume, ...], path: str, *, or_at: bool = False) -> PlannedVolume | None:
-    """The volume a path lies on: the innermost one mounted above it, or with or_at exactly there."""
+    """Return the innermost volume mounted above a path or, with `or_at`, exactly at it."""
     found = [
         volume for volume in planned if is_below(path, volume.mount_point) and (or_at or volume.mount_point != path)
     ]
@@ -96,7 +96,7 @@ def volume_above(planned: tuple[PlannedVolume, ...], path: str, *, or_at: bool =
 
 
 def _owner(key: str, volume: Volume, who: Identity) -> tuple[tuple[int, int], list[Finding]]:
-    """As ids of the host. 0 that is not mapped is the host's root: nobody inside can do anything with that."""
+    """Map a volume's owner to host ids. An unmapped 0 becomes the host's root, which the container cannot act as."""
     findings: list[Finding] = []
     if not isinstance(volume, Persistent | Statedir):
         return who.on_host, findings
