@@ -16,6 +16,7 @@ BENCHMARKS = (
     "vagga_base",
     "lithos_restart",
     "lithos_many",
+    "lithos_images",
     "cantal_scan",
     "cantal_history",
     "cantal_queries",

@@ -1,8 +1,6 @@
-"""A hundred containers under one master: how long their start takes, and a restart of the master; and what time and
-memory ten, a hundred and three hundred cost when all is quiet.
+"""Start time of 100 containers, reload time of the master, and its idle CPU and memory with 10, 100 and 300.
 
-The peer starts the same program with `podman run -d`, which returns when it runs. It is asked for a few only, and the
-figure is the time of one.
+The peer is `podman run -d`, timed for a few containers and reported per container.
 """
 
 from __future__ import annotations

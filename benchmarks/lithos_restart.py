@@ -1,12 +1,7 @@
-"""A process is killed: how long until its successor runs, under lithos, supervisord, runit and s6.
+"""Restart latency after SIGKILL under lithos, supervisord, runit and s6, beside `runc run` and an `exec` probe.
 
-Beside them `runc run` of `true` says what a container alone costs elsewhere, and an `exec` probe what it costs to run a
-program in one that is there.
-
-All keep the same sleeper, which says through a pipe that it has begun. Each has lived for longer than any of them
-makes a process wait that ends at once (`restart-timeout` of lithos, a second in runsv), so what is seen is only the
-way from the death to the next start. lithos makes a container for it, or with `restart-process-only` forks like the
-others, in the container that is there.
+Each supervisor runs the same sleeper, which reports its start through a pipe. It is killed only after any restart
+backoff has passed. lithos creates a new container, or with `restart-process-only` forks in the existing one.
 """
 
 from __future__ import annotations
@@ -143,7 +138,9 @@ def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
 
 
 @contextlib.contextmanager
-def master(directory: Path, configs: Mapping[str, str], *, instances: int) -> Iterator[subprocess.Popen[bytes]]:
+def master(
+    directory: Path, configs: Mapping[str, str], *, instances: int, own_ids: bool = False
+) -> Iterator[subprocess.Popen[bytes]]:
     """A lithos_tree with one image and these container configs in it; `data` is there for them to write."""
     documents = {
         "master": {
@@ -155,6 +152,7 @@ def master(directory: Path, configs: Mapping[str, str], *, instances: int) -> It
             "image-dir": str(directory / "images"),
             "allow-users": ["1-100"],
             "default-user": 1,
+            "own-ids": own_ids,
             "allow-groups": ["0-100"],
             "writable-paths": {"/data": str(directory / "data")},
         },
