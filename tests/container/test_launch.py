@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from manor.container import launch as launcher
-from manor.container.launch import LaunchFailed, Surroundings, open_source
+from manor.container.launch import LaunchFailed, Surroundings, launch, open_source
 from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, capability_mask
 from manor.kernel import cgroups, process
 from tests.container.container_starts import USR, Containers
@@ -569,3 +569,17 @@ def test_a_failure_between_fork_and_exec_is_reported(containers: Containers) -> 
 def test_a_cancelled_start_says_so(containers: Containers) -> None:
     with pytest.raises(LaunchFailed, match="cancelled the start"):
         containers.start(containers.plan("true"), Surroundings(allowed=lambda: False))
+
+
+@pytest.mark.slow
+def test_concurrent_starts_in_user_namespaces_lose_no_status_or_output(containers: Containers) -> None:
+    def run(number: int) -> tuple[int, bytes]:
+        plan = containers.plan("sh", "-c", f"echo {number}; exit {number % 100}", user=(5, 5))
+        around = Surroundings(ids=("0 0 65536\n",) * 2, allowed=lambda: True, adopts=number % 2 == 0)
+        with open(os.memfd_create("output"), "rb") as output:
+            started = launch(plan, (None, output.fileno(), output.fileno()), around)
+            os.close(started.pidfd)
+            return os.waitstatus_to_exitcode(os.waitpid(started.pid, 0)[1]), os.pread(output.fileno(), 1000, 0)
+
+    with ThreadPoolExecutor(8) as threads:
+        assert list(threads.map(run, range(1000))) == [(number % 100, b"%d\n" % number) for number in range(1000)]

@@ -175,7 +175,7 @@ def test_nobody_types_into_a_shared_terminal(containers: Containers, tmp_path: P
         ('{"defaultAction": "SCMP_ACT_NONSENSE"}', "`SCMP_ACT_NONSENSE` is not an action of a seccomp filter"),
         (
             '{"defaultAction": "SCMP_ACT_ALLOW", "architectures": ["SCMP_ARCH_Z80"]}',
-            "`SCMP_ARCH_Z80` is no architecture",
+            "`SCMP_ARCH_Z80` is not an architecture",
         ),
     ],
 )

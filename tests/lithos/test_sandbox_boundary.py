@@ -127,7 +127,7 @@ def test_no_process_starts_in_a_directory_of_the_host(machine: Machine) -> None:
         machine.image("first", {names[-1]: shell(script, environ=PATH, workdir=f"/proc/self/fd/{fd}")})
     machine.processes(entries(*names))
     checked = machine.check()
-    assert checked.returncode == 1 and checked.stderr.count("lies in `/proc`") == 18
+    assert checked.returncode == 1 and checked.stderr.count("is in `/proc`") == 18
     place = machine.host_dir / "work"
     place.mkdir()
     linked = config(shell(script, environ=PATH, workdir="/data/work"), "{/data: !Persistent {path: /data}}")

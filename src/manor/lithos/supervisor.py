@@ -254,7 +254,7 @@ class Supervisor:
             if slot.instance is None:
                 continue
             if self._removals and list(self._removals.values()).count(str(slot.name)) >= REMOVALS_MAX:
-                slot.error = "waits for the files of earlier containers to be removed"
+                slot.error = "waits until what earlier containers left is removed"
                 continue
             waits_for, said = self._awaited(slot.instance, now)
             actions += said

@@ -119,7 +119,7 @@ def test_probes_that_prove_nothing_and_orders_that_never_begin(machine: Machine)
         "a probe has exactly one of tcp, http, exec, notify, file; found `tcp` and `notify`",
         "port 65536 does not exist",
         "`after` forms a cycle: shop/a after shop/b after shop/a",
-        "`shop/nobody` is no Daemon of these files",
+        "`shop/nobody` is not a configured Daemon",
     ):
         assert any(expected in line for line in lines), (expected, lines)
 

@@ -124,7 +124,7 @@ def test_names_of_processes_and_instances() -> None:
     with pytest.raises(ConfigError, match="which is reserved for commands"):
         process_config.parse_processes(b"cmd.x: {image: a, config: /c}", "p")
     for bad in ("a/b", "x" * 65):
-        with pytest.raises(ConfigError, match="is longer than 64 characters, or has others than"):
+        with pytest.raises(ConfigError, match="must be at most 64 characters"):
             process_config.parse_processes(f"{bad}: {{image: a, config: /c}}".encode(), "p")
     name = InstanceName.parse("shop/web.v2.10")
     assert (name.sandbox, name.process, name.index) == ("shop", "web.v2", 10)

@@ -137,7 +137,7 @@ def test_a_link_planted_in_a_writable_volume_is_not_followed(machine: Machine) -
     machine.image("second", {"web": with_tags(dict(SLEEPER), {"volumes": "{/data: !Persistent {path: /db/evil}}"})})
     machine.processes({"web": {**WEB["web"], "image": "second"}})
     machine.signal(1)
-    wait_until(lambda: "the path must not contain symlinks" in machine.error("shop/web.0"), machine.describe)
+    wait_until(lambda: "no link may be in it" in machine.error("shop/web.0"), machine.describe)
     machine.wait_states(web_0="waiting")
 
 

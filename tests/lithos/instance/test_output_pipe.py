@@ -1,13 +1,14 @@
 """Container output passes through a pipe that manor-init copies to the log and, with --tee, to the caller."""
 
 import os
+import select
 import signal
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.lithos.machine import BIN, PATIENCE_S, shell, wait_until
+from tests.lithos.machine import BIN, shell, wait_until
 from tests.lithos.master.test_crash_recovery import changed
 
 pytestmark = pytest.mark.system
@@ -41,14 +42,18 @@ def test_signals_are_forwarded_while_the_reader_stalls(machine):
     script = "trap 'echo stopping >&2; /bin/busybox sleep 1000' HUP; /bin/busybox yes & wait"
     define_command(machine, script)
     words = [BIN / "lithos_cmd", "--master", machine.config, "--tee", "shop", "job"]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as command:
+    reading, writing = os.pipe()
+    with subprocess.Popen(words, stdout=writing, stderr=subprocess.DEVNULL) as command:
         try:
-            wait_until(lambda: machine.output().count("y\n") > 32_768, "more output than the reader's pipe holds")
+            poll = select.poll()
+            poll.register(writing, select.POLLOUT)
+            wait_until(lambda: not poll.poll(0), "a full pipe")
             command.send_signal(signal.SIGHUP)
             wait_until(lambda: "stopping\n" in machine.output())
         finally:
             command.terminate()
-            command.communicate(timeout=PATIENCE_S)
+            os.close(reading)
+            os.close(writing)
 
 
 # The first release made the log the process's stdout, and its records had neither OOM counter nor sandbox settings.

@@ -115,7 +115,7 @@ def run(options: argparse.Namespace) -> int:
         try:
             remove(record, host, retired=True)
         except OSError as error:  # keep the exit status; the next master retries
-            log.error("Cannot remove the files of %s: %s: %s", record.id, error.filename, error.strerror)
+            log.error("Cannot remove what %s has left: %s: %s", record.id, error.filename, error.strerror)
 
 
 def _configured(places: Places, sandbox: str) -> ConfiguredSandbox:

@@ -429,7 +429,7 @@ class Master:
                     await in_thread(partial(remove, record, self._host, retired=retired))
                 break
             except Exception as error:
-                log.error("Cannot remove the files of %s: %s", record.id, describe_error(error))
+                log.error("Cannot remove what %s has left: %s", record.id, describe_error(error))
                 if self._supervisor.stopping:
                     break  # the next master tries again
                 await asyncio.sleep(REMOVE_AGAIN_S)

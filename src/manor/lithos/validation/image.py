@@ -100,7 +100,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
                 text = f"volume `{volume.mount_point}`: `{volume.host.path}` does not exist on the host; {advice}"
                 yield container(path, text, warning=not starting)
         except OSError as error:
-            text = f"volume `{volume.mount_point}`: `{volume.host.path}`: {error.strerror}; it must have no symlink"
+            text = f"volume `{volume.mount_point}`: `{volume.host.path}`: {error.strerror}; no link may be in it"
             yield container(path, text)
     if volume.mount_point == "/dev/shm" or instance.limits.own_ids:
         return  # the directory is ours
