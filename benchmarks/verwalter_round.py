@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.verwalter.schedule import take_apart
+from manor.verwalter.schedule import parse_result
 from manor.verwalter.scheduler.engines import Sources, load
 
 
@@ -25,7 +25,7 @@ def run(size: Size) -> Iterable[Row]:
 
     document = first_input(nodes, roles)
     schedule = run_round(document)
-    steady = {**document, "parents": [take_apart(schedule).data], "parent_info": [{"hash": "a", "timestamp": 1}]}
+    steady = {**document, "parents": [parse_result(schedule).data], "parent_info": [{"hash": "a", "timestamp": 1}]}
 
     def both_ways() -> float:
         return seconds(lambda: (there_and_back(steady), there_and_back(schedule)))

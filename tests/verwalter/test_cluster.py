@@ -1,4 +1,4 @@
-"""Three real daemons: any of them answers for all, who may do what, and what happens when one dies."""
+"""Three real daemons: request forwarding, authorization and failover."""
 
 from __future__ import annotations
 

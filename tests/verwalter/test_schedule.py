@@ -23,16 +23,16 @@ from manor.verwalter.schedule import (
     KEPT,
     BadSchedule,
     Envelope,
-    Shelf,
+    ScheduleCache,
+    ancestors_of,
     canonical,
     decode,
-    descent,
     differences,
     encode,
     hash_of,
     in_order,
+    parse_result,
     patch_between,
-    take_apart,
     true_parents,
 )
 
@@ -78,7 +78,7 @@ def test_a_changed_schedule_a_short_hash_and_nonsense_are_refused() -> None:
     for changes, match in (
         ({"data": {"a": 2}}, "its data hashes to"),
         ({"hash": "ab" * 20}, "its data hashes to"),
-        ({"timestamp": "soon"}, "is no envelope"),
+        ({"timestamp": "soon"}, "is not an envelope"),
     ):
         with pytest.raises(BadSchedule, match=match):
             decode(json.dumps({**good, **changes}).encode(), source="beta", bytes_max=MIB)
@@ -109,7 +109,7 @@ def test_differences_say_what_changed_where() -> None:
 def test_descent_is_parents_then_their_ancestors_newest_first_and_bounded() -> None:
     old = envelope({"n": 0}, 100, ancestors=tuple((f"{n:064x}", n) for n in range(40, 0, -1)))
     new = envelope({"n": 1}, 200, ancestors=((old.hash, 100),))
-    found = descent([new, old])
+    found = ancestors_of([new, old])
     assert found[:2] == ((new.hash, 200), (old.hash, 100))
     assert len(found) == ANCESTORS_MAX
     assert len({hash for hash, _ in found}) == ANCESTORS_MAX
@@ -131,7 +131,7 @@ def test_forefathers_and_leftovers_are_no_parents() -> None:
 
 
 def test_the_shelf_is_bounded_and_keeps_the_newest() -> None:
-    shelf = Shelf()
+    shelf = ScheduleCache()
     made = [envelope({"n": n}, n) for n in range(KEPT + 5)]
     for one in made:
         shelf.put(one)
@@ -166,14 +166,16 @@ def test_who_finds_no_place_is_told_who_else_has_the_schedule() -> None:
 
 
 def test_a_result_is_cut_into_data_changes_and_the_wish_for_the_next_run() -> None:
-    outcome = take_apart({"roles": [], "changes": ["x" * 2000], "next_run": 5, "own": 1, "nodes": {"a": {"roles": []}}})
+    outcome = parse_result(
+        {"roles": [], "changes": ["x" * 2000], "next_run": 5, "own": 1, "nodes": {"a": {"roles": []}}}
+    )
     assert outcome.data == {"roles": {}, "own": 1, "nodes": {"a": {"roles": {}}}}
     assert (len(outcome.changes[0]), outcome.next_run, outcome.misshapen) == (1024, 5, ())
 
 
 def test_wrong_types_are_treated_as_empty_and_said() -> None:
     result = {"roles": 5, "nodes": {"a": 1, "b": {"roles": "x"}}, "changes": "text", "next_run": "soon"}
-    outcome = take_apart(result)
+    outcome = parse_result(result)
     assert outcome.data == {"roles": {}, "nodes": {"a": {}, "b": {"roles": {}}}}
     assert [line.partition(":")[0] for line in outcome.misshapen] == [
         "`roles`", "`nodes.a`", "`nodes.b.roles`", "`changes`", "`next_run`"

@@ -1,5 +1,5 @@
-"""verwalter: what should run where? Elects a leader, runs a scheduler, renders the schedule on every node.
+"""verwalter, the cluster scheduler: it elects a leader, computes a schedule, and applies it on every node.
 
-This room never starts a process of a service itself: it writes files and calls the commands the node's
-administrators allowed. Read `daemon.py` first.
+It never starts a service itself: it renders config files and runs the commands that the node's administrators allow.
+Start with `daemon.py`.
 """

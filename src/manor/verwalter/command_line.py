@@ -24,7 +24,7 @@ from manor.verwalter.settings import (
     Options,
     Secrets,
     Settings,
-    UnusableStart,
+    StartupError,
     full_name,
     machine_id,
     read_settings,
@@ -113,11 +113,11 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def read_options(arguments: argparse.Namespace) -> Options:
-    """Flags over the settings file. Raises ConfigError, BadMachineId, UnusableStart."""
+    """Flags over the settings file. Raises ConfigError, BadMachineId, StartupError."""
     file = arguments.config or arguments.config_dir / "verwalter.yaml"
     settings = with_flags(read_settings(file, must_exist=arguments.config is not None), arguments)
     if not 0 < settings.port < 65536:
-        raise UnusableStart(f"--port {settings.port}: a number from 1 to 65535 would be right")
+        raise StartupError(f"--port {settings.port}: expected a number from 1 to 65535")
     hostname = settings.hostname or socket.gethostname()
     return Options(
         identity=Identity(
@@ -159,11 +159,7 @@ def with_flags(settings: Settings, arguments: argparse.Namespace) -> Settings:
 
 
 def refuse_insecure(options: Options, secrets: Secrets) -> str | None:
-    """A warning to show, where the flag allows what is otherwise refused.
-
-    Raises:
-        Insecure: others can reach the address, and there is no cluster key or there are no tokens.
-    """
+    """Raise Insecure for a public address without cluster key or tokens; with `--insecure`, return a warning."""
     host = options.identity.host
     if _only_this_machine(host):
         return None

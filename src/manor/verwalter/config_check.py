@@ -1,4 +1,4 @@
-"""`verwalter --check`: read every configuration, load every scheduler, print what is wrong, change nothing."""
+"""`verwalter --check`: validate all configuration files and load every scheduler, without changing anything."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PROBLEMS: Final = 4
 
 
 def check(config_dir: Path, settings_file: Path | None) -> int:
-    """The exit status. Warnings alone are no problem."""
+    """Print problems and warnings, and return the exit status. Warnings alone give 0."""
     problems = list(find_problems(config_dir, settings_file))
     for problem in problems:
         print(problem, file=sys.stderr)
@@ -55,7 +55,7 @@ def find_problems(config_dir: Path, settings_file: Path | None = None) -> Iterat
 
 
 def scheduler_problems(directory: Path, settings: Settings) -> Iterator[str]:
-    """Loaded as the daemon does, in a process with limits."""
+    """Load a scheduler as the daemon does, in a sandboxed process."""
 
     async def load() -> None:
         runner = Runner(read_sources(directory), settings.scheduler)
@@ -76,7 +76,7 @@ def scheduler_problems(directory: Path, settings: Settings) -> Iterator[str]:
 
 
 def warnings(config_dir: Path) -> Iterator[str]:
-    """What a schedule can do should have limits."""
+    """Warn if render commands are not restricted by `sandbox/`."""
     try:
         limits = read_limits(config_dir / "sandbox")
     except ManorError:

@@ -1,7 +1,4 @@
-"""What the daemon counts of itself, for cantal: kept by `prometheus_client`, whose files cantal reads.
-
-They lie where `PROMETHEUS_MULTIPROC_DIR` says; without it nothing is written.
-"""
+"""The daemon's own Prometheus metrics, written below `PROMETHEUS_MULTIPROC_DIR` for cantal to read."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from manor.verwalter.errors import DOMAINS, Errors
 LAST: Final = "livemostrecent"  # of the daemon that lives, not of those before it
 
 
-class OwnMetrics:
+class DaemonMetrics:
     def __init__(self) -> None:
         self._is_leader = Gauge("verwalter_is_leader", "1 on the node that leads.", multiprocess_mode=LAST)
         self._elections = Counter("verwalter_elections", "Elections this node stood in.")
@@ -33,7 +30,7 @@ class OwnMetrics:
         self._deployments.labels(role, result).inc()
 
     def look(self, node: Node, errors: Errors) -> None:
-        """What is a state, not an event."""
+        """Update the gauges."""
         self._is_leader.set(node.is_leader)
         elections = node.election.counts["start_election"]
         self._elections.inc(elections - self._elections_seen)

@@ -1,4 +1,4 @@
-"""What is wrong with this daemon at the moment, by domain: shown in the status, counted in packets and metrics."""
+"""The daemon's current errors by domain, as shown in `/v1/status` and counted in heartbeats and metrics."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ DOMAINS: Final = (
 
 
 class Errors:
-    """One text a domain. Where several parts speak of one domain each names itself, and all texts are shown."""
+    """One message per domain and source."""
 
     def __init__(self) -> None:
         self._texts: dict[str, dict[str, str]] = {}
 
     def set(self, domain: str, text: str | None, source: str = "") -> None:
-        """Say or take back; only what is new is logged."""
+        """Set an error, or clear it with None. Only changes are logged."""
         assert domain in DOMAINS, domain
         known = self._texts.get(domain, {})
         if text is None:

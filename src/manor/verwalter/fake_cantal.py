@@ -1,4 +1,4 @@
-"""A cantal made of a list of names, for tests and for trying things out: its peers, and answers to queries.
+"""A fake cantal agent for tests and experiments: a fixed peer list and canned query results.
 
 The state file, read at each request, maps names of peers to `alive`, `suspect`, `dead`, `left` or `gone` (not listed),
 and texts of queries to a number, or to a list of `{labels, value}`; any other text is no PromQL here.
@@ -29,7 +29,7 @@ ID_PREFIX: Final = "77985419c732412ea38b94db"
 
 
 class BadPeers(ManorError):
-    """`be ta` is no name of a peer; NAME or NAME@IP would be right"""
+    """`be ta` is not a peer name; expected NAME or NAME@IP"""
 
     exit_status = 2
 
@@ -53,7 +53,7 @@ def parse_peers(words: Sequence[str], count: int = 0) -> tuple[FakePeer, ...]:
     for place, word in enumerate(words, 1):
         name, _, address = word.partition("@")
         if not name or not name.replace("-", "").replace(".", "").isalnum():
-            raise BadPeers(f"`{word}` is no name of a peer; NAME or NAME@IP would be right")
+            raise BadPeers(f"`{word}` is not a peer name; expected NAME or NAME@IP")
         peers.append(FakePeer(fake_id(place), name, address or f"192.168.255.{place}"))
     return tuple(peers)
 

@@ -1,8 +1,7 @@
-"""`runtime/` and `machine/`: a tree of files read into one tree of values, and how it is watched.
+"""Read `runtime/` and `machine/` into trees of values, and watch directories for changes.
 
-`runtime/site/v1.2.yaml` gives `site -> v1.2`, `labels.yaml` gives `labels`. An error concerns its file only and is
-kept as a record; everything else is read. Changes are noticed by inotify and acted upon when it is quiet for a
-moment.
+`runtime/site/v1.2.yaml` becomes `site -> v1.2`. An invalid file is skipped and recorded. Changes are detected with
+inotify, or by polling, and debounced.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ SUFFIX: Final = ".yaml"
 
 _CHANGES: Final = 0xFCE  # sys/inotify.h: whatever is written, made, moved or deleted, the directory itself included
 WATCHES_MAX: Final = 1_000  # of one tree; the system's own limit is 8,192 a user or more
-LOOK_EVERY_S: Final = 5.0  # where nobody tells of all changes
+LOOK_EVERY_S: Final = 5.0  # where inotify misses some changes
 LOOK_ANYWAY_S: Final = 60.0
 POLL_S: Final = 1.0  # without inotify
 QUIET_S: Final = 0.2
-ACT_AT_LATEST_S: Final = 10.0  # after the first of changes that do not end
+ACT_AT_LATEST_S: Final = 10.0  # longest debounce
 
 
-class Trouble(msgspec.Struct, frozen=True, kw_only=True):
+class SkippedFile(msgspec.Struct, frozen=True, kw_only=True):
     """One file or directory that was left out."""
 
     path: str  # below the tree
@@ -50,18 +49,18 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
 @dataclass(frozen=True, slots=True)
 class Tree:
     values: dict[str, Any]
-    troubles: tuple[Trouble, ...]
+    troubles: tuple[SkippedFile, ...]
 
 
 @dataclass(slots=True)
 class _Reading:
     root: Path
-    troubles: list[Trouble] = field(default_factory=list)
+    troubles: list[SkippedFile] = field(default_factory=list)
     files: int = 0
 
     def complain(self, path: Path, message: str) -> None:
         name = str(path.relative_to(self.root)).encode(errors="backslashreplace").decode()
-        self.troubles.append(Trouble(path=name, message=message))
+        self.troubles.append(SkippedFile(path=name, message=message))
 
 
 def read_tree(root: Path) -> Tree:
@@ -87,7 +86,7 @@ def _read_directory(directory: Path, reading: _Reading, depth: int) -> dict[str,
         if name.startswith((".", "#")) or name.endswith("~"):
             continue
         if not name.isprintable():
-            reading.complain(path, "a name that is no plain text; rename it")
+            reading.complain(path, "a name that is not plain text; rename it")
             continue
         try:
             is_directory, is_file = path.is_dir(), path.is_file()
@@ -128,7 +127,7 @@ def _read_file(path: Path) -> Any:
 
 
 async def watch(directory: Path, act: Callable[[], Awaitable[None]]) -> None:
-    """Call `act` at once, and after changes below `directory` when it is quiet. Until cancelled."""
+    """Call `act` now and after each burst of changes below `directory`, until cancelled."""
     acted = None
     watches = open_watches()
     try:
@@ -159,8 +158,7 @@ def open_watches() -> Watches | None:
 
 
 def _watch_below(watches: Watches, directory: Path) -> bool:
-    """The directory and all below; those watched already stay so. False where only looking helps: nobody tells of
-    changes in what a link points at."""
+    """Add watches recursively. False if polling is needed too, as for the targets of symlinks."""
     waiting, left, links = [directory], WATCHES_MAX, False
     with contextlib.suppress(OSError):
         while waiting and left:

@@ -1,8 +1,8 @@
-"""A schedule and its envelope: canonical text, hash, descent, shape, differences.
+"""Schedules: canonical JSON, hash, envelope, ancestry, shape validation and diffs.
 
-The canonical text of `data` is UTF-8 JSON with keys sorted by code point, no spaces, no escapes but those JSON demands,
-numbers as their shortest round trip; `1.0` and `1` are distinct. Its SHA-256 is the hash, so equal data has one hash on
-all nodes, whoever made it. Since the same data may come back later, a schedule is identified by hash *and* timestamp.
+The canonical text of `data` is UTF-8 JSON with sorted keys, no spaces, minimal escapes and shortest round-trip numbers;
+`1.0` and `1` differ. Its SHA-256 is the hash, so equal data has the same hash on all nodes. The same data can recur, so
+a schedule is identified by hash *and* timestamp.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from manor.config.errors import ManorError
 ANCESTORS_MAX: Final = 32
 CHANGES_MAX: Final = 1_000
 CHANGE_BYTES_MAX: Final = 1_024
-KEPT: Final = 64  # envelopes at hand, for peers that were cut off meanwhile
+KEPT: Final = 64  # cached schedules, for peers that were partitioned off
 SHELF_BYTES_MAX: Final = 128 * 1024 * 1024  # four of the largest schedules
 DIFFERENCES_MAX: Final = 10_000
 COUNT_MAX: Final = 100_000  # instances of one entry
@@ -38,7 +38,7 @@ class BadSchedule(ManorError):
 
 
 class Stamp(msgspec.Struct, frozen=True):
-    """What a packet says of a schedule."""
+    """The identity of a schedule, as carried by election packets."""
 
     timestamp: int
     hash: str
@@ -50,7 +50,7 @@ class Stamp(msgspec.Struct, frozen=True):
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True):
-    """A schedule as it travels and lies on the disk. `data` is plain JSON data that nobody changes."""
+    """A schedule with its metadata, as replicated and stored. `data` is plain JSON and never modified."""
 
     hash: str
     timestamp: int  # ms since 1970
@@ -70,7 +70,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def canonical(data: Any) -> bytes:
-    """Raises BadSchedule for what is no JSON: NaN, infinity, half characters, other types."""
+    """Canonical JSON. Raises BadSchedule for NaN, infinity, lone surrogates and non-JSON types."""
     try:
         text = json.dumps(data, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         return text.encode()
@@ -102,7 +102,7 @@ def decode(text: bytes, *, source: str, bytes_max: int, base: Envelope | None = 
             document["data"] = patched(base.data, document.pop("patch"))
         envelope = msgspec.convert(document, Envelope)
     except (ValueError, RecursionError) as error:  # msgspec.ValidationError is a ValueError
-        raise BadSchedule(f"schedule from {source} is no envelope: {error}") from error
+        raise BadSchedule(f"schedule from {source} is not an envelope: {error}") from error
     found = hash_of(envelope.data)
     if _HASH.fullmatch(envelope.hash) is None or found != envelope.hash:
         raise BadSchedule(f"schedule from {source}: its hash is {envelope.hash[:64]} but its data hashes to {found}")
@@ -110,11 +110,11 @@ def decode(text: bytes, *, source: str, bytes_max: int, base: Envelope | None = 
 
 
 def _no_constant(name: str) -> Any:
-    raise ValueError(f"`{name}` is no JSON value")
+    raise ValueError(f"`{name}` is not valid JSON")
 
 
 def patch_between(old: Any, new: Any) -> Any:
-    """A JSON merge patch (RFC 7396): what makes `new` of `old`. It cannot say null; who applies it compares hashes."""
+    """A JSON merge patch (RFC 7396) from `old` to `new`. It cannot set null, so the receiver verifies the hash."""
     if not isinstance(old, dict) or not isinstance(new, dict):
         return new
     patch = dict.fromkeys(old.keys() - new.keys())
@@ -141,7 +141,7 @@ def patched(old: Any, patch: Any) -> Any:
 # Descent.
 
 
-def descent(parents: Iterable[Envelope]) -> tuple[tuple[str, int], ...]:
+def ancestors_of(parents: Iterable[Envelope]) -> tuple[tuple[str, int], ...]:
     """The ancestors of a child: its parents, then theirs, newest first, each once."""
     known = {key for parent in parents for key in (parent.key, *parent.ancestors)}
     return tuple(sorted(known, key=lambda key: (-key[1], key[0]))[:ANCESTORS_MAX])
@@ -156,28 +156,26 @@ def in_order(own: Envelope | None, others: Iterable[Envelope]) -> tuple[Envelope
 
 
 def true_parents(own: Envelope | None, fetched: Iterable[Envelope]) -> tuple[tuple[Envelope, ...], list[Envelope]]:
-    """Of what was found after an election: parents, and what is left out.
-
-    Left out are those another one descends from, and leftovers of a machine that was off for long: see `is_leftover`.
+    """Split the schedules found after an election into parents and ignored ones: ancestors of another, and
+    leftovers.
     """
     found = in_order(own, fetched)
-    forefathers = {key for envelope in found for key in envelope.ancestors}
-    youngest = [one for one in found if one.key not in forefathers]  # by descent: clocks may be wrong
+    ancestors = {key for envelope in found for key in envelope.ancestors}
+    youngest = [one for one in found if one.key not in ancestors]  # by descent: clocks may be wrong
     newest = max(youngest, key=lambda envelope: (envelope.timestamp, envelope.hash), default=None)
     kept = tuple(one for one in youngest if one is newest or not is_leftover(one.timestamp, newest))
     return kept, [one for one in found if one not in kept]
 
 
 def is_leftover(timestamp: int, newest: Envelope | None) -> bool:
-    """Older than all ancestors the newest schedule can name. As long as its list has room it names all there are, and
-    what is not among them is foreign, however old."""
+    """Whether a schedule predates the full ancestor list of the newest, as that of a long-offline node does."""
     if newest is None or len(newest.ancestors) < ANCESTORS_MAX:
         return False
     return timestamp < min(stamp for _, stamp in newest.ancestors)
 
 
-class Shelf:
-    """Envelopes that others may still ask for by hash: own ones, parents, the last known one."""
+class ScheduleCache:
+    """A bounded cache of recent schedules that peers may request by hash."""
 
     def __init__(self) -> None:
         self._texts: OrderedDict[str, tuple[Envelope, int]] = OrderedDict()
@@ -226,8 +224,8 @@ _SHAPE: Final[Mapping[str, Any]] = {
 }
 
 
-def take_apart(result: Mapping[str, Any]) -> Outcome:
-    """Check the shape of a scheduler's result. A wrong type harms only what it is in: that part counts as empty."""
+def parse_result(result: Mapping[str, Any]) -> Outcome:
+    """Validate the shape of a scheduler's result. A part of the wrong type is reported and treated as empty."""
     misshapen: list[str] = []
     data = _fitted(dict(result), _SHAPE, "", misshapen)
     changes, next_run = data.pop("changes", []), data.pop("next_run", None)
@@ -241,7 +239,7 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
         if value == [] and isinstance(value, list):
             return {}
         if not isinstance(value, dict):
-            misshapen.append(f"`{path}`: {_kind(value)}; an object would be right")
+            misshapen.append(f"`{path}`: {_kind(value)}; expected an object")
             return {}
         if not shape:
             return value
@@ -261,7 +259,7 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
         if value == {} and isinstance(value, dict):
             return []
         if not isinstance(value, list):
-            misshapen.append(f"`{path}`: {_kind(value)}; a list would be right")
+            misshapen.append(f"`{path}`: {_kind(value)}; expected a list")
             return []
         fitted_items = []
         for number, one in enumerate(value):
@@ -271,12 +269,12 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
                 fitted_items.append(found)
         return fitted_items
     if type(value) is not type(shape):
-        misshapen.append(f"`{path}`: {_kind(value)}; {_kind(shape)} would be right")
+        misshapen.append(f"`{path}`: {_kind(value)}; expected {_kind(shape)}")
     return value
 
 
 def _kind(value: Any) -> str:
-    names = {dict: "an object", list: "a list", str: "a text", bool: "true or false", type(None): "null"}
+    names = {dict: "an object", list: "a list", str: "a string", bool: "true or false", type(None): "null"}
     return names.get(type(value), "a whole number" if isinstance(value, int) else "a fraction")
 
 
@@ -323,7 +321,7 @@ def _compare(path: str, old: Any, new: Any) -> Iterator[Difference]:
 
 
 def summary(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """For people: per role versions, and instances per node, before and after; only what differs."""
+    """Readable lines for changed versions and instance counts."""
     lines = []
     before, after = _placed(old), _placed(new)
     for role in sorted({*old.get("roles", {}), *new.get("roles", {})}):
@@ -362,12 +360,12 @@ def count_of(entry: Mapping[str, Any]) -> int:
 
 
 def found_at(data: object, *path: str) -> object:
-    """What lies there; None where there is nothing, or another scheduler keeps something else on the way."""
+    """The value at a path of keys; None if it is missing, or the path crosses something that is not a mapping."""
     for key in path:
         data = data.get(key) if isinstance(data, Mapping) else None
     return data
 
 
 def texts(value: object) -> Sequence[str]:
-    """A list of texts, or nothing."""
+    """A list of strings, or nothing."""
     return [one for one in value if isinstance(one, str)] if isinstance(value, list) else []

@@ -1,4 +1,4 @@
-"""The daemon's parts put together, started, reloaded and stopped."""
+"""Wire the daemon's components together; start, reload and stop them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from manor.verwalter import service_manager
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.routes import Parts, routes
-from manor.verwalter.daemon_metrics import OwnMetrics
+from manor.verwalter.daemon_metrics import DaemonMetrics
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
@@ -42,8 +42,8 @@ from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.rounds import Rounds
-from manor.verwalter.settings import Options, Secrets, UnusableStart, read_secrets, read_settings
-from manor.verwalter.storage import DiskTrouble, Storage
+from manor.verwalter.settings import Options, Secrets, StartupError, read_secrets, read_settings
+from manor.verwalter.storage import Storage, StorageError
 
 log = logging.getLogger(__name__)
 
@@ -69,9 +69,9 @@ def run(options: Options, secrets: Secrets, warning: str | None) -> int:
         storage.prepare()
         options.log_dir.mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as error:
-        raise UnusableStart(f"{options.log_dir}: {error.strerror}") from error
+        raise StartupError(f"{options.log_dir}: {error.strerror}") from error
     except ManorError as error:
-        raise UnusableStart(str(error).strip()) from error
+        raise StartupError(str(error).strip()) from error
     try:
         asyncio.run(Daemon(options, secrets, storage, warning).run())
     except BaseExceptionGroup as group:
@@ -83,7 +83,7 @@ def run(options: Options, secrets: Secrets, warning: str | None) -> int:
 
 
 class Daemon:
-    """All parts of one verwalter. What leads tells it, and it tells who decides and who applies."""
+    """One verwalter. It passes election events on to the scheduler rounds and the deployer."""
 
     def __init__(self, options: Options, secrets: Secrets, storage: Storage, warning: str | None) -> None:
         """`warning` is what is insecure here, and stays an error as long as the daemon runs."""
@@ -93,7 +93,7 @@ class Daemon:
         self._secrets = secrets
         self.service_map = ServiceMapWriter(options.storage_dir, options.identity.hostname, self.errors)
 
-    # leading.network.Listener
+    # election.network.Listener
 
     def adopted(self, envelope: Envelope) -> None:
         if not self.options.dry_run:
@@ -108,10 +108,10 @@ class Daemon:
     def leadership_ends(self) -> None:
         self.rounds.end()
 
-    # Life.
+    # Lifecycle.
 
     async def run(self) -> None:
-        """Until TERM or INT. Raises UnusableStart, TaskEnded."""
+        """Until TERM or INT. Raises StartupError, TaskEnded."""
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -123,7 +123,7 @@ class Daemon:
                 await self._listen()
             except OSError as error:
                 reason = os.strerror(error.errno) if error.errno else str(error)
-                raise UnusableStart(f"cannot listen on {self.options.identity.address}: {reason}") from error
+                raise StartupError(f"cannot listen on {self.options.identity.address}: {reason}") from error
             # Leaders are heard while the scheduler loads, so the silence before the first election counts from here.
             polling = self.network.poll_cantal(self.options.cantal_url)
             running = [tasks.create_task(_endless("cantal", polling))]
@@ -165,7 +165,7 @@ class Daemon:
             wake_round=self.rounds.wake,
         )
         self.delivered.reporter = self.reporter
-        self.counted = OwnMetrics()
+        self.counted = DaemonMetrics()
         self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
         self.network.on_change.append(self.reporter.woken.set)
         self.queries = QueryHandlers(self.node, self.rounds, self.deployer, self.storage)
@@ -199,7 +199,7 @@ class Daemon:
         return service
 
     def _noticed(self, asked: AuditRecord) -> None:
-        """A request that changed something, or tried to."""
+        """Write a mutating request to the audit log."""
         path = asked.path.partition("?")[0]
         if path == "/v1/node_report" and asked.status == 200:
             return
@@ -221,7 +221,7 @@ class Daemon:
             self.errors.set("disk", None, "audit")
 
     def _trust(self) -> ssl.SSLContext | bool:
-        """For requests to other nodes: they are known by address, so their certificates' names say nothing."""
+        """The TLS context for requests to peers. They are addressed by IP, so host names are not checked."""
         settings = self.options.settings.tls
         if settings.cert is None:
             return True
@@ -237,7 +237,7 @@ class Daemon:
             try:
                 context.load_cert_chain(tls.cert, tls.key)
             except (ssl.SSLError, OSError) as error:
-                raise UnusableStart(f"{tls.cert}: no usable certificate: {error}") from error
+                raise StartupError(f"{tls.cert}: no usable certificate: {error}") from error
         self._datagrams = await open_port(self.network, identity.host, identity.port)
         self._http: list[Running] = [await start(self.service, identity.host, identity.port, tls=context)]
         if self.options.bind_localhost and identity.host not in ("127.0.0.1", "0.0.0.0", "localhost"):
@@ -254,7 +254,7 @@ class Daemon:
         yield "reporter", self.reporter.run()
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()
-        yield "loop watch", service_manager.LoopWatch().run()
+        yield "loop watch", service_manager.LoopWatchdog().run()
         yield "runtime", watch(config_dir / "runtime", self._read_runtime)
         yield "machine", watch(config_dir / "machine", self._read_machine)
         yield "templates", watch(config_dir / "templates", self._templates_changed)
@@ -266,7 +266,7 @@ class Daemon:
         yield "upkeep", self._keep_up()
 
     async def _keep_up(self) -> None:
-        """Own metrics; and once a day old logs go."""
+        """Update the daemon's metrics, and prune old logs daily."""
         logs, clean_at = self.options.settings.logs, 0.0
         while True:
             self.counted.look(self.node, self.errors)
@@ -289,10 +289,10 @@ class Daemon:
             await listening.close()
         await self.rounds.close()
         await self.rounds.metrics.cantal.close()
-        with contextlib.suppress(DiskTrouble):
+        with contextlib.suppress(StorageError):
             self.node.write_election()
 
-    # What is read, at the start, after changes, and at HUP. What is wrong leaves the old content working.
+    # Files read at startup, after changes and on SIGHUP. An invalid file keeps the old content.
 
     async def _read_everything(self) -> None:
         self.reporter.look_for_lithos()
@@ -309,7 +309,7 @@ class Daemon:
         log.info("reloaded")
 
     async def _read_secrets(self) -> None:
-        """A node never becomes more open while it runs: what was there once must be there, and good."""
+        """Reload the cluster key and tokens. Fails closed: a missing or invalid file keeps the old content."""
         before = self._secrets
         try:
             found = await asyncio.to_thread(read_secrets, self.options)
@@ -318,7 +318,7 @@ class Daemon:
                 (self.options.tokens_file, before.tokens, found.tokens),
             ):
                 if old is not None and new is None:
-                    raise UnusableStart(f"{file} is gone; what it said stays in force until a restart")
+                    raise StartupError(f"{file} is gone; what it said stays in force until a restart")
         except ManorError as error:
             self.errors.set("tokens", str(error).strip().splitlines()[0])
             return
@@ -334,7 +334,7 @@ class Daemon:
                 self.service.verifier.take_keys(keys)  # with the requests that it has seen
 
     def _check_settings(self) -> None:
-        """Settings are taken over at the next start; a bad file is said now."""
+        """Settings apply at the next start, but an invalid file is reported now."""
         try:
             read_settings(self.options.settings_file, must_exist=self.options.settings_must_exist)
         except ConfigError as error:
@@ -369,7 +369,7 @@ class Daemon:
 
 
 async def _endless(name: str, work: Awaitable[None]) -> None:
-    """What must not end; if it does, the daemon ends too."""
+    """Run a task that must never end; if it does, the daemon exits."""
     try:
         await work
     except asyncio.CancelledError:

@@ -1,4 +1,4 @@
-"""What a service manager is told (sd_notify(3)), and the thread that ends a daemon whose event loop hangs."""
+"""Watchdogs: feed systemd's, and exit if the event loop hangs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STUCK_AFTER_S: Final = 30.0
 LOOK_EVERY_S: Final = 5.0
 
 
-class LoopWatch:
+class LoopWatchdog:
     """Ends the process with status 91 when the event loop has not run for 30 s."""
 
     def __init__(self) -> None:

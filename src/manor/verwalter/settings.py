@@ -1,7 +1,4 @@
-"""What a daemon is told: `verwalter.yaml`, the flags that win over it, and who this node is.
-
-Every key of the file with its default stands here. The election's times only work together, so they check each other.
-"""
+"""The format and defaults of `verwalter.yaml`, the node's identity, and its key and token files."""
 
 from __future__ import annotations
 
@@ -28,15 +25,13 @@ MIB: Final = 1024 * 1024
 MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 
 Port = Annotated[int, Range(1, 65535)]
-ClusterName = Annotated[
-    str, Pattern(r"[A-Za-z0-9_.-]{1,64}", "letters, digits, `_`, `.` and `-`, at most 64, would be right")
-]
-HostName = Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}", "a host name would be right")]
-DirectoryName = Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", "the name of a directory would be right")]
+ClusterName = Annotated[str, Pattern(r"[A-Za-z0-9_.-]{1,64}", "expected letters, digits, `_`, `.` and `-`, at most 64")]
+HostName = Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}", "expected a host name")]
+DirectoryName = Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", "expected the name of a directory")]
 
 
 def _positive(value: float) -> str | None:
-    return None if value > 0 else f"{value:.15g} seconds; more than zero would be right"
+    return None if value > 0 else f"{value:.15g} seconds; expected more than zero"
 
 
 Time = Annotated[Duration, Check(_positive)]
@@ -52,14 +47,14 @@ class Lithos(_Options, frozen=True, kw_only=True):
 
 
 class ElectionTimes(_Options, frozen=True, kw_only=True):
-    """Seconds; a range is drawn from anew each time, so that nodes do not tie for ever."""
+    """Election timers in seconds. Ranges are randomized to avoid repeated split votes."""
 
     heartbeat: Time = 0.5
     start_timeout: TimeRange = (1.5, 2.0)  # silence before the first election, from when the view is fresh
-    alone_after: Time = 5.0  # a node that knows nobody gives cantal so long to find somebody
+    alone_after: Time = 5.0  # how long a node without peers waits for cantal to find some
     message_timeout: TimeRange = (1.6, 2.2)  # silence of its leader after which a follower stands for election
     election_timeout: TimeRange = (0.5, 1.0)
-    election_timeout_max: Time = 8.0  # doubled from the fourth election in a row: a lonely node does not shout
+    election_timeout_max: Time = 8.0  # limit of the backoff that starts with the fourth failed election
     sticky: Time = 1.2  # a follower that heard its leader so lately ignores newer votes
     quorum_window: Time = 1.6  # pongs not older make a leader's quorum fresh
     quorum_lost: Time = 8.0  # a leader without quorum that long steps down
@@ -100,7 +95,7 @@ class ElectionTimes(_Options, frozen=True, kw_only=True):
 class Scheduler(_Options, frozen=True, kw_only=True):
     active: DirectoryName | None = None
     shadow: tuple[DirectoryName, ...] = ()
-    round_interval: Annotated[Duration, Range(1, 300)] = 1.0  # half of cantal's: new numbers do not wait for long
+    round_interval: Annotated[Duration, Range(1, 300)] = 1.0  # half of cantal's sampling interval
     timeout: Time = 5.0
     memory: Size = 512 * MIB
     max_schedule: Size = 32 * MIB
@@ -189,14 +184,14 @@ def read_settings(path: Path, *, must_exist: bool) -> Settings:
 
 
 class BadMachineId(ManorError):
-    """/etc/machine-id:1:1: `uninitialized` is no machine id; 32 hexadecimal digits would be right"""
+    """/etc/machine-id:1:1: `uninitialized` is not a machine id; expected 32 hexadecimal digits"""
 
     exit_status = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What this node calls itself, in packets, in the schedule and to people."""
+    """This node's id, names and listening address."""
 
     id: str
     hostname: str  # key of this node in `schedule.nodes`
@@ -233,7 +228,7 @@ class Options:
     tokens_file: Path = TOKENS_FILE
 
 
-class UnusableStart(ManorError):
+class StartupError(ManorError):
     """cannot listen on 10.0.0.2:8379: Cannot assign requested address"""
 
     exit_status = 3
@@ -255,7 +250,7 @@ def read_secrets(options: Options) -> Secrets:
 
 
 def _may_be_there(path: Path) -> bool:
-    """Also where we may not look, or a link leads to nothing: reading it says so, and nobody is let in by mistake."""
+    """True also for an unreadable path or a dangling symlink, so that authentication fails closed."""
     try:
         path.lstat()
     except OSError as error:
@@ -274,7 +269,7 @@ def machine_id(text: str | None, file: Path = MACHINE_ID_FILE) -> str:
             raise BadMachineId(f"{where}: {error.strerror}; `systemd-machine-id-setup` makes one") from error
     found = text.strip().lower()
     if re.fullmatch(r"[0-9a-f]{32}", found) is None:
-        raise BadMachineId(f"{where}: `{text[:40]}` is no machine id; 32 hexadecimal digits would be right")
+        raise BadMachineId(f"{where}: `{text[:40]}` is not a machine id; expected 32 hexadecimal digits")
     return found
 
 

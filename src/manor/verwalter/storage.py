@@ -1,7 +1,7 @@
-"""What the daemon keeps below `/var/lib/verwalter`: written beside and renamed, so that a reader sees old or new.
+"""Persistent state in `/var/lib/verwalter`, written atomically.
 
-A broken file never stops the daemon: the schedule is put aside and the newest readable one of `schedules/` used, the
-others are treated as absent, with a line that says so.
+A corrupt file never stops the daemon: a corrupt schedule is renamed and the newest readable one in `schedules/` is
+used; other files are treated as missing, with a warning.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DAY_MS: Final = 86_400_000
 T = TypeVar("T")
 
 
-class DiskTrouble(ManorError):
+class StorageError(ManorError):
     """/var/lib/verwalter/schedule.json: No space left on device"""
 
 
@@ -61,7 +61,7 @@ class Deployed(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     failures: int = 0  # in a row
     removing: bool = False  # the last rendering was to take it away, and failed
-    boot: str = ""  # of the machine: what lay in /run is gone after the next one
+    boot: str = ""  # boot id: files rendered into /run do not survive a reboot
     variables: dict[str, Any] = {}  # those of the role, for the day it is taken away from this node
     template: str = ""
 
@@ -85,19 +85,19 @@ class Storage:
         self._kept = directory / "schedules"
 
     def prepare(self) -> None:
-        """Make the directories. Raises DiskTrouble."""
+        """Make the directories. Raises StorageError."""
         try:
             for name in ("schedules", "history", "used-images", "delivery"):
                 (self.directory / name).mkdir(mode=0o755, parents=True, exist_ok=True)
         except OSError as error:
-            raise DiskTrouble(f"{error.filename or self.directory}: {error.strerror}") from error
+            raise StorageError(f"{error.filename or self.directory}: {error.strerror}") from error
 
     def read_election(self) -> tuple[ElectionState, str | None]:
         """The state, or an empty one with the reason."""
         return self._read("election.json", ElectionState, ElectionState())
 
     def write_election(self, state: ElectionState) -> None:
-        """Durable when it returns: a vote may leave the node then. Raises DiskTrouble."""
+        """Durable when it returns: a vote may leave the node then. Raises StorageError."""
         self._write("election.json", msgspec.json.encode(state), durable=True)
 
     def read_deployed(self) -> tuple[dict[str, Deployed], str | None]:
@@ -167,7 +167,7 @@ class Storage:
         try:
             write_whole(path, content, mode=0o600, durable=durable)
         except OSError as error:
-            raise DiskTrouble(f"{path}: {error.strerror}") from error
+            raise StorageError(f"{path}: {error.strerror}") from error
 
     def _read(self, name: str, into: type[T], absent: T) -> tuple[T, str | None]:
         path = self.directory / name

@@ -1,4 +1,4 @@
-"""Elections, membership and transport: the daemon's own core in a made-up world, with the defects it once had."""
+"""Leader election, membership and schedule replication, in simulation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from manor.verwalter.election.leader_election import (
     View,
     Voted,
 )
-from manor.verwalter.election.membership import Listed
+from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import (
     EPOCH_MAX,
     Action,
@@ -47,9 +47,9 @@ from manor.verwalter.election.messages import (
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario, read_scenario, storm
 from manor.verwalter.election.simulation import Machine, Outcome, World, node_id, run
-from manor.verwalter.schedule import Envelope, descent, hash_of, true_parents
+from manor.verwalter.schedule import Envelope, ancestors_of, hash_of, true_parents
 from manor.verwalter.settings import ElectionTimes
-from manor.verwalter.storage import DiskTrouble, ElectionState
+from manor.verwalter.storage import ElectionState, StorageError
 
 SIZE = os.environ.get("MANOR_SIMULATE", "test")
 SEEDS = {"test": 12, "few": 200, "full": 10_000}[SIZE]
@@ -254,7 +254,7 @@ def test_a_cantal_that_lists_nobody_makes_no_majority() -> None:
     assert alone.node.view().needed == 3
     gone = next(id for id in made.machines if id not in (alone.id, node_id(leader)))
     alone.node.learn(
-        [Listed(id, id, id, id, "left" if id == gone else "alive") for id in made.machines if id != alone.id]
+        [ListedPeer(id, id, id, id, "left" if id == gone else "alive") for id in made.machines if id != alone.id]
     )
     assert len(alone.node.membership.known) == 3
     assert alone.node.view().needed == 3, "of four nodes"
@@ -290,13 +290,13 @@ def test_a_node_whose_verwalter_is_away_is_unmanaged_not_dead() -> None:
     live_until(made, 20)
     (machine,) = made.leaders() or [next(iter(made.machines.values()))]
     node, (peer,) = machine.node, machine.node.membership.members
-    known = [Listed(peer, peer, peer, peer, "alive")]
+    known = [ListedPeer(peer, peer, peer, peer, "alive")]
     for second in range(21, 80):
         made.clock.now = second
         node.learn(known)
         state = node.membership.state(peer, second, 0.0)
         assert state == ("alive" if second < 23 else "unmanaged") or second < 25
-    node.learn([Listed(peer, peer, peer, peer, "dead")])
+    node.learn([ListedPeer(peer, peer, peer, peer, "dead")])
     assert node.membership.state(peer, 80.0, 0.0) == "dead"
 
 
@@ -306,9 +306,9 @@ def test_peers_that_cantal_calls_alive_respond() -> None:
     live_until(made, 5)
     (machine,) = made.machines.values()
     peers = [f"{number:08x}" for number in range(100, 600)]
-    machine.node.learn([Listed(id, id, id, None, "alive") for id in peers])
+    machine.node.learn([ListedPeer(id, id, id, None, "alive") for id in peers])
     made.clock.run_until(200)
-    machine.node.learn([Listed(id, id, id, None, "alive") for id in peers])
+    machine.node.learn([ListedPeer(id, id, id, None, "alive") for id in peers])
     assert len(machine.node.membership.responsive) == 500
 
 
@@ -342,7 +342,7 @@ def test_no_vote_leaves_before_it_is_on_the_disk(monkeypatch: pytest.MonkeyPatch
     sick = next(machine for machine in made.machines.values() if not machine.leads)
 
     def full(_state: ElectionState) -> None:
-        raise DiskTrouble("election.json: No space left on device")
+        raise StorageError("election.json: No space left on device")
 
     monkeypatch.setattr(sick, "write_election", full)
     votes = []
@@ -396,7 +396,7 @@ def test_an_ancestor_is_no_parent_however_slow_the_clock() -> None:
     assert first is not None
     child = Envelope(
         hash=hash_of({"facts": ["x"]}), timestamp=first.timestamp - 60_000, origin=first.origin, epoch=first.epoch,
-        ancestors=descent([first]), data={"facts": ["x"]},
+        ancestors=ancestors_of([first]), data={"facts": ["x"]},
     )  # fmt: skip
     parents, left_out = true_parents(child, [first])
     assert (parents, left_out) == ((child,), [first])

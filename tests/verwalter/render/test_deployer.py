@@ -199,8 +199,8 @@ def test_a_hostile_schedule_reaches_nothing(told: Told) -> None:
     failed = until(lambda: len(one := told.cluster.status("alpha")["failed_roles"]) >= 2 and one)
     assert {"../x", "up"} <= set(failed)
     errors = until(lambda: told.cluster.status("alpha")["errors"].get("schedule_shape"))
-    assert "`nodes.beta`: a whole number; an object would be right" in errors
-    assert "`jobs.alpha[2].deadline`: a text; a whole number would be right" in errors
+    assert "`nodes.beta`: a whole number; expected an object" in errors
+    assert "`jobs.alpha[2].deadline`: a string; expected a whole number" in errors
     assert "`nodes.alpha.roles.none`" in errors
     assert not (told.directory / "bad").exists()
     assert not list(told.directory.glob("alpha/**/x"))
@@ -236,7 +236,7 @@ def test_what_is_wrong_in_machine_leaves_the_nodes_labels(told: Told) -> None:
     for name, text, told_of_it in (
         ("labels.yaml", "disk: [fast\n", "labels.yaml:"),
         ("labels.yaml", "- disk\n", "Expected `object`, got `array`"),
-        (os.fsdecode(b"\xff.yaml"), "", "\\udcff.yaml: a name that is no plain text"),
+        (os.fsdecode(b"\xff.yaml"), "", "\\udcff.yaml: a name that is not plain text"),
     ):
         told.cluster.write("alpha", f"machine/{name}", text)
         until(lambda text=told_of_it: text in told.cluster.status("alpha")["errors"].get("config", ""), told_of_it)

@@ -14,7 +14,7 @@ from manor.lithos.process_config import parse_processes
 from manor.verwalter.render.deployer import variables_of_node
 from manor.verwalter.render.protocol import BUILT_IN, template_place
 from manor.verwalter.render.renderer import main
-from manor.verwalter.schedule import take_apart
+from manor.verwalter.schedule import parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import load, read_sources
 
@@ -58,12 +58,12 @@ def schedule() -> dict[str, Any]:
         "current_host": "alpha",
     }  # fmt: skip
     decide = load(read_sources(EXAMPLE / "scheduler/v1"))
-    first = take_apart(decide(document, False).schedule).data
+    first = parse_result(decide(document, False).schedule).data
     for host, jobs in first["jobs"].items():  # the database is brought up to date before the first worker starts
         done = {"status": "done", "exit": 0, "last_line": "", "started": 1, "ended": 2}
         nodes[host]["report"]["jobs"] = {job["id"]: done for job in jobs}
     document |= {"now": 1_001_000, "parents": [first], "parent_info": [{"hash": "a", "timestamp": 1_000_000}]}
-    return add_instances(take_apart(decide(document, False).schedule).data, document)
+    return add_instances(parse_result(decide(document, False).schedule).data, document)
 
 
 class Node:

@@ -1,4 +1,4 @@
-"""`.j2` templates: what they can do, what they cannot, and where an error is said to be."""
+"""Jinja2 templates: filters, sandbox limits and error positions."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from manor.verwalter.render.errors import BadTemplate
 from manor.verwalter.render.pipeline import template_problems
-from manor.verwalter.render.templates import Asked, Templates
+from manor.verwalter.render.templates import ScheduleLookups, Templates
 
-NOTHING = Asked({}, {}, None)
+NOTHING = ScheduleLookups({}, {}, None)
 
 
 @pytest.fixture

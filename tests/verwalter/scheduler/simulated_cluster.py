@@ -1,4 +1,4 @@
-"""A policy and a cluster that do not exist, in a few lines: `made_up(ROLES, CLUSTER)`, then let its rounds pass."""
+"""Helpers that run a `roles.yaml` on a simulated cluster with a virtual clock."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load as load_yaml
 from manor.verwalter.scheduler.engines import Sources, load
-from manor.verwalter.scheduler.simulation import ClusterFile, NewVersion, Play, PlayedRound
+from manor.verwalter.scheduler.simulation import ClusterFile, ClusterSimulation, NewVersion, SimulatedRound
 
 CLUSTER = """
 nodes: {n: {count: 3}}
@@ -31,24 +31,24 @@ roles:
 """
 
 
-def made_up(roles: str, cluster: str = CLUSTER, events: str = "") -> Play:
+def simulate(roles: str, cluster: str = CLUSTER, events: str = "") -> ClusterSimulation:
     text = cluster + (f"events:\n{events}" if events else "")
     run = load(Sources(directory="v1", files={"roles.yaml": roles.encode()}))
-    return Play(run, load_yaml(text.encode(), "cluster.yaml", ClusterFile, VERWALTER).value)
+    return ClusterSimulation(run, load_yaml(text.encode(), "cluster.yaml", ClusterFile, VERWALTER).value)
 
 
-def answer_to(play: Play, **action: Any) -> dict[str, Any]:
+def answer_to(play: ClusterSimulation, **action: Any) -> dict[str, Any]:
     """Run a round with one action."""
     play.act(**action)
     (answer,) = play.round().answers.values()
     return dict(answer)
 
 
-def role(round: PlayedRound, name: str = "site") -> dict[str, Any]:
+def role(round: SimulatedRound, name: str = "site") -> dict[str, Any]:
     return dict(round.outcome.data["roles"][name])
 
 
-def counts(round: PlayedRound, name: str = "site") -> dict[str, dict[str, int]]:
+def counts(round: SimulatedRound, name: str = "site") -> dict[str, dict[str, int]]:
     """Host -> lithos entry -> instances."""
     return {
         host: {entry: one["instances"] for entry, one in node["roles"][name]["daemons"].items()}
@@ -57,16 +57,16 @@ def counts(round: PlayedRound, name: str = "site") -> dict[str, dict[str, int]]:
     }
 
 
-def total(round: PlayedRound, slot: str = "") -> int:
+def total(round: SimulatedRound, slot: str = "") -> int:
     return sum(number for host in counts(round).values() for entry, number in host.items() if entry.endswith(slot))
 
 
-def after(play: Play, minutes: float) -> PlayedRound:
+def after(play: ClusterSimulation, minutes: float) -> SimulatedRound:
     """The last of all rounds that pass in this time."""
     return list(play.rounds(minutes))[-1]
 
 
-def changes(rounds: Iterator[PlayedRound]) -> list[str]:
+def changes(rounds: Iterator[SimulatedRound]) -> list[str]:
     return [line for round in rounds for line in round.outcome.changes]
 
 

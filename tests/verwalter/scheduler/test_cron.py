@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from manor.verwalter.scheduler.roles.cron import last_due, next_due, schedule_problem
-from tests.verwalter.scheduler.simulated_cluster import after, made_up, site
+from tests.verwalter.scheduler.simulated_cluster import after, simulate, site
 
 ZONES = [
     "UTC", "Europe/Berlin", "Europe/Dublin", "America/New_York", "America/Santiago", "America/Havana",
@@ -81,7 +81,7 @@ def test_every_minute_of_two_years(zone):
 
 @pytest.mark.parametrize("schedule", ["0 0 31 2 *", "0 0 30 feb *", "* * 31 4,6 *"])
 def test_a_date_that_never_occurs_disables_the_job(schedule):
-    play = made_up(site(2).replace("migrate: {}", f'migrate: {{schedule: "{schedule}"}}'))
+    play = simulate(site(2).replace("migrate: {}", f'migrate: {{schedule: "{schedule}"}}'))
     assert after(play, 0.1).ready == {"site/web": 2}
     assert not any(machine.jobs for machine in play.machines.values())
 
@@ -94,6 +94,6 @@ def test_nicknames_and_leap_days():
 
 def test_a_long_run_is_never_overlapped(monkeypatch):
     monkeypatch.setattr("manor.verwalter.scheduler.simulation.JOB_MS", 600_000)
-    play = made_up(site(2).replace("migrate: {}", 'migrate: {schedule: "* * * * *"}'))
+    play = simulate(site(2).replace("migrate: {}", 'migrate: {schedule: "* * * * *"}'))
     after(play, 6)
     assert sum(len(machine.jobs) for machine in play.machines.values()) == 1

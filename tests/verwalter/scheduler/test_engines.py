@@ -1,4 +1,4 @@
-"""Schedulers in their process: three engines, one policy; limits that no code can catch; and whether they are pure."""
+"""The three scheduler engines in their worker process: equal results, resource limits and purity."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 
 import pytest
 
-from manor.verwalter.schedule import hash_of, take_apart
+from manor.verwalter.schedule import hash_of, parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed, Sources, read_sources
-from manor.verwalter.scheduler.runner import GaveWay, Runner
+from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.settings import Scheduler
-from tests.verwalter.scheduler.simulated_cluster import CLUSTER, made_up, site
+from tests.verwalter.scheduler.simulated_cluster import CLUSTER, simulate, site
 
 T = TypeVar("T")
 
@@ -73,10 +73,10 @@ return {scheduler=scheduler}
 def test_one_policy_in_three_languages_is_one_schedule() -> None:
     roles = site("{per-node: 1}").replace("commands: {migrate: {}}", "")
     cluster = CLUSTER.replace("commands: {migrate: {image: site.1, config: /m}}", "")
-    document = made_up(roles, cluster)._input()
+    document = simulate(roles, cluster)._input()
     found = []
     for files in ({"roles.yaml": roles}, {"main.py": PYTHON}, {"main.lua": LUA}):
-        data = add_instances(take_apart(run(files, document).schedule).data, document)
+        data = add_instances(parse_result(run(files, document).schedule).data, document)
         found.append({"nodes": data["nodes"], "instances": data["instances"]})
     assert found[0] == found[1] == found[2]
     assert sorted(found[0]["nodes"]) == ["n1", "n2", "n3"]
@@ -88,9 +88,9 @@ def test_what_a_scheduler_keeps_for_itself_and_says_of_instances_is_its_own_matt
     entry = {"instances": 10**12, "variables": {"port": "80"}}
     placed = {"nodes": {"a": {"roles": {"site": {"daemons": {"web": entry}}}}}, "state": {"_cluster": {"modes": 7}}}
     own = {"instances": {"site": {"web": [{"address": "10.0.0.1", "port": [80]}, {"node": {}, "ready": "yes"}]}}}
-    parent = take_apart({**placed, **own}).data
+    parent = parse_result({**placed, **own}).data
     assert parent["instances"] == own["instances"]
-    found = add_instances(take_apart(placed).data, {"nodes": {"a": {"state": "alive"}}, "parents": [parent]})
+    found = add_instances(parse_result(placed).data, {"nodes": {"a": {"state": "alive"}}, "parents": [parent]})
     assert [(one["node"], one["port"]) for one in found["instances"]["site"]["web"]] == [("a", 80)]
 
 
@@ -218,7 +218,7 @@ def test_who_is_in_no_hurry_gives_way() -> None:
 
     text = "import time\ndef scheduler(input):\n  time.sleep(input['sleep'])\n  return {}\n"
     with_runner({"main.py": text}, act, timeout=40.0)
-    assert issubclass(GaveWay, SchedulerFailed)
+    assert issubclass(RunPreempted, SchedulerFailed)
 
 
 def test_the_process_ends_with_its_daemon(tmp_path: Path) -> None:

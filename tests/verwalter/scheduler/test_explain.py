@@ -1,4 +1,4 @@
-"""Looking into decisions: made again, explained, compared, played; mostly through `verwalter-ctl`."""
+"""`explain`, `plan`, `history replay` and `simulate`, mostly through `verwalter-ctl`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from manor.verwalter.scheduler.runner import Runner
 from manor.verwalter.settings import History as HistorySettings
 from manor.verwalter.settings import Scheduler
 from tests.verwalter.cluster import ALONE, running_cluster, until
-from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, answer_to, made_up, site
+from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, answer_to, simulate, site
 
 EVENTS = """
 - {at: 20s, version: {role: site, name: v2, like: v1}}
@@ -37,7 +37,7 @@ EVENTS = """
 @pytest.mark.case("verwalter-57")
 def test_a_hundred_rounds_made_again_elsewhere_are_the_same(tmp_path: Path) -> None:
     text, rounds = site(6), list[Round]()
-    play = made_up(text, events=EVENTS)
+    play = simulate(text, events=EVENTS)
     sources = Sources(directory="here", files={"roles.yaml": text.encode()})
     history = History(tmp_path, HistorySettings())
     decide = play._run
@@ -74,7 +74,7 @@ def test_every_missing_instance_is_explained() -> None:
     cluster = CLUSTER.replace(
         "nodes: {n: {count: 3}}", "nodes: {a: {labels: {web: true}}, b: {labels: {web: true}}, c: {}}"
     )
-    play = made_up(site(6, "placement: {require: [web], max-per-node: 1}"), cluster)
+    play = simulate(site(6, "placement: {require: [web], max-per-node: 1}"), cluster)
     play.images["b"] = {"site.1"}
     after(play, 0.2)
     document = play._input()
@@ -92,7 +92,7 @@ def test_every_missing_instance_is_explained() -> None:
 
 
 def test_an_update_says_what_it_waits_for() -> None:
-    play = made_up(site(4, update="{steps: [{share: 50%, hold: manual}]}"), events=EVENTS.partition("- {at: 21s")[0])
+    play = simulate(site(4, update="{steps: [{share: 50%, hold: manual}]}"), events=EVENTS.partition("- {at: 21s")[0])
     after(play, 0.4)
     assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
     after(play, 1)

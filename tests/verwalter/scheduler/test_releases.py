@@ -8,10 +8,10 @@ from tests.verwalter.scheduler.simulated_cluster import (
     answer_to,
     edit_input,
     images,
-    made_up,
     role,
     running,
     settle,
+    simulate,
     site,
     total,
 )
@@ -43,7 +43,7 @@ def disks():
 
 @pytest.fixture
 def play(disks):
-    play = made_up("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
     play._versions["broken"] = NewVersion(role="site", name="", like="", broken=True)
 
     def report_volumes(document):
@@ -147,7 +147,7 @@ def test_a_bad_declaration_makes_only_its_version_unusable(play, declaration, er
 
 def test_roles_yaml_wins_and_the_setting_is_respected(play):
     assert play._run(play._input() | {"roles_from_releases": False}, False).schedule["roles"] == {}
-    play._run = made_up(site(5))._run
+    play._run = simulate(site(5))._run
     assert settle(play).ready == {"site/web": 5}
 
 

@@ -1,4 +1,4 @@
-"""`roles.yaml` on made-up clusters with a virtual clock: how many, where, and how updates go."""
+"""`roles.yaml` on simulated clusters: counts, autoscaling, placement and updates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from manor.verwalter.scheduler.engines import SchedulerLoadFailed
 from manor.verwalter.scheduler.roles.autoscaling import scale
 from manor.verwalter.scheduler.roles.declaration import Autoscale, parse_speed, read_declaration
 from manor.verwalter.scheduler.roles.state import Parent, Scaling, merge_cluster, merge_role
-from manor.verwalter.scheduler.simulation import PlayedRound
+from manor.verwalter.scheduler.simulation import SimulatedRound
 from manor.verwalter.scheduler.versions import read_versions
 from tests.verwalter.scheduler.simulated_cluster import (
     CLUSTER,
@@ -23,8 +23,8 @@ from tests.verwalter.scheduler.simulated_cluster import (
     answer_to,
     changes,
     counts,
-    made_up,
     role,
+    simulate,
     site,
     total,
 )
@@ -32,7 +32,7 @@ from tests.verwalter.scheduler.simulated_cluster import (
 
 @pytest.mark.case("verwalter-46")
 def test_instances_are_spread_and_move_only_when_a_node_is_dead() -> None:
-    play = made_up(site(5), events="- {at: 30s, kill: n2}\n- {at: 90s, back: n2}\n")
+    play = simulate(site(5), events="- {at: 30s, kill: n2}\n- {at: 90s, back: n2}\n")
     first = play.round()
     assert sorted(total for host in counts(first).values() for total in host.values()) == [1, 2, 2]
     after(play, 0.1)
@@ -54,7 +54,7 @@ def test_instances_are_spread_and_move_only_when_a_node_is_dead() -> None:
 
 
 def test_who_does_not_answer_is_not_asked_long_before_it_is_dead() -> None:
-    play = made_up(site(3), events="- {at: 30s, kill: n2}\n")
+    play = simulate(site(3), events="- {at: 30s, kill: n2}\n")
     after(play, 0.49)
     for round in play.rounds(0.15):
         asked = {one["node"]: one["ready"] for one in round.outcome.data["instances"]["site"]["web"]}
@@ -96,7 +96,7 @@ def test_autoscale_as_worked_in_the_documents() -> None:
 
 def test_autoscale_asks_for_its_metric_and_follows_it() -> None:
     autoscale = "{autoscale: {metric: 'sum(load)', target: 10, min: 2, max: 9}}"
-    play = made_up(site(autoscale), events="- {at: 10s, load: {query: site.web.scale, value: 55}}\n")
+    play = simulate(site(autoscale), events="- {at: 10s, load: {query: site.web.scale, value: 55}}\n")
     first = play.round()
     assert first.outcome.data["query_metrics"]["site.web.scale"] == "sum(load)"
     assert total(first) == 2
@@ -106,7 +106,7 @@ def test_autoscale_asks_for_its_metric_and_follows_it() -> None:
 def test_who_gives_the_count_back_to_the_metric_loses_no_instance_at_once() -> None:
     """The count of before the operator's used to be back in the same round, and the load soon asked for more again."""
     autoscale = "{autoscale: {metric: 'sum(load)', target: 10, min: 2, max: 9}}"
-    play = made_up(site(autoscale), events="- {at: 10s, load: {query: site.web.scale, value: 25}}\n")
+    play = simulate(site(autoscale), events="- {at: 10s, load: {query: site.web.scale, value: 25}}\n")
     assert total(after(play, 0.3)) == 3
     assert answer_to(play, role="site", action="scale", daemon="web", count=6)["ok"]
     after(play, 0.5)
@@ -117,7 +117,7 @@ def test_who_gives_the_count_back_to_the_metric_loses_no_instance_at_once() -> N
 
 @pytest.mark.case("verwalter-48")
 def test_a_rolling_update_keeps_its_promises() -> None:
-    play = made_up(
+    play = simulate(
         site(10, update="{batch: 2, max-surge: 1}"), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
     )
     after(play, 0.4)
@@ -138,7 +138,7 @@ def test_a_rolling_update_keeps_its_promises() -> None:
 def test_a_canary_that_fails_is_taken_back_and_not_tried_again() -> None:
     health = "health: {metric: 'errors{process=~\"$new\"}', max: 3}"
     update = f"{{steps: [{{share: 5%, hold: 1m}}], {health}}}"
-    play = made_up(
+    play = simulate(
         site(20, update=update, role="version: latest"),
         events="- {at: 20s, version: {role: site, name: v2, like: v1, failures: 5}}\n",
     )
@@ -154,7 +154,7 @@ def test_a_canary_that_fails_is_taken_back_and_not_tried_again() -> None:
 
 @pytest.mark.case("verwalter-50")
 def test_blue_green_switches_at_once_and_back() -> None:
-    play = made_up(
+    play = simulate(
         site(4, update="{strategy: blue-green}"), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
     )
     after(play, 0.4)
@@ -178,7 +178,7 @@ def test_blue_green_switches_at_once_and_back() -> None:
 
 @pytest.mark.case("verwalter-51")
 def test_a_long_pause_ends_by_going_back() -> None:
-    play = made_up(
+    play = simulate(
         site(4, update="{pause-limit: 5m}"), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
     )
     after(play, 0.4)
@@ -193,7 +193,7 @@ def test_a_long_pause_ends_by_going_back() -> None:
 
 @pytest.mark.case("verwalter-70")
 def test_a_version_that_never_comes_up_is_turned_back() -> None:
-    play = made_up(site(8), events="- {at: 20s, version: {role: site, name: v2, like: v1, broken: true}}\n")
+    play = simulate(site(8), events="- {at: 20s, version: {role: site, name: v2, like: v1, broken: true}}\n")
     after(play, 0.4)
     assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
     for round in play.rounds(4):
@@ -212,7 +212,7 @@ def test_a_first_version_that_never_came_up_holds_up_no_other() -> None:
         f"- {{at: {at}, version: {{role: site, name: {name}, like: v1, broken: {is_broken}}}}}\n"
         for at, name, is_broken in (("0s", "v1", "true"), ("20s", "v2", "true"), ("20s", "v3", "false"))
     )
-    play = made_up(site(3), events=events)
+    play = simulate(site(3), events=events)
     assert total(after(play, 0.5)) == 3
     for version in ("v2", "v3"):
         assert answer_to(play, role="site", action="start_update", version=version)["ok"]
@@ -227,7 +227,7 @@ def test_the_way_back_to_a_version_that_never_came_up_is_no_trap() -> None:
         f"- {{at: 20s, version: {{role: site, name: {name}, like: v1, broken: {is_broken}}}}}\n"
         for name, is_broken in (("v2", "true"), ("v3", "true"), ("v4", "false"))
     )
-    play = made_up(site(3), events=versions)
+    play = simulate(site(3), events=versions)
     after(play, 0.4)
     assert answer_to(play, role="site", action="start_update", version="v4")["ok"]
     while total(play.round(), "-a") == 3:
@@ -246,7 +246,7 @@ def test_the_way_back_to_a_version_that_never_came_up_is_no_trap() -> None:
 @pytest.mark.case("verwalter-92")
 def test_steps_run_commands_and_wait_for_people() -> None:
     update = "{steps: [{run: migrate}, {share: 20%, hold: manual}]}"
-    play = made_up(site(5, update=update), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
+    play = simulate(site(5, update=update), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
     first = play.round()
     assert total(first) == 0, "a new site needs its `migrate` first"
     assert [job["command"] for jobs in first.outcome.data["jobs"].values() for job in jobs] == ["migrate"]
@@ -262,7 +262,7 @@ def test_steps_run_commands_and_wait_for_people() -> None:
 
 
 def test_first_commands_that_fail_are_tried_again_soon_at_first() -> None:
-    play = made_up(site(2, update="{steps: [{run: migrate}, {share: 20%}]}"))
+    play = simulate(site(2, update="{steps: [{run: migrate}, {share: 20%}]}"))
     decide, begun = play._run, dict[str, int]()
 
     def fail_until_the_database_is_there(document: dict[str, Any], explain: bool) -> Any:
@@ -281,9 +281,9 @@ def test_first_commands_that_fail_are_tried_again_soon_at_first() -> None:
 
 @pytest.mark.case("verwalter-93")
 def test_a_changed_variable_rolls_out_as_a_version_does() -> None:
-    play = made_up(site(6))
+    play = simulate(site(6))
     after(play, 0.3)
-    play._run = made_up(site(6).replace("8080", "8081"))._run
+    play._run = simulate(site(6).replace("8080", "8081"))._run
     started = False
     for round in play.rounds(1):
         assert round.ready["site/web"] >= 6
@@ -296,13 +296,13 @@ def test_a_changed_variable_rolls_out_as_a_version_does() -> None:
 def test_a_changed_template_goes_from_node_to_node() -> None:
     """It used to come to all nodes at once, and all instances restarted together."""
 
-    def templates(round: PlayedRound) -> list[str]:
+    def templates(round: SimulatedRound) -> list[str]:
         data = round.outcome.data
         return [node["roles"]["site"].get("template", role(round)["template"]) for node in data["nodes"].values()]
 
-    play = made_up(site(6))
+    play = simulate(site(6))
     after(play, 0.3)
-    play._run = made_up(site(6).replace("site/v1", "site/v2"))._run
+    play._run = simulate(site(6).replace("site/v1", "site/v2"))._run
     seen = [templates(round).count("site/v2") for round in play.rounds(1)]
     assert sorted(set(seen)) == [1, 2, 3] and seen == sorted(seen)
     assert not any("template" in node["roles"]["site"] for node in play.round().outcome.data["nodes"].values())
@@ -310,7 +310,7 @@ def test_a_changed_template_goes_from_node_to_node() -> None:
 
 @pytest.mark.case("verwalter-94")
 def test_nodes_without_the_image_get_nothing_new() -> None:
-    play = made_up(site(6), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
+    play = simulate(site(6), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
     after(play, 0.4)
     play.images["n3"] = {"site.v2"}
     assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
@@ -326,7 +326,7 @@ def test_nodes_without_the_image_get_nothing_new() -> None:
 
 @pytest.mark.case("verwalter-53")
 def test_a_node_is_drained_without_gaps() -> None:
-    play = made_up(site(9, update="{batch: 1}"))
+    play = simulate(site(9, update="{batch: 1}"))
     after(play, 0.3)
     assert answer_to(play, role="_cluster", action="drain_node", node="n2")["ok"]
     left = []
@@ -342,7 +342,7 @@ def test_a_node_is_drained_without_gaps() -> None:
 @pytest.mark.case("verwalter-54")
 def test_instances_with_ports_of_their_own() -> None:
     cluster = CLUSTER.replace("count: 3", "count: 1")
-    play = made_up(site(4, "ports: {port: 10000-10002}").replace('variables: {port: "8080"}, ', ""), cluster)
+    play = simulate(site(4, "ports: {port: 10000-10002}").replace('variables: {port: "8080"}, ', ""), cluster)
 
     def ports(round: object) -> set[str]:
         daemons = round.outcome.data["nodes"]["n1"]["roles"]["site"]["daemons"]  # type: ignore[attr-defined]
@@ -358,13 +358,13 @@ def test_instances_with_ports_of_their_own() -> None:
 @pytest.mark.case("verwalter-55")
 def test_each_due_time_of_a_command_runs_once() -> None:
     text = site(3).replace("commands: {migrate: {}}", 'commands: {migrate: {schedule: "*/5 * * * *"}}')
-    play = made_up(text)
+    play = simulate(text)
     seen: dict[str, int] = {}
     for round in play.rounds(31):
         for jobs in round.outcome.data["jobs"].values():
             for job in jobs:
                 seen[job["id"]] = seen.get(job["id"], 0) + 1
-        play._run = made_up(text)._run  # another leader
+        play._run = simulate(text)._run  # another leader
     seconds = sorted(int(id.rpartition(".")[2]) for id in seen)
     assert len(seconds) == 6
     assert all(second % 300 == 0 for second in seconds)
@@ -373,7 +373,7 @@ def test_each_due_time_of_a_command_runs_once() -> None:
 @pytest.mark.case("verwalter-95")
 def test_a_minority_moves_nothing_but_asks_who_is_left() -> None:
     cluster = CLUSTER.replace("count: 3", "count: 5")
-    play = made_up(site(5), cluster, events="- {at: 10s, cut: [n3, n4, n5]}\n- {at: 60s, kill: n2}\n")
+    play = simulate(site(5), cluster, events="- {at: 10s, cut: [n3, n4, n5]}\n- {at: 60s, kill: n2}\n")
     before = after(play, 0.3)
     assert not answer_to(play, role="site", action="scale", daemon="web", count=9)["ok"]
     later = after(play, 2)
@@ -384,7 +384,7 @@ def test_a_minority_moves_nothing_but_asks_who_is_left() -> None:
 
 @pytest.mark.case("verwalter-56")
 def test_two_histories_become_one_whatever_their_order() -> None:
-    play = made_up(site(3), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
+    play = simulate(site(3), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
     after(play, 0.4)
     left = json.loads(json.dumps(play.schedule))
     play.act(role="site", action="force_version", version="v2")
@@ -402,7 +402,7 @@ def test_two_histories_become_one_whatever_their_order() -> None:
 
 def test_a_version_that_became_unusable_refuses_what_it_cannot_do() -> None:
     """The answers used to be `ok`, and what was asked was forgotten."""
-    play = made_up(site(3))
+    play = simulate(site(3))
     after(play, 0.3)
     play.runtime["site"]["v1"] = {"daemons": {"web": {"image": ["site.1"]}}}
     assert not answer_to(play, role="site", action="start_update", version="v1")["ok"]
@@ -415,7 +415,7 @@ def test_a_version_that_became_unusable_refuses_what_it_cannot_do() -> None:
 @pytest.mark.parametrize("field", ["daemon", "version", "command", "node"])
 def test_an_action_with_nonsense_is_refused_and_the_round_succeeds(field: str) -> None:
     """`{"daemon": []}` failed every round of the cluster, since an action stays until a round has succeeded."""
-    play = made_up(site(3))
+    play = simulate(site(3))
     after(play, 0.3)
     for action in ("scale", "start_update", "force_version", "run"):
         given = {"daemon": "web", "version": "v1", "command": "migrate", "count": 3, field: []}
@@ -427,7 +427,7 @@ def test_an_action_with_nonsense_is_refused_and_the_round_succeeds(field: str) -
 
 def test_whatever_another_scheduler_kept_this_one_takes_over() -> None:
     """No round succeeded after a scheduler whose `state` was a text, so the parent stayed, and so did the error."""
-    play = made_up(site(3))
+    play = simulate(site(3))
     document = play._input()
     document["parents"] = [{"state": "mine"}]
     document["parent_info"] = [{"hash": "aa", "timestamp": 1, "origin": "", "epoch": 1, "host": None}]
@@ -437,7 +437,7 @@ def test_whatever_another_scheduler_kept_this_one_takes_over() -> None:
 def test_per_node_daemons_stay_where_a_report_is_late() -> None:
     """After a change of leader they used to stop on nodes that had not reported yet."""
     text = site("{per-node: 1}", "placement: {require: [web]}")
-    play = made_up(text, CLUSTER.replace("count: 3", "count: 3, labels: {web: true}"))
+    play = simulate(text, CLUSTER.replace("count: 3", "count: 3, labels: {web: true}"))
     assert total(play.round()) == 3
     document = play._input()
     document["nodes"]["n2"]["report"] = None
@@ -447,7 +447,7 @@ def test_per_node_daemons_stay_where_a_report_is_late() -> None:
 def test_mass_death_moves_little_at_a_time() -> None:
     cluster = CLUSTER.replace("count: 3", "count: 10")
     events = "".join(f"- {{at: 30s, kill: n{number}}}\n" for number in range(2, 6))
-    play = made_up(site(40), cluster, events)
+    play = simulate(site(40), cluster, events)
     after(play, 0.4)
     for round in play.rounds(0.45):
         if round.at_ms == 45_000:
@@ -458,13 +458,15 @@ def test_mass_death_moves_little_at_a_time() -> None:
 
 def test_an_unused_policy_says_what_is_wrong_with_it() -> None:
     with pytest.raises(SchedulerLoadFailed) as caught:
-        made_up(site(3).replace("template:", "templaet:"))
+        simulate(site(3).replace("template:", "templaet:"))
     assert "roles.yaml:5:" in str(caught.value)
     assert "`template`" in str(caught.value)
 
 
 def test_changes_are_told_in_words() -> None:
-    play = made_up(site(2), events="- {at: 20s, action: {role: site, action: scale, daemon: web, count: 3, by: ann}}\n")
+    play = simulate(
+        site(2), events="- {at: 20s, action: {role: site, action: scale, daemon: web, count: 3, by: ann}}\n"
+    )
     assert "site: web scaled to 3 (by ann)" in changes(play.rounds(1))
 
 
@@ -498,7 +500,7 @@ def test_an_address_changes_only_when_its_daemon_runs_elsewhere() -> None:
     redis = "redis: {daemons: {server: {placement: {require: [disk]}}}}"
     text = site(2).replace("roles:", f"nodes: {{'n[12]': {{labels: {{disk: yes}}}}}}\nroles:\n  {redis}")
     events = "- {at: 20s, kill: n1}\n- {at: 60s, kill: n2}\n- {at: 100s, back: n1}\n- {at: 101s, back: n2}\n"
-    play = made_up(text, cluster, events)
+    play = simulate(text, cluster, events)
     seen = [round.outcome.data.get("addresses", {}).get("redis/server") for round in play.rounds(3)]
     assert [address for address, _ in itertools.groupby(seen)] == ["10.0.0.2", "10.0.0.1"], "never nowhere"
 
@@ -509,7 +511,7 @@ def test_an_address_changes_only_when_its_daemon_runs_elsewhere() -> None:
 )
 def test_an_exception_freezes_its_own_role_only(monkeypatch, where):
     cluster = CLUSTER.replace("{site:", "{redis: {v1: {daemons: {server: {image: r.1}}}}, site:")
-    play = made_up(site(2) + "  redis: {daemons: {server: {}}}", cluster)
+    play = simulate(site(2) + "  redis: {daemons: {server: {}}}", cluster)
     before = after(play, 0.2)
     original = pkgutil.resolve_name(f"manor.verwalter.scheduler.roles.{where}")
     with monkeypatch.context() as patch:
@@ -527,6 +529,6 @@ def test_an_exception_freezes_its_own_role_only(monkeypatch, where):
 
 
 def test_a_daemon_that_the_release_lacks_is_named_once():
-    play = made_up(site(2).replace("web:", "wbe:"))
+    play = simulate(site(2).replace("web:", "wbe:"))
     assert changes(play.rounds(2)).count("site: daemon `wbe` is declared, but version v1 has only `web`") == 1
     assert role(play.round())["missing_daemons"] == {"wbe": "version v1 has only `web`"}

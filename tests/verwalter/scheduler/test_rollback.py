@@ -12,11 +12,11 @@ from tests.verwalter.scheduler.simulated_cluster import (
     answer_to,
     edit_input,
     images,
-    made_up,
     release,
     role,
     running,
     settle,
+    simulate,
     site,
 )
 
@@ -29,7 +29,7 @@ def test_random_deploys_failures_and_rollbacks_follow_a_stack(seed, policy, stra
         update = f"{{strategy: {strategy}, up-timeout: 10s, keep-old: 4s}}"
         return site(2, update=update, role=f"version: {f'{{pin: {pin}}}' if policy == 'pin' else policy}")
 
-    rng, play, stack = random.Random(f"{seed}{policy}{strategy}"), made_up(roles("v1")), ["v1"]
+    rng, play, stack = random.Random(f"{seed}{policy}{strategy}"), simulate(roles("v1")), ["v1"]
     settle(play)
     for number in range(2, 16):
         step, version = rng.choice(["deploy", "deploy", "fail", "abort", "rollback", "by name"]), f"v{number}"
@@ -43,7 +43,7 @@ def test_random_deploys_failures_and_rollbacks_follow_a_stack(seed, policy, stra
                 assert answer_to(play, role="site", action=action, version=stack[-1])["ok"]
         else:
             release(play, version, broken=step == "fail")
-            play._run = made_up(roles(version))._run
+            play._run = simulate(roles(version))._run
             if policy == "manual":
                 play.act(role="site", action="start_update", version=version)
             if step == "abort":
@@ -57,7 +57,7 @@ def test_random_deploys_failures_and_rollbacks_follow_a_stack(seed, policy, stra
 
 
 def deployed(roles, *versions):
-    play = made_up(roles)
+    play = simulate(roles)
     settle(play)
     for version in versions:
         release(play, version)
@@ -83,7 +83,7 @@ def test_a_rollback_to_a_deleted_image_is_refused():
 
 def test_a_reverted_change_of_the_declaration_stays_reverted():
     play = deployed(site(2))
-    play._run = made_up(site(2).replace("8080", "8081"))._run
+    play._run = simulate(site(2).replace("8080", "8081"))._run
     play.round()
     assert answer_to(play, role="site", action="rollback")["ok"]
     last = after(play, 2)
@@ -119,7 +119,7 @@ TWO_ROLES = CLUSTER.replace("{site:", "{worker: {v1: {daemons: {work: {image: wo
 
 @pytest.mark.parametrize("started", ["site", "worker"])
 def test_roles_update_together_after_the_migration_and_roll_back_together(started):
-    play = made_up(TOGETHER, TWO_ROLES)
+    play = simulate(TOGETHER, TWO_ROLES)
     for version, worker in (("v1", "worker.1"), ("v2", "worker.v2")):
         if version == "v2":
             release(play, "v2")
@@ -136,7 +136,7 @@ def test_roles_update_together_after_the_migration_and_roll_back_together(starte
 
 
 def test_a_role_that_fails_late_takes_its_partner_back():
-    play = made_up(TOGETHER, TWO_ROLES)
+    play = simulate(TOGETHER, TWO_ROLES)
     settle(play)
     release(play, "v2")
     release(play, "v2", name="worker", broken=True)
@@ -148,4 +148,4 @@ def test_a_role_that_fails_late_takes_its_partner_back():
 
 def test_a_cycle_of_with_is_refused():
     with pytest.raises(ManorError, match=r"roles.yaml:\d+:\d+: `with` forms a cycle"):
-        made_up(TOGETHER.replace("template:", "with: [worker]\n    template:"))
+        simulate(TOGETHER.replace("template:", "with: [worker]\n    template:"))

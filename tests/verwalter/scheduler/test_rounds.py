@@ -1,4 +1,4 @@
-"""The leader's rounds, with a scheduler that the test holds in its hands: what happens while one runs."""
+"""Events that occur while the leader's scheduling round is running."""
 
 from __future__ import annotations
 

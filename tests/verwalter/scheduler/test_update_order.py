@@ -6,10 +6,10 @@ from tests.verwalter.scheduler.simulated_cluster import (
     after,
     edit_input,
     images,
-    made_up,
     release,
     running,
     settle,
+    simulate,
     site,
     total,
 )
@@ -19,7 +19,7 @@ from tests.verwalter.scheduler.simulated_cluster import (
 @pytest.mark.parametrize("instances", ["3", "{per-node: 1}"])
 @pytest.mark.parametrize(("strategy", "order", "least"), [("restart", "null", 0), ("rolling", "stop-first", 2)])
 def test_old_instances_have_exited_before_new_ones_start(instances, strategy, order, least, broken):
-    play = made_up(site(instances, f"update-order: {order}", update=f"{{strategy: {strategy}, up-timeout: 20s}}"))
+    play = simulate(site(instances, f"update-order: {order}", update=f"{{strategy: {strategy}, up-timeout: 20s}}"))
     last_seen, ready = {}, []
 
     def stop_slowly(document):
@@ -43,7 +43,7 @@ def test_old_instances_have_exited_before_new_ones_start(instances, strategy, or
 
 @pytest.mark.parametrize("instances", ["3", "{per-node: 1}"])
 def test_blue_green_starts_the_whole_new_set_after_the_migration(instances):
-    play = made_up(site(instances, update="{strategy: blue-green, verify: manual, steps: [{run: migrate}]}"))
+    play = simulate(site(instances, update="{strategy: blue-green, verify: manual, steps: [{run: migrate}]}"))
     settle(play)
     release(play, "v2")
     play.act(role="site", action="start_update", version="v2")

@@ -32,7 +32,7 @@ def validate(session: Session, options: Options) -> None:
 
 def run_scheduler(session: Session, options: Options) -> None:
     """Run a scheduler in a resource-limited process, as the daemon does. `--input` may be a whole round."""
-    from manor.verwalter.schedule import hash_of, take_apart
+    from manor.verwalter.schedule import hash_of, parse_result
     from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, read_sources
     from manor.verwalter.scheduler.runner import Runner
     from manor.verwalter.settings import Settings
@@ -53,7 +53,7 @@ def run_scheduler(session: Session, options: Options) -> None:
             result = await runner.run(document.get("input", document))
         finally:
             await runner.close()
-        outcome = take_apart(result.schedule)
+        outcome = parse_result(result.schedule)
         if session.json:
             print_json({"hash": hash_of(outcome.data), "schedule": outcome.data, "changes": outcome.changes,
                         "log": result.log, "answers": result.answers})  # fmt: skip
@@ -111,13 +111,15 @@ def _simulate_election(session: Session, options: Options) -> None:
 def _simulate_policy(session: Session, options: Options) -> None:
     """Print each change with its time, then the longest time that each daemon was below its wanted count."""
     from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed, load, read_sources
-    from manor.verwalter.scheduler.simulation import Play, read_cluster
+    from manor.verwalter.scheduler.simulation import ClusterSimulation, read_cluster
 
     below_since: dict[str, int] = {}
     longest: dict[str, int] = {}
     before: dict[str, tuple[int, int]] = {}
     try:
-        play = Play(load(read_sources(Path(options.directory))), read_cluster(options.cluster), options.seed)
+        play = ClusterSimulation(
+            load(read_sources(Path(options.directory))), read_cluster(options.cluster), options.seed
+        )
         for round in play.rounds(options.minutes):
             if session.json:
                 print(json.dumps({"at_ms": round.at_ms, "wanted": round.wanted, "ready": round.ready,

@@ -1,7 +1,6 @@
-"""Who leads, who belongs to the cluster, and how schedules get from node to node.
+"""Leader election, cluster membership and schedule replication.
 
-`leader_election.py` is the core (read it first: its two tables are the protocol), `replication.py` the other one,
-`membership.py` what both count by. `node.py` wires them together; it gets clock, disk and network from outside, so
-the daemon (`network.py`) and the simulation (`simulation.py`, judged by `invariants.py`) run the same code. This room
-never knows what a schedule means.
+Start with `leader_election.py`, whose two tables are the protocol. `node.py` connects it to `membership.py` and
+`replication.py`, and gets clock, disk and network injected, so the daemon (`network.py`) and the simulation
+(`simulation.py`, checked by `invariants.py`) run the same code. This package does not interpret schedules.
 """

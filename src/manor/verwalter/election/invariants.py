@@ -1,10 +1,14 @@
-"""What must hold in every simulated election, looked at from outside: the invariants by their numbers.
+"""Safety and liveness invariants that every simulated election must satisfy. Violations carry these labels:
 
-I1 epochs never fall, and the disk is never older than a vote; I2 one target an epoch; I3 a leader won with a majority
-of the nodes it knows; I4 it does not stay without one; I5 a whole network has one leader whom all follow; I6 so has
-each component that may; I7 two leaders who reach each other do not coexist; I8, I9, I10 a healthy leader stays; I12 it
-does not shout; I11 no schedule of a side gets lost when sides meet; I14 nobody goes back to a forefather of what he
-has. I13 is held by a test that forbids the core everything else.
+I1       epochs never decrease, and a vote is on disk before it is sent
+I2       a node votes for one candidate per epoch
+I3, I4   a leader has won a majority of the nodes it knows, and steps down without one
+I5, I6   a connected cluster converges on one leader, and so does each partition that may have one
+I7       two leaders that can reach each other do not coexist
+I8-I10   a healthy leader stays, despite packet loss and flapping nodes
+I11      no partition's schedule is lost when the network heals
+I12      the packet rate is bounded
+I14      no node returns to an ancestor of its schedule
 """
 
 from __future__ import annotations
@@ -79,8 +83,8 @@ class _Settling:
     complained: bool = False
 
 
-class Watch:
-    """Sees every step of every node; collects problems and a transcript."""
+class InvariantChecker:
+    """Checks every step of every node, and collects violations and a transcript."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -155,7 +159,7 @@ class Watch:
     def adopted(self, node: Machine, envelope: Envelope) -> None:
         before = self._stable.get(node.id)
         if before is not None and envelope.key in before.ancestors:
-            self._complain("I14", f"{node.id} goes back from {before.hash[:6]} to its forefather {envelope.hash[:6]}")
+            self._complain("I14", f"{node.id} goes back from {before.hash[:6]} to its ancestor {envelope.hash[:6]}")
         self._stable[node.id] = envelope
         if envelope.origin == node.id:  # announced at once: one more ping is allowed
             since, epoch, beats = self._pings.get(node.id, (self.world.clock.now, node.node.election.epoch, 0))
@@ -266,7 +270,7 @@ class Watch:
             self._complain("I5", f"no agreement {waited_s:.0f} s after the last disturbance: {states}")
 
     def _check_stability(self, leader: NodeId, now: float) -> None:
-        """I8 and I10: at most one change in ten minutes; without loss none at all. I9: nor by a flapping node."""
+        """At most one leader change in ten minutes; none without packet loss, and none caused by a flapping node."""
         if self._calm_leader is not None and self._calm_leader != leader:
             self.leader_changes += 1
             loss, nodes = self.world.network.weather.loss, len(self.world.machines)
@@ -284,7 +288,7 @@ class Watch:
             self._complain("I12", f"{node.id} pinged {beats} times in {self.world.clock.now - since:.1f} s")
 
     def _check_facts(self) -> None:
-        """I11: what any living node's schedule knew is in the leader's, once all have met and settled."""
+        """After convergence, the leader's schedule contains every fact that any live node's schedule had."""
         world = self.world
         leaders = world.leaders()
         calm_s = world.clock.now - self._disturbed_at

@@ -1,13 +1,13 @@
-"""Who leads: the election of one node as a machine without I/O. The tables at the end of this file are the protocol.
+"""Leader election as a state machine without I/O. The two tables at the end of this file are the protocol.
 
-Theory of operation. Every node counts epochs. Whoever hears nothing from a leader for a while raises the epoch, votes
-for itself and asks the others; a node votes once per epoch. With the votes of a majority a candidate leads and says so
-twice a second (Ping); followers answer (Pong). A higher epoch wins wherever two meet, with two exceptions that keep a
-healthy leadership alive when somebody comes back from a cut: a follower that has just heard its leader ignores newer
-votes, and a leader with a fresh quorum takes the newcomer in by raising its own epoch instead of giving way.
+It resembles Raft's election, with epochs for terms. A node that hears no leader raises the epoch, votes for itself and
+requests votes; each node votes once per epoch. A candidate with a majority leads and sends heartbeats (Ping), which
+followers acknowledge (Pong). The higher epoch wins, with two exceptions that protect a healthy leader when a network
+partition heals: a follower that has just heard its leader ignores newer votes, and a leader with a fresh quorum raises
+its own epoch instead of stepping down.
 
-The machine is told the time, the peers (`View`) and what arrived, and returns what to do, in order. It knows no
-addresses, packets or disks, draws from the generator it was given, and asks to be called again at `wake_at`.
+The caller passes in the time, the peers (`View`) and messages, performs the returned actions in order, and calls `tick`
+at `wake_at`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def needed_votes(nodes: int) -> int:
 
 @dataclass(frozen=True)
 class View:
-    """What a node believes about the cluster at one moment."""
+    """A node's view of the cluster at one moment."""
 
     own_id: NodeId
     peers: frozenset[NodeId]  # everyone known and not forgotten, without the node itself
@@ -86,7 +86,7 @@ class Voted(msgspec.Struct, frozen=True):
 
 
 class Leader(msgspec.Struct, frozen=True):
-    """When each peer's last pong of this epoch came is the one mutable part of a state."""
+    """`pongs`, the time of each peer's last acknowledgement in this epoch, is the only mutable part of a state."""
 
     since: float
     pongs: dict[NodeId, float] = msgspec.field(default_factory=dict)
@@ -101,7 +101,7 @@ State = Starting | Electing | Voted | Leader | Follower
 
 
 class Change(msgspec.Struct, frozen=True):
-    """One change of state, for people."""
+    """A state transition, as shown by `/v1/election`."""
 
     at: float
     before: str
@@ -166,7 +166,7 @@ class Election:
         return view.candidate and view.fresh and now >= self._penalty_until
 
     def tick(self, now: float, view: View) -> list[Action]:
-        """What is due. Before the deadline only the one repetition of a call for votes."""
+        """Handle timers. Before the deadline, only the single retry of a vote request can be due."""
         self._note_stall(now)
         state = self.state
         if now < self.deadline:
@@ -186,7 +186,7 @@ class Election:
             return []
         self._note_stall(now)
         if message.epoch < self.epoch:
-            self.counts["outdated"] += 1  # row 1
+            self.counts["outdated"] += 1
             return []
         if isinstance(self.state, Leader) and _overslept(self, now, view):
             # What waits in the socket of a process that was stopped must not look like a living quorum.
@@ -237,7 +237,7 @@ class Election:
         return self._lead(heard.now, reason)
 
     def _stand_above(self, heard: _Heard, reason: str) -> list[Action]:
-        """Electing in the epoch after the message's; who may not stand only takes the message's epoch over."""
+        """Start an election in the epoch after the message's. A non-candidate only adopts the message's epoch."""
         if not self.may_stand(heard.now, heard.view):
             actions = self._set_epoch(heard.message.epoch)
             self._become_starting(heard.now, reason)
@@ -312,8 +312,7 @@ class Election:
         return [PingAll(self.epoch)]
 
     def _note_stall(self, now: float) -> None:
-        """A leader that did not ping for as long as followers wait: the pongs in its socket are of before, no sign of a
-        living quorum. It used to take the leadership back from the one elected meanwhile."""
+        """After a stall, ignore the pongs queued in the socket: another leader may have been elected meanwhile."""
         if isinstance(self.state, Leader) and now - self.deadline > self.times.quorum_window - self.times.heartbeat:
             self._pongs_count_from = now + self.times.heartbeat / 2
 
@@ -463,8 +462,8 @@ class Row:
 
 
 MESSAGE_TABLE: Final[tuple[Row, ...]] = (
-    # For each message the first row that applies. Row 1: whatever is older is only counted.
-    # Row 2: two partitions with leaders of one epoch met; a new election makes both schedules parents of the next.
+    # The first matching row applies. Messages of older epochs are only counted.
+    # Split brain heals: two leaders of one epoch meet. A new election merges their schedules.
     Row(2, Ping, "equal", _leading, Election._stand_above, "elect_conflict"),
     # Two leaders of one epoch who cannot reach each other: a node between them stays with the one it has.
     Row(3, Ping, "equal", _following_another, Election._ignore, "other_leader"),
@@ -479,8 +478,8 @@ MESSAGE_TABLE: Final[tuple[Row, ...]] = (
     Row(12, Vote, "equal", _vote_decides, Election._win, "vote_for_me"),
     Row(13, Vote, "equal", _vote_for_me, Election._add_vote, "vote_for_me"),
     Row(15, Vote, "equal", _repeated_call, Election._confirm_again, "vote_confirm"),
-    Row(16, Vote, "equal", _any, Election._ignore, "vote_other"),  # 11 and 14, too: one's own is given, or late
-    Row(17, Vote, "newer", _my_own, Election._stand_above, "self_elect"),  # an echo of a former life
+    Row(16, Vote, "equal", _any, Election._ignore, "vote_other"),  # already voted, or too late
+    Row(17, Vote, "newer", _my_own, Election._stand_above, "self_elect"),  # a vote from before a reinstall
     Row(18, Vote, "newer", _leading_with_quorum, Election._lift_epoch, "epoch_lift"),
     Row(19, Vote, "newer", _following_fresh, Election._ignore, "sticky"),
     Row(20, Vote, "newer", _any, Election._vote_for_target, "new_vote"),

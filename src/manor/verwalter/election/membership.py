@@ -1,9 +1,7 @@
-"""Who belongs to the cluster, and who of them lives: cantal's answers, packets heard, and what was known before.
+"""Cluster membership and node failure detection, from cantal's peer list, heartbeats and stored members.
 
-Everything here is told the monotonic time (`now`) and the wall clock in milliseconds; nothing is asked of the system.
-A peer once listed counts in the majority until it is forgotten, because neither cantal's own forgetting nor a cantal
-that has just started may turn a minority into a majority. No times of others are taken over, so a wrong clock harms
-nothing.
+A peer counts towards the quorum until an operator forgets it: neither cantal dropping it nor a restarted cantal may
+turn a minority into a majority. Time is passed in, and other nodes' clocks are never used.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ NodeState = Literal["alive", "unmanaged", "suspect", "dead"]
 _HEXADECIMAL: Final = re.compile(r"[0-9a-f]{2,64}")
 
 
-class Listed(msgspec.Struct, frozen=True):
+class ListedPeer(msgspec.Struct, frozen=True):
     """One peer as cantal lists it."""
 
     id: NodeId
@@ -52,7 +50,7 @@ class Membership:
     def __init__(self, own_id: NodeId, settings: Settings, remembered: Sequence[Member] = ()) -> None:
         self.own_id = own_id
         self.members: dict[NodeId, Member] = {member.id: member for member in remembered if member.id != own_id}
-        self.listed: dict[NodeId, Listed] = {}  # by the last good answer, without those that left
+        self.listed: dict[NodeId, ListedPeer] = {}  # by the last good answer, without those that left
         self.members_changed = False  # since `take_members`
         self._settings = settings
         self._last_good_at: float | None = None
@@ -61,7 +59,7 @@ class Membership:
         self._heard_at: dict[NodeId, float] = {}  # of any sign of life: packet, report, cantal's word
         self._spoke_at: dict[NodeId, float] = {}  # of the peer's verwalter itself
         self._dead: set[NodeId] = set()
-        self._said: tuple[list[Listed], frozenset[str]] = ([], frozenset())  # what was learnt last, and of it:
+        self._said: tuple[list[ListedPeer], frozenset[str]] = ([], frozenset())  # what was learnt last, and of it:
         self._vouched_for: frozenset[NodeId] = frozenset()  # who lives
         self._gone: set[NodeId] = set()  # who left, or is to be forgotten
         self._responsive: frozenset[NodeId] = frozenset()
@@ -69,7 +67,7 @@ class Membership:
         self._view: View | None = None
         self._view_of: tuple[float | None, Rights] | None = None
 
-    def learn(self, answer: Iterable[Listed], now: float, wall_ms: int, forgotten: Collection[str] = ()) -> None:
+    def learn(self, answer: Iterable[ListedPeer], now: float, wall_ms: int, forgotten: Collection[str] = ()) -> None:
         """Take over a good answer; `forgotten` are ids or host names that operators named."""
         if not self.fresh(now):
             self._fresh_since = now
@@ -87,7 +85,7 @@ class Membership:
             self._forget(self._silent_for(self._settings.forget_after, now, wall_ms))
         self._update_responsive(now)
 
-    def _take_over(self, said: Iterable[Listed], forgotten: frozenset[str], wall_ms: int) -> None:
+    def _take_over(self, said: Iterable[ListedPeer], forgotten: frozenset[str], wall_ms: int) -> None:
         self.listed, self._gone = {}, set()
         for peer in said:
             if peer.id == self.own_id or peer.state == "unconfirmed" or _HEXADECIMAL.fullmatch(peer.id) is None:
@@ -137,7 +135,7 @@ class Membership:
         return self._responsive
 
     def is_called_dead(self, peer: NodeId) -> bool:
-        """By cantal, which knows it long before nobody counts on the peer any more."""
+        """Whether cantal's failure detector says so, which is long before the peer counts as unresponsive here."""
         return peer in self.listed and self.listed[peer].state == "dead"
 
     @property
@@ -150,7 +148,7 @@ class Membership:
         return max(0.0, now - max(self._spoke_at.get(peer, float("-inf")), led_since))
 
     def state(self, peer: NodeId, now: float, led_since: float) -> NodeState:
-        """What a leader thinks of a node. Whoever is called dead stays so until there is a sign of life."""
+        """The leader's verdict on a node. A dead node stays dead until there is a sign of life."""
         silence_s, said = self.silence_s(peer, now, led_since), self.listed.get(peer)
         if silence_s < self._settings.node_suspect and peer not in self._dead:
             return "alive"
@@ -190,7 +188,7 @@ class Membership:
                     self.members[peer] = msgspec.structs.replace(self.members[peer], last_heard=heard_ms)
         return tuple(self.members[id] for id in sorted(self.members))
 
-    def _remember(self, peers: dict[NodeId, Listed], wall_ms: int) -> None:
+    def _remember(self, peers: dict[NodeId, ListedPeer], wall_ms: int) -> None:
         for id, peer in peers.items():
             known = self.members.get(id)
             said = (peer.hostname, peer.name, peer.address)
@@ -205,7 +203,9 @@ class Membership:
                 self.members_changed = True
 
     def _silent_for(self, limit_s: float, now: float, wall_ms: int) -> set[NodeId]:
-        """Who is silent for longer. A clock that jumped says nothing of those whom cantal or a packet vouches for."""
+        """Members silent for longer than the limit; by the monotonic clock where possible, as the wall clock
+        may jump.
+        """
         found = set()
         for id, member in self.members.items():
             heard_at = self._heard_at.get(id)

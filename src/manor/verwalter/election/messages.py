@@ -1,13 +1,12 @@
-"""What nodes say to each other in an election, what the machine asks its shell to do, and how packets look.
+"""Election messages, the state machine's actions, and the UDP wire format.
 
-    offset  bytes  what
+    offset  bytes  content
     0       1      0x01, the version
-    1       1      flags; bit 0: sealed
-    2       n      body: a CBOR map; sealed: key number, nonce and ciphertext of it as `trust` makes them, with the
-                   first two bytes as associated data
+    1       1      flags; bit 0: sealed (encrypted and authenticated, with these two bytes as associated data)
+    2       n      a CBOR map; if sealed, its key number, nonce and ciphertext as `manor.trust` makes them
 
 Keys of the map: `type`, `id`, `epoch`, `cluster`, `boot`, `seq`, `schedule`; in a Vote `target`, in a Pong `errors`.
-What was recorded can be sent again by anybody: `ReplayWindow` drops what came before.
+`ReplayWindow` drops replayed packets.
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ Action = PingAll | VoteAll | Confirm | SendPong | Persist
 
 
 class BadPacket(ManorError):
-    """packet of 3 bytes. `kind` is one of few words, so that strangers cannot fill a table of counters."""
+    """A dropped packet. `kind` comes from a fixed set, so senders cannot grow the table of counters."""
 
     def __init__(self, kind: str, text: str = "") -> None:
         super().__init__(f"{kind}: {text}" if text else kind)
@@ -100,7 +99,7 @@ class BadPacket(ManorError):
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """One message with what rides on it."""
+    """A message with its sender, sequence number and piggybacked schedule stamp."""
 
     sender: NodeId
     message: Message
@@ -206,10 +205,10 @@ class _Body(msgspec.Struct):
 
 
 class ReplayWindow:
-    """Per sender and boot the last 64 numbers. A boot never seen is believed only with an epoch that is not older than
-    the sender's last one, or than ours: a machine that was installed anew begins with the epoch it finds.
+    """Replay protection: the last 64 sequence numbers per sender and boot.
 
-    Former boots keep their windows: otherwise a recorded packet of one life would make room for those of the next.
+    An unknown boot is accepted only from the sender's last epoch on, or from ours, since a reinstalled machine adopts
+    the cluster's. Earlier boots keep their windows, or replaying one of their packets would reset the current one.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""The daemon's clock, sockets and questions to others: what `node.Node` gets from outside, for real."""
+"""The election's real I/O: clock, UDP socket, polling of cantal, and signed HTTP requests to peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from manor.cantal.query_client import CantalError, Client
 from manor.config.errors import ManorError
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
-from manor.verwalter.election.membership import Listed
+from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
 from manor.verwalter.schedule import BadSchedule, Envelope, decode
@@ -34,7 +34,7 @@ COMPRESS_ABOVE_BYTES: Final = 1024
 
 
 class Peers:
-    """Requests to other nodes: signed with the cluster key, for one recipient, and for whom they are handed on."""
+    """HTTP client for other nodes. Requests are signed with the cluster key and bound to their recipient."""
 
     def __init__(self, session: aiohttp.ClientSession, identity: Identity, *, tls: bool) -> None:
         self.session = session
@@ -79,7 +79,7 @@ class DownloadFailed(ManorError):
 
 
 class Listener(Protocol):
-    """Who works with schedules in this daemon."""
+    """Receives adopted schedules and leadership changes."""
 
     def adopted(self, envelope: Envelope) -> None: ...
     def leadership_begins(self, parents: tuple[Envelope, ...]) -> None: ...
@@ -177,7 +177,7 @@ class Network(asyncio.DatagramProtocol):
             self.node.fetched(envelope, order.source)
 
     async def _get(self, order: Fetch, address: str, known: Envelope | None) -> Envelope:
-        """Three seconds plus one for each MiB. What has changed since the known one suffices. Raises DownloadFailed."""
+        """Download a schedule, as a patch if one is known, within 3 s plus 1 s per MiB. Raises DownloadFailed."""
         path = f"/v1/schedule?hash={order.hash}" + (f"&from={known.hash}" if known is not None else "")
         what, most = f"schedule {order.hash[:8]} from {address}", self.node.settings.scheduler.max_schedule
         try:
@@ -201,10 +201,10 @@ class Network(asyncio.DatagramProtocol):
         return envelope
 
 
-def _listed(peer: Any) -> Listed:
+def _listed(peer: Any) -> ListedPeer:
     """What of cantal's answer matters for membership."""
     address = next(iter(peer.addresses), None)
-    return Listed(
+    return ListedPeer(
         id=peer.id.lower(),
         hostname=peer.hostname or peer.name or peer.id,
         name=peer.name or peer.hostname or peer.id,

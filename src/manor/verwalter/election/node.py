@@ -1,10 +1,8 @@
-"""One node: election, membership and transport wired together, and how what happens to one reaches the others.
+"""One node's protocol core: membership, leader election and schedule replication, wired together without I/O.
 
-Theory of operation. Nothing here blocks or waits, and nothing is asked of the system: clock, network, disk and what is
-done with schedules come from outside. A shell calls a method when a packet, an answer or a moment has come. The method
-tells the cores, in this order: membership, election, transport. The transport learns who leads *before* the packets of
-a change leave, because they bear its stamps: a new leader that still named its old schedule would roll the cluster
-back. All methods run in one thread, so there are no locks.
+The caller invokes a method for each packet, response or timer, always from one thread. Events reach membership,
+election and replication in that order. Replication learns who leads *before* packets are sent, because they carry its
+schedule stamp: a new leader that still announced its old schedule would roll the cluster back.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from typing import Final, Protocol
 
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.verwalter.election.leader_election import Election, Follower, Leader, View
-from manor.verwalter.election.membership import Listed, Membership, Rights, shared_hostnames
+from manor.verwalter.election.membership import ListedPeer, Membership, Rights, shared_hostnames
 from manor.verwalter.election.messages import (
     Action,
     BadPacket,
@@ -37,11 +35,11 @@ from manor.verwalter.election.messages import (
     encode,
 )
 from manor.verwalter.election.replication import Action as TransportAction
-from manor.verwalter.election.replication import Adopt, Fetch, ParentsReady, Transport
+from manor.verwalter.election.replication import Adopt, Fetch, ParentsReady, Replicator
 from manor.verwalter.errors import Errors
 from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Identity, Settings, with_port
-from manor.verwalter.storage import DiskTrouble, ElectionState
+from manor.verwalter.storage import ElectionState, StorageError
 
 log = logging.getLogger(__name__)
 
@@ -53,19 +51,19 @@ EPOCHS_AHEAD_MAX: Final = 2**32
 
 
 class Disk(Protocol):
-    """What has to survive the process."""
+    """Persistent state."""
 
     def read_election(self) -> tuple[ElectionState, str | None]: ...
     def write_election(self, state: ElectionState) -> None:
-        """Raises DiskTrouble."""
+        """Raises StorageError."""
 
     def read_schedule(self) -> tuple[Envelope | None, str | None]: ...
     def write_schedule(self, envelope: Envelope) -> None:
-        """Raises DiskTrouble."""
+        """Raises StorageError."""
 
 
 class Outside(Protocol):
-    """Clock and network, and who has to know. None of it waits."""
+    """The injected clock, network and callbacks. None of them blocks."""
 
     def now(self) -> float:
         """Monotonic seconds."""
@@ -130,10 +128,10 @@ class Node:
         errors.set("disk", trouble, "schedule")
         self.membership = Membership(identity.id, settings, state.members)
         self.election = Election(identity.id, settings.election, rng, outside.now(), state.epoch, state.voted_for)
-        self.transport = Transport(identity.id, rng, envelope)
+        self.transport = Replicator(identity.id, rng, envelope)
         self._look_at_names()
 
-    # What happens.
+    # Events.
 
     def tick(self) -> None:
         """Timers of both machines."""
@@ -160,7 +158,7 @@ class Node:
         elif isinstance(packet.message, Pong) and self.is_leader and packet.message.epoch == self.election.epoch:
             self._carry(self.transport.ponged(packet.sender, packet.schedule, now))
 
-    def learn(self, answer: Iterable[Listed]) -> None:
+    def learn(self, answer: Iterable[ListedPeer]) -> None:
         """A good answer of cantal."""
         now = self.outside.now()
         self.membership.learn(answer, now, self.outside.wall_ms(), self._forgotten())
@@ -172,7 +170,7 @@ class Node:
         self._write()
 
     def _write(self) -> None:
-        """What is new, and what the disk refused, until it takes it: the next vote or schedule may be hours away."""
+        """Persist changes and retry failed writes: the next vote or schedule may be hours away."""
         if self.membership.members_changed or self._unwritten:
             self.write_election()
         if self._disk_failing_since is not None and self.transport.last_known is not None:
@@ -208,7 +206,7 @@ class Node:
         """Give the leadership up at the next beat."""
         self._resign = self.is_leader
 
-    # What others ask.
+    # Queries.
 
     @property
     def is_leader(self) -> bool:
@@ -243,7 +241,7 @@ class Node:
     def packet_keys(self) -> PurposeKeys | None:
         return None if self.cluster_keys is None else self.cluster_keys.purpose("election")
 
-    # Carrying out what the cores want.
+    # Performing the state machines' actions.
 
     def _after(self, actions: list[Action], reply_to: str | None = None) -> None:
         """The election was called: tell the transport, then send."""
@@ -266,7 +264,7 @@ class Node:
             self.outside.changed()
 
     def _may_vote(self) -> bool:
-        """What is not on the disk must not be promised; the disk gets another chance each time."""
+        """A vote is sent only once it is on disk; a failed write is retried first."""
         if self._unwritten:
             self.write_election()
         return not self._unwritten
@@ -276,7 +274,7 @@ class Node:
         state = ElectionState(epoch=self.election.epoch, voted_for=self.election.voted_for, members=members)
         try:
             self._disk.write_election(state)
-        except DiskTrouble as error:
+        except StorageError as error:
             self.errors.set("disk", str(error), "election")
             self._unwritten = True
         else:
@@ -337,7 +335,7 @@ class Node:
         self.outside.changed()
 
     def _given_up(self, now: float) -> set[NodeId]:
-        """The leader whose silence has made us stand for election: its answer need not be waited for."""
+        """The previous leader, if its silence caused this election: its response is not waited for."""
         last = self._last_leader
         silent = (
             last is not None and self.membership.silence_s(last, now, float("-inf")) >= self.settings.election.sticky
@@ -374,14 +372,14 @@ class Node:
     def _store(self, envelope: Envelope) -> None:
         try:
             self._disk.write_schedule(envelope)
-        except DiskTrouble as error:
+        except StorageError as error:
             self.errors.set("disk", str(error), "schedule")
             self._disk_failing_since = self._disk_failing_since or self.outside.now()
         else:
             self.errors.set("disk", None, "schedule")
             self._disk_failing_since = None
 
-    # Small things.
+    # Helpers.
 
     def _check(self, packet: Packet, address: str) -> None:
         """Raises BadPacket for what is not for this node, or not from whom it says."""

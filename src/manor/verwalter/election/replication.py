@@ -1,12 +1,10 @@
-"""Which schedule this node has, which one it should have, and from whom it gets that: a machine without I/O.
+"""Schedule replication as a state machine without I/O.
 
-Theory of operation. Every packet of an election carries the stamp of a schedule: a leader's Ping that of the one it
-owns (none before its first round), everybody else's that of the last one they know. A new leader listens until all
-have answered, fetches what it did not know, and begins its first round with all of these as parents. A follower
-fetches what its leader announces. A leader that later hears of a schedule that is none of its forefathers (the other
-side of a healed partition) fetches it too, as a late parent of its next round.
-
-The machine is told what happened and when, and answers with actions; it is to be called again at `wake_at`.
+Every election packet carries a schedule's stamp: a leader's Ping that of its own schedule (none before its first
+round), any other packet that of the last known one. Followers download what their leader announces. A new leader waits
+for its peers' stamps, downloads unknown schedules, and uses all as parents of its first round. If it later sees a
+schedule that is not an ancestor of its own, as when a network partition heals, that becomes a late parent of the next
+round.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from manor.verwalter.election.messages import NodeId
-from manor.verwalter.schedule import KEPT, Envelope, Shelf, Stamp, in_order, is_leftover, true_parents
+from manor.verwalter.schedule import KEPT, Envelope, ScheduleCache, Stamp, in_order, is_leftover, true_parents
 
 ANSWERS_WITHIN_S: Final = 1.6  # three pings: who has not answered then is not waited for
 PARENTS_WITHIN_S: Final = 10.0  # what has not been fetched then may still become a late parent
@@ -52,7 +50,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class ParentsReady:
-    """The leader may run its rounds. `missing` could not be fetched, `left_out` were forefathers or leftovers."""
+    """The leader may run its rounds. `missing` could not be fetched, `left_out` were ancestors or leftovers."""
 
     parents: tuple[Envelope, ...]
     left_out: tuple[str, ...]
@@ -100,8 +98,8 @@ class Replicating:
 State = Unstable | Prefetching | StableLeader | Replicating
 
 
-class Transport:
-    """The schedules of one node."""
+class Replicator:
+    """The replication state of one node. Perform the returned actions, and call `tick` at `wake_at`."""
 
     def __init__(
         self,
@@ -114,7 +112,7 @@ class Transport:
         self.stable: Envelope | None = None
         self.owned: Envelope | None = None  # issued by this node in its present leadership
         self.state: State = Unstable()
-        self.shelf = Shelf()
+        self.shelf = ScheduleCache()
         self.nodes = 1  # size of the cluster, for the spread of downloads
         self._rng = rng
         self._wanted: dict[str, _Wanted] = {}
@@ -126,7 +124,7 @@ class Transport:
         if last_known is not None:
             self.shelf.put(last_known)
 
-    # What the outside tells.
+    # Events.
 
     def leads(self, expected: Iterable[NodeId], now: float) -> list[Action]:
         """This node was elected; `expected` are the peers that respond."""
@@ -155,7 +153,7 @@ class Transport:
         if stamp is None or (state.target is not None and state.target.key == stamp.key):
             return self.tick(now)
         if self.last_known is not None and stamp.key in self.last_known.ancestors:
-            return self.tick(now)  # a ping that was overtaken by a later one: nobody goes back to a forefather
+            return self.tick(now)  # a reordered ping: never return to an ancestor
         self.state = Replicating(leader, stamp)
         self._wanted.clear()
         if self.stable is not None and self.stable.key == stamp.key:
@@ -239,7 +237,7 @@ class Transport:
             actions.extend(self._end_prefetching(self.state, now))
         return actions
 
-    # What the outside asks.
+    # Queries.
 
     @property
     def wake_at(self) -> float:

@@ -1,4 +1,4 @@
-"""What happens to a simulated cluster: events, storms of them drawn from a seed, and the file people write.
+"""Fault scenarios for the election simulation: generated from a seed, or read from a file like this.
 
 - {at: 30s, split: [[n1, n2], [n3]]}
 - {at: 60s, heal: true}
@@ -34,7 +34,7 @@ NodeName = Annotated[str, Pattern(r"n[1-9][0-9]{0,3}", "`n1`, `n2` and so on are
 def _parse_jump(text: str) -> float:
     """`+1h`, `-30s` -> seconds."""
     if text[:1] not in "+-" or not text[1:]:
-        raise ValueError(f"`{text}` is no jump of a clock; `+1h` or `-30s` would be right")
+        raise ValueError(f"`{text}` is not a jump of a clock; for example `+1h` or `-30s`")
     return (-1 if text[0] == "-" else 1) * parse_duration(text[1:])
 
 
@@ -42,13 +42,13 @@ def _parse_range(text: str) -> tuple[float, float]:
     """`1ms..50ms` -> seconds."""
     low, dots, high = text.partition("..")
     if not dots:
-        raise ValueError(f"`{text}` is no range; `1ms..50ms` would be right")
+        raise ValueError(f"`{text}` is not a range; for example `1ms..50ms`")
     return parse_duration(low), parse_duration(high)
 
 
 def _is_cut(names: tuple[str, ...]) -> str | None:
     right = len(names) == 2 or (len(names) == 3 and names[2] == ONE_WAY)
-    return None if right else "two nodes, and perhaps `oneway`, would be right"
+    return None if right else "expected two nodes and optionally `oneway`"
 
 
 OneNode = Annotated[dict[NodeName, Duration], Length(1)]
@@ -75,7 +75,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self == Event(at=self.at):
-            yield (), "nothing happens here; `split`, `heal`, `crash` or another event would be right"
+            yield (), "nothing happens here; expected `split`, `heal`, `crash` or another event"
 
     @property
     def unnoticed(self) -> bool:

@@ -1,10 +1,8 @@
-"""The daemon's own core in a made-up world: virtual time, a seeded network, crashes, stalls, clocks, a late cantal.
+"""Deterministic simulation of the election, with virtual time and seeded partitions, crashes, stalls and clock jumps.
 
-Theory of operation. A `Machine` is what `node.Node` gets from outside: clock, disk and network. What cantal would
-answer is derived from the state of the world some seconds ago, since gossip needs that long to agree. The scheduler
-is a toy: a schedule is a set of facts, a round unites those of its parents and now and then adds one, so that a fact
-that is missing at the end shows a parent that got lost. `World` carries out the events of a scenario, `Watch` (in
-`invariants.py`) looks at every step and complains; equal arguments give equal histories.
+A `Machine` gives the real `Node` its clock, disk and network. cantal's peer list lags by a few seconds, as gossip does.
+The scheduler is a toy: a schedule is a set of facts, and a round unites its parents' and sometimes adds one, so a
+missing fact reveals a lost parent. `World` plays a scenario, and `invariants.py` checks every step.
 """
 
 from __future__ import annotations
@@ -18,17 +16,17 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.ports import VERWALTER_PORT
 from manor.simulation.network import Clock, Network, Weather
-from manor.verwalter.election.invariants import Problem, Watch
+from manor.verwalter.election.invariants import InvariantChecker, Problem
 from manor.verwalter.election.leader_election import Leader
-from manor.verwalter.election.membership import Listed
+from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import NodeId
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
 from manor.verwalter.election.scenario import ONE_WAY, Event, Scenario
 from manor.verwalter.errors import Errors
-from manor.verwalter.schedule import Envelope, descent, hash_of, in_order
+from manor.verwalter.schedule import Envelope, ancestors_of, hash_of, in_order
 from manor.verwalter.settings import Identity, Settings
-from manor.verwalter.storage import DiskTrouble, ElectionState
+from manor.verwalter.storage import ElectionState, StorageError
 
 CANTAL_AGREES_AFTER_S: Final = 10.0  # gossip calls a silent member dead within about this time
 POLL_EVERY_S: Final = 1.0
@@ -95,7 +93,7 @@ class Machine:
         self._leadership = 0
         self._waiting: deque[tuple[bytes, NodeId]] = deque()
         self._wakes_at = float("inf")
-        self._answer: list[Listed] = []
+        self._answer: list[ListedPeer] = []
         self._answer_of: _Sight | None = None
 
     def start(self) -> None:
@@ -169,7 +167,7 @@ class Machine:
 
     def _find_room(self) -> None:
         if self.now() < self.full_until:
-            raise DiskTrouble(f"{self.id}: No space left on device")
+            raise StorageError(f"{self.id}: No space left on device")
 
     # What drives the node.
 
@@ -207,13 +205,13 @@ class Machine:
             self.node.learn([] if self.now() < self.blank_until else self._ask_cantal())
         self.world.clock.after(POLL_EVERY_S, lambda: self._poll(life))
 
-    def _ask_cantal(self) -> list[Listed]:
+    def _ask_cantal(self) -> list[ListedPeer]:
         sight = self.world.sight_at(self.now() - CANTAL_AGREES_AFTER_S)
         if sight is not self._answer_of:
             own_side = sight.side.get(self.id, 0)
             self._answer_of = sight
             self._answer = [
-                Listed(
+                ListedPeer(
                     id, id, id, id, "alive" if id not in sight.down and sight.side.get(id, 0) == own_side else "dead"
                 )
                 for id in self.world.machines
@@ -241,7 +239,7 @@ class Machine:
             timestamp=WALL_AT_START_MS + int(1000 * self.now()),
             origin=self.id,
             epoch=self.node.election.epoch,
-            ancestors=descent(parents),
+            ancestors=ancestors_of(parents),
             data=data,
         )
         self.node.published(envelope)
@@ -286,7 +284,7 @@ class World:
         self._sights = [_Sight(float("-inf"), frozenset(), {})]
         ids = [node_id(f"n{number}") for number in range(1, nodes + 1)]
         self.machines = {id: Machine(id, self, random.Random(rng.random())) for id in ids}
-        self.watch = Watch(self)
+        self.watch = InvariantChecker(self)
         for machine in self.machines.values():
             self.clock.at(rng.uniform(0.0, START_WITHIN_S), machine.start)
         for event in scenario.events:

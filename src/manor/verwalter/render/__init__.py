@@ -1,6 +1,5 @@
-"""What a node makes of a schedule: texts from templates, a few allowed commands, jobs; and what it reports of that.
+"""Apply the schedule on this node: render templates, run their commands and jobs, and report the results.
 
-It never decides what runs; it does what the render files of the node's administrators say. `deployer.py` is the
-daemon's side: which roles, when. `renderer.py` is the program that does it, perhaps as root: read it first, then
-`pipeline.py`. What a render file may ask for is the table in `commands.py`.
+`deployer.py`, in the daemon, decides which roles to render and when. `renderer.py` is the separate, possibly privileged
+program that does it, through `pipeline.py`. `commands.py` lists what a render file can do.
 """

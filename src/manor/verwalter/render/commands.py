@@ -1,7 +1,7 @@
-"""Every command that a render file may hold; one more is one struct and its name in `PlainCommand`.
+"""The commands of `*.render.yaml`. To add one, write a struct and name it in `PlainCommand`.
 
-A command has `texts()`, every string that is expanded, so that unknown names are found before anything runs;
-`refusal()`, why this node does not allow it; and `execute()`, which announces, then does.
+Each has `texts()`, its strings with `{{ NAME }}` references; `refusal()`, which checks the node's allowlists before
+anything runs; and `execute()`.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class Task:
             raise CommandFailed(f"`{shown}`: {how}{self._last_words(before)}")
 
     def _last_words(self, before: int) -> str:
-        """The last lines since the log was so long, for who reads only the error; a terminal has shown them."""
+        """The last lines that the command wrote to the log after offset `before`, for the error message."""
         try:
             begin = max(before, os.fstat(self.output).st_size - LAST_WORDS_BYTES)
             text = os.pread(self.output, LAST_WORDS_BYTES, begin).decode(errors="replace")
@@ -239,7 +239,7 @@ class Copy(_Command, frozen=True, kw_only=True, tag="Copy"):
         self._check_again(task)
         with _told(f"`!Copy` to {dest}"):
             content = source.read_bytes()
-            if stands_already(dest, content, self.mode):
+            if is_up_to_date(dest, content, self.mode):
                 task.say("unchanged")
                 return
             if dest.is_dir():
@@ -285,7 +285,7 @@ class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
             folder, before, after = Path(dest).parent, *Path(dest).name.split("(*)")
             folder.mkdir(parents=True, exist_ok=True)
             wanted = {f"{before}{name}{after}": text.encode() for name, text in sections.items()}
-            new = {name: text for name, text in wanted.items() if not stands_already(folder / name, text, self.mode)}
+            new = {name: text for name, text in wanted.items() if not is_up_to_date(folder / name, text, self.mode)}
             self._replace(folder, new)
             pattern = re.compile(f"{re.escape(before)}(.+){re.escape(after)}", re.DOTALL)
             for name in sorted(os.listdir(folder)):
@@ -358,7 +358,7 @@ class Condition(_Command, frozen=True, kw_only=True, tag="Condition"):
 AnyCommand: TypeAlias = PlainCommand | Condition
 
 
-def stands_already(dest: Path, content: bytes, mode: int) -> bool:
+def is_up_to_date(dest: Path, content: bytes, mode: int) -> bool:
     try:
         facts = dest.lstat()
     except FileNotFoundError:
@@ -391,7 +391,7 @@ def signature(directory: Path) -> str:
 
 @contextlib.contextmanager
 def _told(what: str) -> Iterator[None]:
-    """The kernel's word, and the file where it is another one."""
+    """Turn OS errors into CommandFailed, with the file name."""
     try:
         yield
     except (OSError, UnicodeDecodeError) as error:

@@ -1,8 +1,8 @@
-"""Which roles this node renders, and when: the daemon's side, from a schedule to orders for the renderer.
+"""Decide which roles this node renders and when, and send that work and one-shot jobs to the renderer.
 
-Theory of operation. After each schedule, and after each change of templates or facts, every role is looked at by
-itself. If nothing that its rendering can see has changed it is not touched; if the same text comes out, no command
-runs. While a role is busy only the newest schedule waits for it, and one that hangs or fails holds up no other.
+Each role is checked after every new schedule and every change of templates or machine facts. It is skipped if its
+inputs are unchanged, and no command runs if its output is. While a role is busy, only the newest schedule is queued for
+it; a role that hangs or fails blocks no other.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from manor.verwalter.render.logs import DeploymentLogs
 from manor.verwalter.render.protocol import (
     REMOVE_SUFFIX,
     ROLE_NAME,
-    Done,
-    Order,
+    RenderRequest,
+    RenderResult,
     answer_instances,
     resolve_addresses,
     template_place,
@@ -42,7 +42,7 @@ from manor.verwalter.render.protocol import (
 )
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.settings import Options
-from manor.verwalter.storage import Deployed, DiskTrouble, JobRun, Storage
+from manor.verwalter.storage import Deployed, JobRun, Storage, StorageError
 
 log = logging.getLogger(__name__)
 
@@ -72,11 +72,11 @@ class Renderer:
         self._use_sudo = use_sudo
         self._channel: socket.socket | None = None
         self._process: asyncio.subprocess.Process | None = None
-        self._waiting: dict[int, asyncio.Future[Done]] = {}
+        self._waiting: dict[int, asyncio.Future[RenderResult]] = {}
         self._number = 0
         self._starting = asyncio.Lock()
 
-    async def perform(self, order: Order, output: int) -> Done:
+    async def perform(self, order: RenderRequest, output: int) -> RenderResult:
         """One order, with the descriptor of its log. Raises OSError where the renderer cannot be started."""
         async with self._starting:  # several roles are rendered at once, by one program
             if self._channel is None:
@@ -94,7 +94,7 @@ class Renderer:
             socket.send_fds(self._channel, [message], [memory, output])
         finally:
             os.close(memory)
-        done: Done = await answer
+        done: RenderResult = await answer
         return done
 
     async def close(self) -> None:
@@ -129,7 +129,7 @@ class Renderer:
         assert channel is not None
         with contextlib.suppress(BlockingIOError):
             while message := channel.recv(1 << 16):
-                done = msgspec.json.decode(message, type=Done)
+                done = msgspec.json.decode(message, type=RenderResult)
                 waiting = self._waiting.pop(done.number, None)
                 if waiting is not None and not waiting.done():
                     waiting.set_result(done)
@@ -169,10 +169,10 @@ class Deployer:
             if job.status == "running":  # the daemon ended meanwhile
                 self.jobs[id] = msgspec.structs.replace(job, status="unknown", ended=_now_ms())
 
-    # What the daemon and people say.
+    # Requests from the daemon and from operators.
 
     def want(self, envelope: Envelope) -> None:
-        """This is the schedule in force."""
+        """Set the schedule to apply."""
         if self._wanted is None or envelope.key != self._wanted.key:
             with contextlib.suppress(OSError):
                 self.logs.changes(envelope.hash, envelope.changes)
@@ -275,7 +275,7 @@ class Deployer:
         self._changed()
 
     def _works(self, envelope: Envelope) -> list[RoleWork]:
-        """The roles of this node, and those that left it and say how to be taken away."""
+        """The roles of this node, and removed ones whose templates have a `*.remove.yaml`."""
         hostname = self._options.identity.hostname
         roles = variables_of_node(envelope.data, hostname)
         self.number_of_roles = len(roles)
@@ -327,7 +327,7 @@ class Deployer:
                 done, log_name = await self._render(work, envelope, id, "" if run_anyway or known is None else known)
         except OSError as error:
             self._errors.set("renderer", f"{error.filename or 'verwalter-render'}: {error.strerror or error}")
-            done, log_name = Done(number=0, status=1, error=str(error)), None
+            done, log_name = RenderResult(number=0, status=1, error=str(error)), None
             await asyncio.sleep(RESTART_AFTER_S)
         else:
             self._errors.set("renderer", None)
@@ -342,13 +342,13 @@ class Deployer:
         self._remember(work, envelope, done, id if not same or known is None else known.deployment)
         self._wake.set()  # what came meanwhile
 
-    async def _render(self, work: RoleWork, envelope: Envelope, id: str, known: Any) -> tuple[Done, str | None]:
+    async def _render(self, work: RoleWork, envelope: Envelope, id: str, known: Any) -> tuple[RenderResult, str | None]:
         if work.refusal is not None:
             log.warning("role.refused role=%r reason=%s", work.role, work.refusal)
-            return Done(number=0, status=3, error=work.refusal), None
+            return RenderResult(number=0, status=3, error=work.refusal), None
         options, data = self._options, envelope.data
         mentions = (await asyncio.to_thread(self._template_hash, work.template))[1]
-        order = Order(
+        order = RenderRequest(
             kind="render",
             config_dir=str(options.config_dir),
             timeout_s=options.settings.render.timeout,
@@ -363,7 +363,7 @@ class Deployer:
         with self.logs.open_role(work.role, id) as (output, name):
             return await self._renderer.perform(order, output), name
 
-    def _remember(self, work: RoleWork, envelope: Envelope, done: Done, deployment: str) -> None:
+    def _remember(self, work: RoleWork, envelope: Envelope, done: RenderResult, deployment: str) -> None:
         ok = done.status == 0
         if work.removes and ok:
             self.deployed.pop(work.role, None)
@@ -396,7 +396,7 @@ class Deployer:
             return
         try:
             self._storage.write_deployed(self.deployed)
-        except DiskTrouble as error:
+        except StorageError as error:
             self._errors.set("disk", str(error), "deployed")
         else:
             self._errors.set("disk", None, "deployed")
@@ -410,7 +410,7 @@ class Deployer:
     # Jobs.
 
     def _start_jobs(self, envelope: Envelope) -> None:
-        """Each once, after the deployment that brings its command."""
+        """Start each job once, after its role has been rendered."""
         listed = (envelope.data.get("jobs") or {}).get(self._options.identity.hostname) or []
         for job in listed:
             id, sandbox, command = (job.get(key, "") for key in ("id", "sandbox", "command"))
@@ -428,12 +428,12 @@ class Deployer:
             self.jobs[id] = JobRun(started=_now_ms())
             try:
                 self._storage.write_jobs(self.jobs)
-            except DiskTrouble as error:
+            except StorageError as error:
                 self._errors.set("disk", str(error), "jobs")
                 del self.jobs[id]
                 continue
             seconds = max(1.0, (job.get("deadline", 0) - _now_ms()) / 1000)
-            order = Order(
+            order = RenderRequest(
                 kind="job",
                 config_dir=str(self._options.config_dir),
                 lithos_master=self._options.settings.lithos.master,
@@ -444,7 +444,7 @@ class Deployer:
             )
             self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order))
 
-    async def _run_job(self, id: str, sandbox: str, order: Order) -> None:
+    async def _run_job(self, id: str, sandbox: str, order: RenderRequest) -> None:
         last_line = ""
         try:
             async with self._job_places:
@@ -463,7 +463,7 @@ class Deployer:
         ended = [name for name, job in self.jobs.items() if job.ended is not None]
         for name in ended[: max(0, len(ended) - JOBS_KEPT)]:
             del self.jobs[name]
-        with contextlib.suppress(DiskTrouble):  # it is known here, and told by the next one
+        with contextlib.suppress(StorageError):  # it is known here, and told by the next one
             self._storage.write_jobs(self.jobs)
         self._wake.set()
         self._changed()
@@ -471,7 +471,9 @@ class Deployer:
     async def clean(self) -> None:
         """Have lithos remove images that nobody uses."""
         options = self._options
-        order = Order(kind="clean", config_dir=str(options.config_dir), lithos_master=options.settings.lithos.master)
+        order = RenderRequest(
+            kind="clean", config_dir=str(options.config_dir), lithos_master=options.settings.lithos.master
+        )
         with self.logs.open_role("lithos_clean", "clean") as (output, _):
             await self._renderer.perform(order, output)
 

@@ -1,4 +1,4 @@
-"""What can go wrong while a role is rendered, and the exit status of each.
+"""Rendering errors and their exit statuses.
 
 RenderFailed           1
     BadInput           3  variables or `sandbox/` that cannot be used; nothing has run
@@ -13,11 +13,11 @@ from manor.config.errors import ManorError
 
 
 class RenderFailed(ManorError):
-    """The root of this room's failures."""
+    """Base class of rendering errors."""
 
 
 class BadInput(RenderFailed):
-    """`role` is missing in the variables, or not a text"""
+    """`role` is missing in the variables, or not a string"""
 
     exit_status = 3
 

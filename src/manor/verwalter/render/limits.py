@@ -1,4 +1,4 @@
-"""What the administrators of a node let render files do: `sandbox/*.yaml`."""
+"""The node's allowlists for render commands, from `sandbox/*.yaml`: programs, paths and the user to run as."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from manor.config.loader import load_file
 from manor.config.units import AbsolutePath
 from manor.verwalter.render.errors import BadInput
 
-TRUSTED: Final = Path("/etc/verwalter")  # whoever became root by sudo is bound by these files, whatever he says
+TRUSTED: Final = Path("/etc/verwalter")  # under sudo, limits come from here whatever the arguments say
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -38,7 +38,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Why the file may not be written; None if it may."""
         *above, name = path.split("/")
         if not above or above[0] or name in ("", ".") or ".." in (*above, name):
-            return f"`{path}` is no whole path of a file; from the root, without `..`, would be right"
+            return f"`{path}` is not an absolute file path without `..`"
         if self.allow_paths is None:
             return None
         real = Path(os.path.realpath(os.path.dirname(path)), name)  # a symlink at `path` is replaced, not followed
@@ -92,7 +92,7 @@ def read_limits(directory: Path) -> Limits:
                 continue
             if field.name in found_in:
                 option, before = field.name.replace("_", "-"), found_in[field.name]
-                raise BadInput(f"{document.at(field.name)}: `{option}` stands in {before} already; keep it in one file")
+                raise BadInput(f"{document.at(field.name)}: `{option}` is already set in {before}; keep it in one file")
             given[field.name], found_in[field.name] = value, path
     return msgspec.convert(given, Limits)
 
@@ -114,12 +114,12 @@ def trusted_config_dir(asked: Path) -> Path:
                     f"{path}: {error.strerror}; by sudo this program works only where it is there"
                 ) from error
             if stat.S_ISLNK(facts.st_mode) or facts.st_uid != 0 or facts.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-                raise BadInput(f"{path}: others than root may write it; `chown root` and `chmod go-w` would be right")
+                raise BadInput(f"{path}: others than root may write it; run `chown root` and `chmod go-w` on it")
     return TRUSTED
 
 
 def by_sudo() -> bool:
-    """Whether an ordinary user made us root: what he says may name nothing that lets him do more."""
+    """Whether this process became root through sudo; its arguments are then untrusted."""
     return "SUDO_UID" in os.environ and os.geteuid() == 0
 
 

@@ -1,4 +1,4 @@
-"""What deployments write below the log directory, and what lithos keeps of the programs' output.
+"""Deployment, change and audit logs below the log directory, and their retention.
 
     deployments/YYYYMMDD.jsonl       one line a deployment
     roles/ROLE/TIME-ID.log           what it printed; not there if nothing was done
@@ -40,7 +40,7 @@ class DeploymentLogs:
 
     @contextlib.contextmanager
     def open_role(self, role: str, deployment: str) -> Iterator[tuple[int, str]]:
-        """A descriptor to write to, and the file's name below the directory; it goes if nothing was written."""
+        """Yield a descriptor for a new log and its relative name. The file is deleted if it stays empty."""
         name = f"roles/{role}/{datetime.now(UTC):%Y%m%dT%H%M%S}-{deployment}.log"
         path = self.directory / name
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -105,7 +105,7 @@ class DeploymentLogs:
         return found
 
     def prune(self, keep_s: float, keep_audit_s: float) -> None:
-        """Delete what is older."""
+        """Delete logs past their retention time."""
         for folder in ("deployments", "roles", "changes", "audit"):
             before = time.time() - (keep_audit_s if folder == "audit" else keep_s)
             for path in (self.directory / folder).rglob("*"):

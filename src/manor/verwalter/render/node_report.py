@@ -1,4 +1,4 @@
-"""What this node reports of itself: made from what is here, told to the leader after changes and every half minute."""
+"""This node's report to the leader: instances, images, volumes, jobs and errors. Sent on change, and every 30 s."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from manor.verwalter.scheduler.reports import (
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY_S: Final = 0.1  # at lithos' status, where nobody tells of changes
+LOOK_EVERY_S: Final = 0.1  # polling of lithos' status, without inotify
 RENAMED_OR_GONE: Final = 0x280  # sys/inotify.h
 IMAGES_EVERY_S: Final = 5.0
 MAKE_EVERY_S: Final = 1.0  # a report, when nothing seems to have happened
@@ -51,8 +51,8 @@ PATH: Final = "/v1/node_report"
 
 
 @dataclass(frozen=True, slots=True)
-class LithosHere:
-    """Where lithos keeps what concerns us, as its config files say."""
+class LocalLithos:
+    """The local lithos' status file and sandboxes."""
 
     status_file: Path
     sandboxes: Mapping[str, Place]
@@ -71,7 +71,7 @@ def _place_of(config: lithos.SandboxConfig) -> Place:
     return Place(Path(config.image_dir), config.image_dir_levels)
 
 
-def find_lithos(master: Path) -> LithosHere | None:
+def find_lithos(master: Path) -> LocalLithos | None:
     """None on a node without lithos. A sandbox whose file is wrong is left out; lithos_check says why.
 
     Raises ConfigError: the master config is there, but wrong."""
@@ -92,7 +92,7 @@ def find_lithos(master: Path) -> LithosHere | None:
         default = lithos.read_default_sandbox(places.default_sandbox).value
     sandboxes = {name: _place_of(config) for name, config in configs.items()}
     own_files = frozenset(name for name in names if places.sandbox_file(name).exists())
-    return LithosHere(places.runtime / "status.json", sandboxes, configs, default, own_files)
+    return LocalLithos(places.runtime / "status.json", sandboxes, configs, default, own_files)
 
 
 def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
@@ -127,13 +127,13 @@ def _directories(directory: Path, levels: int) -> Iterator[str]:
 
 
 def measured_capacity() -> dict[str, float]:
-    """Processors and memory, where `machine/` does not say it."""
+    """CPUs and memory, the defaults for `machine/capacity.yaml`."""
     pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return {"cpu": float(os.cpu_count() or 1), "memory": float(pages * size)}
 
 
 class Reporter:
-    """The node's own report, kept up to date and told to the leader."""
+    """Keeps the node's report current and sends it to the leader."""
 
     def __init__(
         self,
@@ -151,7 +151,7 @@ class Reporter:
             image_id: sandbox, image -> the id of its manifest, if it was delivered.
             incoming: sandbox -> images on their way, each with the share that is here.
         """
-        self.lithos: LithosHere | None = None
+        self.lithos: LocalLithos | None = None
         self.woken = asyncio.Event()
         self._node, self._deployer, self._reports, self._peers = node, deployer, reports, peers
         self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
@@ -317,7 +317,7 @@ class Reporter:
             log.warning("lithos.status_unreadable reason=%s", error)
 
     async def _tell_leader(self, report: NodeReport, essence: bytes) -> bool:
-        """When something changed, or half a minute has passed; at most five times a second. False: later."""
+        """Send the report if it is due, at most five times a second. False if it must be retried."""
         node, now = self._node, time.monotonic()
         leader = node.election.leader
         address = None if node.is_leader else node.api_address(leader)

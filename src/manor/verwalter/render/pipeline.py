@@ -1,9 +1,8 @@
-"""Rendering a role: everything is read, rendered and checked, then the commands of the render files run in order.
+"""Render one role: read, render and validate everything, then run the render files' commands in order.
 
     variables, schedule --templates--> private files --commands--> the machine
 
-What is wrong with variables, templates, render files or limits is found before the first command runs, and leaves the
-machine as it is.
+Errors in variables, templates, render files or limits are found before the first command runs.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from manor.verwalter.render.commands import AnyCommand, Task, UnknownName, expan
 from manor.verwalter.render.errors import BadInput, BadTemplate, BadTemplateName, CommandFailed
 from manor.verwalter.render.limits import Limits
 from manor.verwalter.render.protocol import REMOVE_SUFFIX, RENDER_SUFFIX, ROLE_NAME, resolve_addresses, template_problem
-from manor.verwalter.render.templates import SUFFIX, Asked, Templates, template_files
+from manor.verwalter.render.templates import SUFFIX, ScheduleLookups, Templates, template_files
 
 SECRET_SUFFIX: Final = f".secret{SUFFIX}"
 OWN_NAMES: Final = ("role", "node", "deployment_id", "template_dir")
@@ -46,7 +45,7 @@ class Work:
     role: str
     deployment: str
     variables: Mapping[str, Any]
-    asked: Asked
+    asked: ScheduleLookups
     template_dir: Path
     root: Path  # links among the templates must not lead out of it
     limits: Limits
@@ -71,7 +70,7 @@ def check_names(variables: Mapping[str, Any]) -> None:
     """Raises BadInput, BadTemplateName."""
     role = variables.get("role")
     if not isinstance(role, str):
-        raise BadInput("`role` is missing in the variables, or not a text")
+        raise BadInput("`role` is missing in the variables, or not a string")
     if not ROLE_NAME.fullmatch(role):
         raise BadInput("bad role name")
     if problem := template_problem(variables.get("template")):
@@ -79,7 +78,7 @@ def check_names(variables: Mapping[str, Any]) -> None:
 
 
 def render_role(work: Work) -> str:
-    """Render, and run the commands unless the same came out as the last time; the hash of what came out.
+    """Render, run the commands if the output changed, and return the output's hash.
 
     Raises RenderFailed; only CommandFailed can have changed the machine.
     """
@@ -167,8 +166,9 @@ def _shown(template: str, text: str) -> str:
 
 
 def _give_to(user: str | None, private: Path) -> None:
-    """Rendered files are for those who work with them, and nobody else. Their directories stay root's: who could put a
-    link in a file's place would have root copy what it leads to."""
+    """Give the rendered files to the `run-as` user. Directories stay root's, so no file can be swapped for a
+    symlink.
+    """
     if user is None or os.geteuid() != 0:
         return
     try:

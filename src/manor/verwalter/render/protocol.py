@@ -1,4 +1,4 @@
-"""What the daemon and its renderer say to each other, and what both know of roles and templates. Cheap to import."""
+"""Messages between the daemon and its renderer, and the rules for templates that both need. Cheap to import."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ UNKNOWN_ADDRESS: Final = "127.0.0.1"  # of a daemon that has never run
 BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """What the daemon wants: a role rendered, a command of an image run, or unused images removed."""
+class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to render a role, run a job, or garbage-collect images."""
 
     kind: Literal["render", "job", "clean"]
     version: str = VERSION
@@ -42,8 +42,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     args: tuple[str, ...] = ()
 
 
-class Done(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer, by the number of the order. `status` as in the table of the program."""
+class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The response to request `number`. `status` is an exit status from `errors.py`."""
 
     number: int
     status: int = 0
@@ -63,7 +63,7 @@ def template_problem(template: object) -> str | None:
 
 
 def template_place(config_dir: Path, template: str) -> tuple[Path, Path]:
-    """Its directory, and the one that links in it must not lead out of. Whoever has a `lithos` of his own gets that."""
+    """A template's directory, and the root that its symlinks must stay in. A local `lithos` overrides the built-in."""
     root = config_dir / "templates"
     if template == LITHOS and not (root / template).exists():
         root = BUILT_IN

@@ -1,10 +1,8 @@
-"""`verwalter-render`: render one role on this machine, or stay and do so for the daemon. Start reading here.
+"""`verwalter-render`: render one role by hand, or serve the daemon as a resident fork server.
 
-Theory of operation of the resident one. Standard input is a socket. Each message on it names a piece of work and brings
-two descriptors: the work itself as JSON, and the log that it may write to, opened by the daemon: so nothing is ever
-created by root where somebody else may write. For each a child is forked, which reads templates and limits anew, does
-the work, and answers on the same socket. Everything is imported already, so a role whose text has not changed costs
-some milliseconds. It ends when its input closes, after the work in progress.
+In resident mode, standard input is a socket. Each request brings two descriptors: the work as JSON, and a log that the
+daemon opened, so root never creates a file where another user can write. A forked child rereads templates and limits,
+does the work and responds. The server exits when its input closes and running work is done.
 """
 
 from __future__ import annotations
@@ -30,8 +28,8 @@ from manor.config.errors import ManorError
 from manor.verwalter.render.errors import BadInput
 from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_dir
 from manor.verwalter.render.pipeline import Work, check_names, render_role
-from manor.verwalter.render.protocol import Done, Order, template_place
-from manor.verwalter.render.templates import Asked
+from manor.verwalter.render.protocol import RenderRequest, RenderResult, template_place
+from manor.verwalter.render.templates import ScheduleLookups
 
 INPUT_BYTES_MAX: Final = 256 << 20
 MESSAGE_BYTES_MAX: Final = 60_000
@@ -82,7 +80,7 @@ def _parser() -> argparse.ArgumentParser:
 def render_by_hand(options: argparse.Namespace) -> None:
     """Raises RenderFailed."""
     if options.variables is None:
-        raise BadInput('no variables; a JSON object such as \'{"role": "site", "template": "site/v1"}\' would be right')
+        raise BadInput('no variables; pass a JSON object such as \'{"role": "site", "template": "site/v1"}\'')
     given = options.variables
     variables = _object(_read(Path(given[1:])) if given.startswith("@") else os.fsencode(given), "variables")
     schedule = _object(_read(options.schedule), "schedule") if options.schedule is not None else {}
@@ -101,7 +99,7 @@ def render_by_hand(options: argparse.Namespace) -> None:
             role=variables["role"],
             deployment=str(variables.get("deployment_id", "by-hand")),
             variables={"deployment_id": "by-hand", "node": "", **variables},
-            asked=Asked(data.get("instances", {}), data.get("addresses", {}), data),
+            asked=ScheduleLookups(data.get("instances", {}), data.get("addresses", {}), data),
             template_dir=template_dir,
             root=root,
             limits=read_limits(config_dir / "sandbox"),
@@ -122,9 +120,9 @@ def _object(text: bytes, what: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise BadInput(f"the {what} are no JSON: {error}") from error
+        raise BadInput(f"the {what} are not JSON: {error}") from error
     if not isinstance(value, dict):
-        raise BadInput(f"the {what} are no JSON object")
+        raise BadInput(f"the {what} are not a JSON object")
     return value
 
 
@@ -148,7 +146,7 @@ def serve(channel: socket.socket) -> int:
                 _, status = os.waitpid(pid, 0)
                 if status != 0:
                     how = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "a bug"
-                    _answer(channel, Done(number=number, status=1, error=f"ended by {how}"))
+                    _answer(channel, RenderResult(number=number, status=1, error=f"ended by {how}"))
                 continue
             message, descriptors, _, _ = socket.recv_fds(channel, MESSAGE_BYTES_MAX, 2)
             if not message:
@@ -180,25 +178,25 @@ def _work(channel: socket.socket, number: int, order_file: int, output: int) -> 
         os.dup2(output, 1)
         os.dup2(output, 2)
         with open(order_file, "rb") as file:
-            order = msgspec.json.decode(file.read(INPUT_BYTES_MAX), type=Order)
+            order = msgspec.json.decode(file.read(INPUT_BYTES_MAX), type=RenderRequest)
         _answer(channel, _perform(order, number))
         status = 0
     except SystemExit:
-        _answer(channel, Done(number=number, status=20, error="did not end in time"))
+        _answer(channel, RenderResult(number=number, status=20, error="timed out"))
         status = 0
     finally:
         os._exit(status)
 
 
-def _perform(order: Order, number: int) -> Done:
-    asked = Asked(order.instances, order.addresses, order.full_schedule)
+def _perform(order: RenderRequest, number: int) -> RenderResult:
+    asked = ScheduleLookups(order.instances, order.addresses, order.full_schedule)
     text = ""
     try:
         if order.version != VERSION:
             raise BadInput(f"this program is v{VERSION}, the daemon v{order.version}; restart verwalter")
         config_dir = trusted_config_dir(Path(order.config_dir))
         if order.kind != "render":
-            return Done(number=number, status=_run_lithos(order))
+            return RenderResult(number=number, status=_run_lithos(order))
         check_names(order.variables)
         template_dir, root = template_place(config_dir, order.variables["template"])
         text = render_role(
@@ -220,24 +218,24 @@ def _perform(order: Order, number: int) -> Done:
         said = str(error).strip().encode(errors="backslashreplace").decode()  # a file's name may be no text
         os.write(2, f"ERROR: {said}\n".encode())
         status = error.exit_status if isinstance(error, ManorError) else 1
-        return Done(number=number, status=status, error=said[:ERROR_CHARACTERS_MAX], asked=_questions(asked))
-    return Done(number=number, text=text, asked=_questions(asked))
+        return RenderResult(number=number, status=status, error=said[:ERROR_CHARACTERS_MAX], asked=_questions(asked))
+    return RenderResult(number=number, text=text, asked=_questions(asked))
 
 
-def _questions(asked: Asked) -> tuple[str, ...]:
-    """Who asked more than a message holds has asked for everything."""
+def _questions(asked: ScheduleLookups) -> tuple[str, ...]:
+    """The schedule lookups that templates made; `full_schedule` if they do not fit into a message."""
     found = tuple(sorted(asked.questions))
     return found if len(msgspec.json.encode(found)) < MESSAGE_BYTES_MAX // 2 else ("full_schedule",)
 
 
-def _run_lithos(order: Order) -> int:
+def _run_lithos(order: RenderRequest) -> int:
     """The exit status of `lithos_cmd` or `lithos_clean`. Names that could be options are none."""
     master = [] if by_sudo() else [order.lithos_master]  # its config says what containers may do
     words = ["lithos_clean", *(f"--config={path}" for path in master), "--delete-unused", "--verbose"]
     if order.kind == "job":
         for name in (order.sandbox, order.command):
             if NAME.fullmatch(name) is None:
-                raise BadInput(f"`{name}` is no name of a sandbox or command")
+                raise BadInput(f"`{name}` is not a name of a sandbox or command")
         words = [
             "lithos_cmd",
             "--batch",
@@ -259,7 +257,7 @@ def _run_lithos(order: Order) -> int:
     return os.waitstatus_to_exitcode(status)
 
 
-def _answer(channel: socket.socket, done: Done) -> None:
+def _answer(channel: socket.socket, done: RenderResult) -> None:
     with contextlib.suppress(BrokenPipeError):  # the daemon died: the next one looks for itself
         channel.send(msgspec.json.encode(done))
 

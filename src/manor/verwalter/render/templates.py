@@ -1,7 +1,6 @@
-"""`.j2` templates: Jinja2 in its sandbox, where an undefined name is an error and nothing reaches outside.
+"""Sandboxed Jinja2 templates with resource limits; an undefined name is an error.
 
-A block tag alone on its line leaves no line behind. What a template asks of the rest of the schedule is noted down, so
-that it is rendered again only when the answers change.
+Lookups in the schedule are recorded, so that a role is rendered again only when their results change.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ FILES_MAX: Final = 10_000
 TEMPLATE_BYTES_MAX: Final = 1 << 20
 OUTPUT_BYTES_MAX: Final = 16 << 20
 LOOP_STEPS_MAX: Final = 1_000_000
-RENDER_S_MAX: Final = 10.0  # of processor time: a busy machine is no mistake of the template
+RENDER_S_MAX: Final = 10.0  # CPU time, so that a busy machine does not fail a template
 POWER_BITS_MAX: Final = 4096
 
 
@@ -66,8 +65,8 @@ class _Environment(jinja2.sandbox.ImmutableSandboxedEnvironment):
         return super().call_binop(context, operator, left, right)
 
 
-class Asked:
-    """What templates may know of the schedule, and what they wanted to know."""
+class ScheduleLookups:
+    """The templates' access to the schedule. `questions` records each lookup."""
 
     def __init__(
         self, instances: Mapping[str, Any], addresses: Mapping[str, str], full_schedule: Mapping[str, Any] | None
@@ -78,7 +77,7 @@ class Asked:
         self._full_schedule = full_schedule
 
     def instances(self, role: str, daemon: str) -> list[Any]:
-        """`instances("site", "web")`: whom to ask; empty if there is none."""
+        """`instances("site", "web")`: the daemon's endpoints, possibly none."""
         self.questions.add(f"instances {role} {daemon}")
         return answer_instances(self._instances, role, daemon)
 
@@ -98,7 +97,7 @@ class _WithSchedule(jinja2.runtime.Context):
 
     def resolve_or_missing(self, key: str) -> Any:
         found = super().resolve_or_missing(key)
-        return found.full_schedule if key == "full_schedule" and isinstance(found, Asked) else found
+        return found.full_schedule if key == "full_schedule" and isinstance(found, ScheduleLookups) else found
 
 
 class Templates:
@@ -131,7 +130,7 @@ class Templates:
     def __contains__(self, name: str) -> bool:
         return name in self._sources
 
-    def render(self, name: str, variables: Mapping[str, Any], asked: Asked) -> str:
+    def render(self, name: str, variables: Mapping[str, Any], asked: ScheduleLookups) -> str:
         """The text of one template. Raises BadTemplate.
 
         Args:
@@ -250,13 +249,13 @@ def _processor_time_at_most(seconds: float) -> Iterator[None]:
 # What templates can do to a value beyond Jinja2's own filters: mostly, write it safely into another language.
 
 
-class Failed(Exception):
+class TemplateError(Exception):
     """A template says itself that something is wrong, or a value does not fit its place."""
 
 
 def fail(text: str) -> None:
     """`{{ fail("no node has a database") }}`"""
-    raise Failed(text)
+    raise TemplateError(text)
 
 
 def _to_json(value: object) -> str:
@@ -265,12 +264,12 @@ def _to_json(value: object) -> str:
 
 def _refuse(value: object) -> Any:
     str(value)  # an undefined name raises its own error here, which says more
-    raise TypeError(f"{type(value).__name__} is no plain data")
+    raise TypeError(f"{type(value).__name__} is not plain data")
 
 
 def _to_yaml(value: object) -> str:
     """On one line, so that it fits behind any key."""
-    _to_json(value)  # refuses what is no plain data
+    _to_json(value)  # refuses what is not plain data
     text = yaml.safe_dump(value, default_flow_style=True, allow_unicode=True, width=2**31)
     return text.removesuffix("\n").removesuffix("\n...")
 
@@ -279,13 +278,13 @@ def _nginx_quote(value: object) -> str:
     """One parameter of a directive. nginx has no way to write a dollar sign before a name."""
     text = str(value)
     if re.search(r"[\n\0]|\$[A-Za-z0-9_{]", text):
-        raise Failed(f"{text!r} cannot be written into nginx's configuration")
+        raise TemplateError(f"{text!r} cannot be written into nginx's configuration")
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _validate(value: object, regex: str) -> object:
     if not re.fullmatch(regex, str(value)):
-        raise Failed(f"{value!r} does not match {regex!r}")
+        raise TemplateError(f"{value!r} does not match {regex!r}")
     return value
 
 

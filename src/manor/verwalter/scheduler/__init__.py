@@ -1,7 +1,6 @@
-"""What a leader does: gather everything known, run a scheduler on it, publish what comes out; and look into that later.
+"""Scheduling on the leader: collect the cluster's state, run a scheduler on it, and publish the schedule.
 
-Read `rounds.py` first. `input.py` is the one document a scheduler sees, `engines.py` the table of engines,
-`worker.py` the process they run in with its limits, `runner.py` the daemon's end of it. `roles/` is the scheduler
-that `roles.yaml` declares. Since schedulers are pure functions, `explain.py` answers every question about a decision
-by running it again.
+Start with `rounds.py`. `input.py` builds the scheduler's input, `engines.py` lists the engines, `worker.py` is their
+sandboxed process and `runner.py` its client. `roles/` is the `roles.yaml` scheduler. Schedulers are pure functions, so
+`explain.py` explains a decision by running it again.
 """

@@ -1,7 +1,7 @@
-"""What operators and programs ask of the scheduler: registered on the leader, given to rounds, answered once.
+"""The leader's queue of operator actions.
 
-A table without I/O: whoever waits for an answer gave a callback. An action is part of every round's input until a round
-succeeds; then it is gone, answered or not. With the leadership everything pending is lost.
+An action is part of each round's input until a round succeeds, and its callback is called exactly once. Pending actions
+are lost with the leadership.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Whom load balancers should ask: worked out from what is placed and what nodes report, for every engine alike.
-Pure.
-"""
+"""Endpoints for load balancers and `@{ROLE/DAEMON}`, derived from placements and node reports for every engine."""
 
 from __future__ import annotations
 
@@ -24,8 +22,7 @@ def add_instances(data: dict[str, Any], document: Mapping[str, Any]) -> dict[str
 
 
 def _addresses(data: Mapping[str, Any], instances: Instances, parents: Sequence[Any]) -> dict[str, str]:
-    """`ROLE/DAEMON` -> where others find it. It changes only when it runs elsewhere: who has it in a variable starts
-    anew with each change, and gains nothing by one to nowhere."""
+    """`ROLE/DAEMON` -> its address. It is kept while the daemon is down, because each change restarts its clients."""
     known = (parents[0].get("addresses") or {}) if parents and isinstance(parents[0], Mapping) else {}
     found = {name: address for name, address in known.items() if name.partition("/")[0] in (data.get("roles") or {})}
     for role, daemons in instances.items():
@@ -37,8 +34,7 @@ def _addresses(data: Mapping[str, Any], instances: Instances, parents: Sequence[
 
 
 def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instances:
-    """One element for each address and port. If a daemon has nobody who is ready, all are listed as ready: a load
-    balancer that asks nobody helps nobody.
+    """One element for each address and port. Fails open: if no instance is ready, all are listed as ready.
 
     Args:
         document: the round's input: `nodes` with their reports, `parents` for nodes without one.
@@ -98,7 +94,7 @@ def seen(node: Mapping[str, Any], sandbox: str | None, name: str) -> tuple[str |
 
 
 def _before(parent: Mapping[str, Any]) -> frozenset[tuple[str, str, str, str]]:
-    """Role, daemon, node and port of who was ready. A scheduler may have given elements of its own."""
+    """Role, daemon, node and port of the endpoints that were ready in the parent schedule."""
     listed = parent.get("instances")
     return frozenset(
         (role, daemon, str(one.get("node")), str(one.get("port")))

@@ -1,6 +1,6 @@
-"""Which engine runs a scheduler, and what all engines have in common: files in, a function from input to result out.
+"""Scheduler engines (Lua, Python, `roles.yaml`): each turns source files into a function from input to result.
 
-Adding an engine: a file with `load`, one row in `ENGINES`, a test that the same policy gives the same schedule.
+To add one, write a module with `load`, add a row to `ENGINES`, and test that the same policy gives the same schedule.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def engine_of(sources: Sources) -> tuple[Engine, tuple[str, ...]]:
     found = [engine for engine in ENGINES if engine.file in sources.files]
     if not found:
         names = ", ".join(f"`{engine.file}`" for engine in ENGINES)
-        raise SchedulerLoadFailed(f"cannot load {sources.directory}: no scheduler here; one of {names} would be right")
+        raise SchedulerLoadFailed(f"cannot load {sources.directory}: no scheduler here; expected one of {names}")
     warnings = (f"{sources.directory}: `{other.file}` is ignored, `{found[0].file}` decides" for other in found[1:])
     return found[0], tuple(warnings)
 
@@ -136,15 +136,15 @@ def load(sources: Sources) -> Run:
 
 
 def checked(schedule: Any, log: Any = "", answers: Any = None) -> Result:
-    """What a program returned, with the types it must have. Raises SchedulerFailed."""
+    """Validate a custom scheduler's return values. Raises SchedulerFailed."""
     if schedule is None:
         raise SchedulerFailed("scheduler returned nothing")
     if not isinstance(schedule, dict):
-        raise SchedulerFailed(f"scheduler returned a {type(schedule).__name__}; an object would be right")
+        raise SchedulerFailed(f"scheduler returned a {type(schedule).__name__}; expected an object")
     if not isinstance(log, str):
-        raise SchedulerFailed("scheduler returned a log that is no text")
+        raise SchedulerFailed("scheduler returned a log that is not a string")
     if answers is not None and not isinstance(answers, Mapping) and answers != []:
-        raise SchedulerFailed("scheduler returned answers that are no object")
+        raise SchedulerFailed("scheduler returned answers that are not an object")
     for name, value in (("schedule", schedule), ("answers", answers)):
         if (path := _find_non_finite(value)) is not None:
             raise SchedulerFailed(f"scheduler returned NaN or infinity at `{name}{path}`; JSON has no such number", log)

@@ -1,8 +1,7 @@
-"""`explain`, `plan`, `history replay`: a scheduler is a pure function and its inputs are kept, so all of this is
-running it again.
+"""`explain`, `plan` and `history replay`, all by running the scheduler again on a stored input.
 
-A reason's way: `roles/placement.py` finds why a node is excluded, `roles/output.py` gathers that, `explanation` puts it
-beside what nodes report, `ctl/queries.py` prints it.
+`roles/placement.py` records why a node is excluded, `roles/output.py` collects the reasons, and `explanation` joins
+them with the node reports.
 """
 
 from __future__ import annotations
@@ -12,14 +11,14 @@ from typing import Any
 
 import msgspec
 
-from manor.verwalter.schedule import canonical, count_of, differences, entries, summary, take_apart
+from manor.verwalter.schedule import canonical, count_of, differences, entries, parse_result, summary
 from manor.verwalter.scheduler.endpoints import add_instances, seen
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round
 
 
 def difference(old: Mapping[str, Any], new: Mapping[str, Any], *, state: bool = False) -> dict[str, Any]:
-    """For people and for programs."""
+    """The diff of two schedules, as a summary and as a list of changes."""
     found = differences(old, new, state=state)
     changes = [{"path": one.path, "op": one.op, "old": one.old, "new": one.new} for one in found]
     return {"summary": summary(old, new), "changes": changes}
@@ -38,7 +37,7 @@ async def replay(round: Round, run: Callable[[msgspec.Raw], Awaitable[Result]]) 
 
 def planned(last: Round, result: Result, in_force: Mapping[str, Any]) -> dict[str, Any]:
     """The difference of a result to the schedule in force."""
-    data = add_instances(take_apart(result.schedule).data, msgspec.json.decode(last.input))
+    data = add_instances(parse_result(result.schedule).data, msgspec.json.decode(last.input))
     return difference(in_force, data)
 
 

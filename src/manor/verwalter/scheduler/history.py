@@ -1,7 +1,7 @@
-"""Rounds as they were: input, result and the scheduler itself, so that any decision can be made again.
+"""Stored scheduling rounds, with input, result and scheduler source, so that any decision can be replayed.
 
-`history/MS-N.zst` is a round, `history/sources-HASH.zst` the files of a scheduler, kept once. Written are rounds that
-differ from the last one, and otherwise every 60th.
+`history/MS-N.zst` is a round, and `history/sources-HASH.zst` a scheduler's files. A round is written if it differs from
+the previous one, and otherwise every 60th.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class History:
             return None
 
     def _prune(self) -> None:
-        """The oldest go beyond the number and the size; then schedulers that no round names."""
+        """Delete the oldest rounds beyond the count and size limits, then unreferenced scheduler sources."""
         left = self._settings.max_size
         for number, path in enumerate(self._rounds()):
             with contextlib.suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""The one document a scheduler is given: everything known, put together from what the node knows at this moment."""
+"""Build a scheduler's input document from the leader's current knowledge."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CLOCK_AHEAD_MAX_MS: Final = 3_600_000
 
 
 def moment(wall_ms: int, parents: Sequence[Envelope]) -> tuple[int, str | None]:
-    """`now` of a round: never behind the newest parent, but for one whose clock was absurdly ahead."""
+    """A round's `now`, and a warning. It never precedes the newest parent, unless that is over an hour ahead."""
     newest_ms = max((parent.timestamp for parent in parents), default=0)
     if newest_ms - wall_ms > CLOCK_AHEAD_MAX_MS:
         return wall_ms, f"the newest schedule is {(newest_ms - wall_ms) // 60_000} minutes ahead of this node's clock"
@@ -36,7 +36,7 @@ def scheduler_input(
     metrics: Mapping[str, Any],
     metrics_errors: Mapping[str, str],
 ) -> dict[str, Any]:
-    """Nothing in it is changed later by anybody."""
+    """The input of one round; it is not modified afterwards."""
     identity = node.identity
     hosts = {member.id: member.hostname for member in node.membership.members.values()} | {
         identity.id: identity.hostname

@@ -1,6 +1,6 @@
-"""`main.lua`: a scheduler in Lua 5.4, without a way out, and with equal results on every host.
+"""The engine for `main.lua`: sandboxed, deterministic Lua 5.4.
 
-What chance Lua has in it is taken away by `PRELUDE`: the order of `pairs`, addresses in texts, seeds, an unstable sort.
+`PRELUDE` removes the sources of nondeterminism: the order of `pairs`, addresses in strings, seeds and unstable sorting.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ def load(sources: Sources) -> Run:
             try:
                 plain = json.loads(schedule)
             except ValueError as error:
-                raise SchedulerFailed(f"scheduler returned a text that is no JSON: {error}", str(log)) from error
+                raise SchedulerFailed(f"scheduler returned a text that is not JSON: {error}", str(log)) from error
         else:
             plain = _plain(schedule, 0)
         return checked(plain, f"{log}{said or ''}", _plain(answers, 0))
@@ -203,5 +203,5 @@ def _plain(value: Any, depth: int) -> Any:
     if items and all(isinstance(key, int) for key in items) and sorted(items) == list(range(1, len(items) + 1)):
         return [_plain(items[number], depth + 1) for number in range(1, len(items) + 1)]
     if not all(isinstance(key, str | int) for key in items):
-        raise SchedulerFailed("scheduler returned a table with keys that are no texts")
+        raise SchedulerFailed("scheduler returned a table with keys that are not strings")
     return {str(key): _plain(one, depth + 1) for key, one in items.items()}

@@ -1,4 +1,4 @@
-"""Answers to the PromQL questions that a scheduler asks, for the whole cluster, from the local cantal."""
+"""Evaluate a scheduler's PromQL queries for the whole cluster, through the local cantal."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ Samples = list[dict[str, Any]]  # {"labels": {...}, "value": x}
 
 @dataclass(slots=True)
 class Metrics:
-    """The newest answers, by the name of the query."""
+    """The latest result of each query, by name."""
 
     cantal: Client
     _values: dict[str, tuple[float, str, Samples]] = field(default_factory=dict)  # when, which query, what
     _errors: dict[str, str] = field(default_factory=dict)
 
     async def ask(self, queries: Mapping[str, Any], now: float) -> None:
-        """Ask them all, side by side, and keep what comes in time. Never raises for an answer."""
+        """Run the queries concurrently, and record results and errors."""
         asked = dict(list(queries.items())[:QUERIES_MAX])
         places = asyncio.Semaphore(PARALLEL)
 
@@ -61,7 +61,7 @@ class Metrics:
         return dict(sorted(self._errors.items()))
 
     async def _query(self, text: str) -> tuple[Samples, str | None]:
-        """The samples, and which nodes' are missing; what is no finite number is left out. Raises CantalError."""
+        """The finite samples, and an error naming nodes that did not respond. Raises CantalError."""
         found = await self.cantal.query(text)
         missing = [one.name for one in found.missing if one.state != "dead"]
         samples = [{"labels": labels, "value": value} for labels, value in found[:SAMPLES_MAX] if math.isfinite(value)]

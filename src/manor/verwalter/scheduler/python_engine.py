@@ -1,4 +1,4 @@
-"""`main.py`: a scheduler in Python. Its files are imported from memory, as they were when it was loaded."""
+"""The engine for `main.py`. Its modules are imported from an in-memory snapshot of the scheduler's directory."""
 
 from __future__ import annotations
 

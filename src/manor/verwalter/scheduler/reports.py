@@ -1,4 +1,4 @@
-"""What nodes report to their leader, with the shape it must have: what is wrong harms its sender only."""
+"""The format of node reports, and the leader's table of them. An invalid report affects only its sender."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ class Reports:
         return before is None or _essence(before) != _essence(document)
 
     def forget_others(self, own_id: str) -> None:
-        """This node leads no more."""
+        """Drop other nodes' reports when the leadership ends."""
         self.by_id = {id: report for id, report in self.by_id.items() if id == own_id}
 
 

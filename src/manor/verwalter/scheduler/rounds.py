@@ -1,6 +1,6 @@
-"""The leader's rounds: when to run the scheduler, with what, and what becomes of its result. Start reading here.
+"""The leader's scheduling loop: when to run the scheduler, with which input, and publishing its result.
 
-something happened --RoundTimes--> input --Runner--> result --shape, hash--> envelope --Node--> everybody
+event --RoundTimes--> input --Runner--> result --validate, hash--> envelope --Node--> all nodes
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from manor.verwalter.metadata import Tree
 from manor.verwalter.schedule import (
     BadSchedule,
     Envelope,
+    ancestors_of,
     canonical,
-    descent,
     differences,
     hash_of,
     in_order,
-    take_apart,
+    parse_result,
 )
 from manor.verwalter.scheduler.actions import PendingActions
 from manor.verwalter.scheduler.endpoints import add_instances
@@ -35,7 +35,7 @@ from manor.verwalter.scheduler.history import History, Round
 from manor.verwalter.scheduler.input import moment, scheduler_input
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.reports import Reports
-from manor.verwalter.scheduler.runner import GaveWay, Runner
+from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.scheduler.versions import version_key
 from manor.verwalter.scheduler.worker import as_json
 
@@ -47,7 +47,7 @@ IDLE_S: Final = 30.0
 SAME_METRICS_S: Final = 2.0
 AFTER_FAILURE_S: Final = 1.0
 FIRST_ROUND_WAITS_S: Final = 1.0  # of a new leader, for the reports of those who answered
-FIRST_SCHEDULE_WAITS_S: Final = 5.0  # the same where there is no schedule yet: what it places is not moved for beauty
+FIRST_SCHEDULE_WAITS_S: Final = 5.0  # likewise for the very first schedule, since instances are never rebalanced
 UNSTORED_S_MAX: Final = 60.0  # then another node may have a better disk
 PURITY_EVERY: Final = 100
 SHADOW_MISSES_MAX: Final = 5
@@ -56,7 +56,7 @@ SHADOW_REST_S: Final = 300.0
 
 @dataclass(slots=True)
 class RoundTimes:
-    """When a round is due: told what happened, never looks at a clock."""
+    """Debounces and rate-limits rounds. Times are passed in."""
 
     reasons: dict[str, float]  # what a round is for -> when
     not_before: float = float("-inf")
@@ -71,7 +71,7 @@ class RoundTimes:
         return max(min(self.reasons.values(), default=float("inf")), self.not_before)
 
     def starts(self, now: float) -> str:
-        """What the round is for; what comes from now on is for the next one."""
+        """Begin a round and return its triggers; later ones belong to the next round."""
         due = [reason for reason, at in self.reasons.items() if at <= now + TOGETHER_S]
         self.reasons.clear()  # times that are still to come are told again by the result
         return ", ".join(due)
@@ -98,7 +98,7 @@ class Leadership:
 
 @dataclass(slots=True)
 class Shadow:
-    """A scheduler that runs beside the active one and is never listened to."""
+    """A scheduler that runs on the same input as the active one, for comparison only."""
 
     runner: Runner
     schedule: dict[str, Any] | None = None  # its own last result
@@ -182,7 +182,7 @@ class Rounds:
             if runner is not None:
                 await runner.close()
 
-    # What happens.
+    # Events.
 
     def begin(self, parents: tuple[Envelope, ...]) -> None:
         """This node leads, and rounds may be run."""
@@ -228,8 +228,9 @@ class Rounds:
             await self._run_one(leadership, runner)
 
     async def ask_metrics(self) -> None:
-        """Every `round-interval`, what the last result asks for. New answers are a reason for a round, and old ones now
-        and then: counts may only grow or fall at some speed. Until cancelled."""
+        """Poll the scheduler's queries. Changed results trigger a round, and unchanged ones periodically, for rate
+        limits.
+        """
         known: object = None
         woken_at = float("-inf")
         while True:
@@ -347,7 +348,7 @@ class Rounds:
     ) -> tuple[Envelope, int | None]:
         """The schedule in its envelope, and when the scheduler wants to be asked again."""
         node = self.node
-        outcome = take_apart(result.schedule)
+        outcome = parse_result(result.schedule)
         node.errors.set("schedule_shape", "; ".join(outcome.misshapen[:5]) or None)
         data = add_instances(outcome.data, document)
         text = canonical(data)
@@ -363,7 +364,7 @@ class Rounds:
             timestamp=now_ms,
             origin=node.identity.id,
             epoch=node.election.epoch,
-            ancestors=descent((*parents, *in_force)),
+            ancestors=ancestors_of((*parents, *in_force)),
             changes=outcome.changes,
             data=data,
         ), outcome.next_run
@@ -377,7 +378,7 @@ class Rounds:
             self._resign("the scheduler fails")
 
     def _resign(self, reason: str) -> None:
-        """Somebody else may do better; a leader who is alone would only lose time."""
+        """Step down, unless there is no other node that could lead."""
         if self.node.membership.responsive:
             log.error("leader.resigns reason=%s", reason)
             self.node.resign()
@@ -398,10 +399,10 @@ class Rounds:
         else:
             self.node.errors.set("disk", None, "history")
 
-    # Beside the rounds.
+    # Background runs.
 
     async def _run_beside(self, number: int, runner: Runner, input: msgspec.Raw, result: Result) -> None:
-        """Whether the scheduler is pure, now and then; and what its shadows would do. The next round stops all this."""
+        """Check the scheduler's purity when due, and run the shadows. The next round preempts both."""
         if number == 1 or runner is not self._purity_checked or number % PURITY_EVERY == 0:
             with contextlib.suppress(SchedulerFailed, SchedulerLoadFailed):
                 again = await runner.run_later(input)
@@ -421,8 +422,8 @@ class Rounds:
             document["parents"], document["parent_info"] = [shadow.schedule], document["parent_info"][:1]
         try:
             result = await shadow.runner.run(document)
-            shadow.schedule, shadow.error, shadow.misses = take_apart(result.schedule).data, None, 0
-        except GaveWay:
+            shadow.schedule, shadow.error, shadow.misses = parse_result(result.schedule).data, None, 0
+        except RunPreempted:
             shadow.misses += 1
             if shadow.misses >= SHADOW_MISSES_MAX:
                 shadow.rests_until, shadow.misses = began + SHADOW_REST_S, 0

@@ -1,4 +1,4 @@
-"""The daemon's end of a scheduler's process: start it, give it runs, replace it when it dies."""
+"""The daemon's client for a scheduler process: start it, submit runs, and restart it when it dies."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ import msgspec
 from manor.verwalter.scheduler.engines import LOG_BYTES_MAX, Result, SchedulerFailed, SchedulerLoadFailed, Sources
 from manor.verwalter.scheduler.worker import (
     LENGTH_BYTES,
-    Ask,
-    Failed,
     Load,
     Loaded,
-    Ran,
+    RunFailed,
+    RunRequest,
+    RunSucceeded,
     Stop,
     ToDaemon,
     ToWorker,
@@ -38,8 +38,8 @@ TRIES: Final = 5  # of a run that had to give way
 _DECODER: Final[msgspec.json.Decoder[ToDaemon]] = msgspec.json.Decoder(ToDaemon)
 
 
-class GaveWay(SchedulerFailed):
-    """the run was stopped, because the active scheduler was wanted"""
+class RunPreempted(SchedulerFailed):
+    """A background run was preempted by a scheduling round."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class _Child:
 
 
 class Runner:
-    """One loaded scheduler in its process. Rounds run at once; what people ask runs when there is nothing to do."""
+    """One loaded scheduler in its process. Rounds preempt background runs such as `explain`."""
 
     def __init__(self, sources: Sources, settings: SchedulerSettings, *, nice: int = 0) -> None:
         self.sources = sources
@@ -64,7 +64,7 @@ class Runner:
         self._urgent = 0
         self._idle = asyncio.Event()
         self._idle.set()
-        self._turn = asyncio.Lock()  # of those who are in no hurry
+        self._turn = asyncio.Lock()  # serializes background runs
 
     async def load(self) -> Loaded:
         """Start the process. Raises SchedulerLoadFailed."""
@@ -84,7 +84,7 @@ class Runner:
             raise SchedulerLoadFailed(f"cannot load {self.sources.directory}: {error}") from error
         if not isinstance(answer, Loaded):
             await self.close()
-            raise SchedulerLoadFailed(answer.error if isinstance(answer, Failed) else "cannot load: nonsense")
+            raise SchedulerLoadFailed(answer.error if isinstance(answer, RunFailed) else "cannot load: nonsense")
         self.loaded = answer
         return answer
 
@@ -101,19 +101,19 @@ class Runner:
                 self._idle.set()
 
     async def run_later(self, document: msgspec.Raw | dict[str, Any], *, explain: bool = False) -> Result:
-        """When there is nothing to do; again if it had to give way. Raises as `run`, and GaveWay in the end."""
+        """Run when idle, and retry if preempted. Raises as `run` does, or RunPreempted after the last try."""
         async with self._turn:
             for left in reversed(range(TRIES)):
                 await self._idle.wait()
                 try:
                     return await self._run(document, explain=explain)
-                except GaveWay:
+                except RunPreempted:
                     if not left:
                         raise
         raise AssertionError("unreachable")
 
     def stop(self) -> None:
-        """Whatever runs gives way to something outside of this process."""
+        """Preempt the current run."""
         if self._child is not None and self._child.asked:
             self._child.writer.write(pack(Stop()))
 
@@ -137,11 +137,11 @@ class Runner:
         if self._child is None or self._child.process.returncode is not None:
             await self.close()
             await self.load()
-        answer = await self._ask(Ask(document=raw, explain=explain), self._settings.timeout + PATIENCE_S)
-        if isinstance(answer, Ran):
+        answer = await self._ask(RunRequest(document=raw, explain=explain), self._settings.timeout + PATIENCE_S)
+        if isinstance(answer, RunSucceeded):
             return answer.result
-        assert isinstance(answer, Failed)
-        raise (GaveWay if answer.stopped else SchedulerFailed)(answer.error, answer.log)
+        assert isinstance(answer, RunFailed)
+        raise (RunPreempted if answer.stopped else SchedulerFailed)(answer.error, answer.log)
 
     async def _start(self) -> _Child:
         ours, theirs = socket.socketpair()
@@ -180,7 +180,7 @@ class Runner:
             return await answer  # the reader says why it died
 
     async def _read(self, child: _Child) -> None:
-        """Hand out the answers in the order of asking; at the end tell all who wait that there is none."""
+        """Match responses to requests in order, and fail all pending ones when the process exits."""
         try:
             while True:
                 size = int.from_bytes(await child.reader.readexactly(LENGTH_BYTES), "big")

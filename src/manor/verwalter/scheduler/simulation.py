@@ -1,4 +1,4 @@
-"""A policy on a made-up cluster with a virtual clock: what would it do when load comes, a node dies, a version is bad?
+"""Run a scheduler on a simulated cluster with a virtual clock (`simulate policy`). The cluster file:
 
 nodes: {db: {labels: {database: true}}, web: {count: 3, capacity: {cpu: 8}}}    # web1 to web3
 runtime: {site: {v1: {daemons: {web: {image: site.1, config: /config/web.yaml}}}}}
@@ -27,7 +27,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load_file
 from manor.config.units import Duration, Range
-from manor.verwalter.schedule import Outcome, count_of, entries, hash_of, take_apart
+from manor.verwalter.schedule import Outcome, count_of, entries, hash_of, parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Run, SchedulerFailed
 from manor.verwalter.scheduler.versions import read_versions
@@ -88,7 +88,7 @@ class ClusterFile(_Options, frozen=True, kw_only=True):
                 if isinstance(value, str):
                     _formula(value)
             except (ValueError, SyntaxError):
-                yield ("metrics", name), f"`{value}` is no formula over `ready` and `time`; `ready * 50` would be right"
+                yield ("metrics", name), f"`{value}` is not a formula over `ready` and `time`; for example `ready * 50`"
 
 
 def read_cluster(path: Path) -> ClusterFile:
@@ -114,7 +114,7 @@ class _Machine:
 
 
 @dataclass(frozen=True, slots=True)
-class PlayedRound:
+class SimulatedRound:
     at_ms: int  # since the beginning
     outcome: Outcome
     ready: dict[str, int]  # role/daemon -> instances that serve
@@ -122,7 +122,7 @@ class PlayedRound:
     answers: dict[str, Any]
 
 
-class Play:
+class ClusterSimulation:
     """One cluster with one policy. `rounds` lets time pass. Raises SchedulerFailed where the policy does."""
 
     def __init__(self, run: Run, cluster: ClusterFile, seed: int = 1) -> None:
@@ -151,7 +151,7 @@ class Play:
         """For the next round."""
         self.actions[str(self.now + len(self.actions))] = action
 
-    def rounds(self, minutes: float) -> Iterator[PlayedRound]:
+    def rounds(self, minutes: float) -> Iterator[SimulatedRound]:
         """All rounds until so many minutes have passed."""
         end = self.now + int(minutes * 60_000)
         while True:
@@ -164,19 +164,19 @@ class Play:
                 return
             self.now = following
 
-    def round(self) -> PlayedRound:
+    def round(self) -> SimulatedRound:
         """Run the scheduler once, now, and do what it says."""
         self._round += 1
         document = self._input()
         result = self._run(document, False)
-        outcome = take_apart(result.schedule)
+        outcome = parse_result(result.schedule)
         outcome = msgspec.structs.replace(outcome, data=add_instances(outcome.data, document))
         self.actions = {}
         if hash_of(outcome.data) != self._hash:
             self._hash, self._timestamp = hash_of(outcome.data), self.now
         self.schedule = outcome.data
         wanted = self._apply(outcome.data)
-        return PlayedRound(self.now - START_MS, outcome, self._ready(), wanted, result.answers)
+        return SimulatedRound(self.now - START_MS, outcome, self._ready(), wanted, result.answers)
 
     def _next(self, outcome: Outcome) -> int:
         """When something happens next that is a reason for a round."""
@@ -383,4 +383,4 @@ def _formula(text: str) -> Callable[[Mapping[str, float]], float]:
     return lambda names: value(tree, names)
 
 
-__all__ = ["ClusterFile", "Play", "PlayedRound", "SchedulerFailed", "read_cluster"]
+__all__ = ["ClusterFile", "ClusterSimulation", "SchedulerFailed", "SimulatedRound", "read_cluster"]

@@ -1,4 +1,4 @@
-"""The order of versions, and what `runtime/ROLE/VERSION.yaml` says of one."""
+"""Version ordering, and the format of a release file, `runtime/ROLE/VERSION.yaml`."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def _complete(version: Version) -> Version:
 
 
 def version_problem(value: Any) -> str | None:
-    """Why this is no metadata of a version; None if it is."""
+    """Why the value is not a valid release, or None."""
     try:
         msgspec.convert(value or {}, Version)
     except msgspec.ValidationError as error:

@@ -1,12 +1,10 @@
-"""The process a scheduler runs in: `python -s -P -m manor.verwalter.scheduler.worker FD`.
+"""The sandboxed scheduler process: `python -s -P -m manor.verwalter.scheduler.worker FD`.
 
-Theory of operation. It gets the scheduler's files, gives up its rights, loads them once, and then forks for each run:
-so nothing leaks from run to run, and a run can be killed without loading anew. A run leaves its result in a file in
-memory, and the process that watches it passes that on; so a run that is killed in the middle leaves no half message.
-What exceeds its time or memory is killed from outside, where no code can catch it. An order that comes during a run
-ends that run. Each run is answered once, in the order of asking.
+It receives the scheduler's files, drops privileges, loads them once, and forks for each run: no state leaks between
+runs, and a run over its time or memory limit is killed from outside. A run writes its result to a memfd, so a kill
+leaves no partial message. A new request preempts the current run. Each gets one response, in order.
 
-On the socket a message is its length in four bytes, then JSON.
+A message is a four-byte length followed by JSON.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True, tag="load"):
     nice: int = 0
 
 
-class Ask(msgspec.Struct, frozen=True, kw_only=True, tag="run"):
+class RunRequest(msgspec.Struct, frozen=True, kw_only=True, tag="run"):
     """One run. `document` is the input as JSON text, made once for the active scheduler and its shadows."""
 
     document: msgspec.Raw
@@ -56,7 +54,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True, tag="run"):
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True, tag="stop"):
-    """End the run in progress, if there is one; it is answered with `Failed`."""
+    """End the run in progress, if there is one; it is answered with `RunFailed`."""
 
 
 class Loaded(msgspec.Struct, frozen=True, kw_only=True, tag="loaded"):
@@ -64,11 +62,11 @@ class Loaded(msgspec.Struct, frozen=True, kw_only=True, tag="loaded"):
     warnings: tuple[str, ...] = ()
 
 
-class Ran(msgspec.Struct, frozen=True, kw_only=True, tag="ran"):
+class RunSucceeded(msgspec.Struct, frozen=True, kw_only=True, tag="ran"):
     result: Result
 
 
-class Failed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
+class RunFailed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
     """Loading or one run failed; `log` is what was collected until then."""
 
     error: str
@@ -76,8 +74,8 @@ class Failed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
     stopped: bool = False  # by another order, not by itself
 
 
-ToWorker = Load | Ask | Stop
-ToDaemon = Loaded | Ran | Failed
+ToWorker = Load | RunRequest | Stop
+ToDaemon = Loaded | RunSucceeded | RunFailed
 
 
 def pack(message: ToWorker | ToDaemon) -> bytes:
@@ -95,17 +93,17 @@ def main() -> int:
         _give_up_rights(order)
         run = load(order.sources)
     except (ManorError, OSError, KeyError) as error:
-        channel.sendall(pack(Failed(error=str(error))))
+        channel.sendall(pack(RunFailed(error=str(error))))
         return 1
     channel.sendall(pack(Loaded(engine=engine.name, warnings=warnings)))
     message = _receive(channel)
     while message is not None:
-        following = _run_forked(channel, run, message, order) if isinstance(message, Ask) else None
+        following = _run_forked(channel, run, message, order) if isinstance(message, RunRequest) else None
         message = following or _receive(channel)
     return 0
 
 
-def _run_forked(channel: socket.socket, run: Run, ask: Ask, limits: Load) -> ToWorker | None:
+def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load) -> ToWorker | None:
     """Answer one run; the order that ended it, if one did."""
     result = os.memfd_create("result", os.MFD_CLOEXEC)
     before = _resident_bytes(os.getpid())
@@ -136,9 +134,9 @@ def _run_forked(channel: socket.socket, run: Run, ask: Ask, limits: Load) -> ToW
     os.close(watched)
     try:
         if problem is not None:
-            channel.sendall(pack(Failed(error=problem, stopped=following is not None)))
+            channel.sendall(pack(RunFailed(error=problem, stopped=following is not None)))
         elif status != 0:
-            channel.sendall(pack(Failed(error=f"scheduler process died: {_ending(status)}")))
+            channel.sendall(pack(RunFailed(error=f"scheduler process died: {_ending(status)}")))
         else:
             size = os.fstat(result).st_size
             channel.sendall(size.to_bytes(LENGTH_BYTES, "big"))
@@ -150,7 +148,7 @@ def _run_forked(channel: socket.socket, run: Run, ask: Ask, limits: Load) -> ToW
     return following
 
 
-def _child(run: Run, ask: Ask, limits: Load, result: int) -> None:
+def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:
     """Runs, and never returns."""
     status = 1
     gc.disable()  # it would go through millions of objects again and again; the process ends with the run
@@ -166,26 +164,26 @@ def _child(run: Run, ask: Ask, limits: Load, result: int) -> None:
     except MemoryError:
         with contextlib.suppress(OSError):
             os.ftruncate(result, 0)
-            os.pwrite(result, msgspec.json.encode(Failed(error=_too_much_memory(limits))), 0)
+            os.pwrite(result, msgspec.json.encode(RunFailed(error=_too_much_memory(limits))), 0)
             status = 0
     finally:
         os._exit(status)
 
 
-def _answer(run: Run, ask: Ask, limits: Load) -> ToDaemon:
+def _answer(run: Run, ask: RunRequest, limits: Load) -> ToDaemon:
     try:
-        answer: ToDaemon = Ran(result=run(msgspec.json.decode(ask.document), ask.explain))
+        answer: ToDaemon = RunSucceeded(result=run(msgspec.json.decode(ask.document), ask.explain))
         size = len(msgspec.json.encode(answer))
     except SchedulerFailed as error:
-        return Failed(error=str(error), log=error.log)
+        return RunFailed(error=str(error), log=error.log)
     except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
-        return Failed(error=f"scheduler returned something that is no JSON: {error}")
+        return RunFailed(error=f"scheduler returned something that is not JSON: {error}")
     except MemoryError:
         raise
     except Exception as error:  # otherwise the only message would be "scheduler process died"
-        return Failed(error=f"scheduler raised {type(error).__name__}: {error}")
+        return RunFailed(error=f"scheduler raised {type(error).__name__}: {error}")
     if size > limits.result_bytes_max:
-        return Failed(error=f"scheduler exceeded its limit of {limits.result_bytes_max >> 20} MiB for a schedule")
+        return RunFailed(error=f"scheduler exceeded its limit of {limits.result_bytes_max >> 20} MiB for a schedule")
     return answer
 
 
@@ -243,7 +241,7 @@ def _read_exactly(channel: socket.socket, size: int) -> bytes | None:
 
 
 def as_json(document: Any) -> msgspec.Raw:
-    """Raises ValueError for half characters and the like."""
+    """Raises ValueError for lone surrogates and the like."""
     return msgspec.Raw(msgspec.json.encode(document))
 
 

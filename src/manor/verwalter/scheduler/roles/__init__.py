@@ -1,7 +1,6 @@
-"""The scheduler that `roles.yaml` declares: how many, where, and how to update. A pure function like any other.
+"""The `roles.yaml` scheduler: instance counts, autoscaling, placement, rolling updates, rollback and cron jobs.
 
-    parents --merge--> state --actions, versions, updates--> wanted counts --placement--> schedule
+    parents --merge--> state --actions, updates--> wanted counts --placement--> schedule
 
-Read `round.py` first; `declaration.py` is the file's format, `state.py` what is remembered, `rollout.py` how a role
-gets from one version to another.
+Start with `round.py`. `declaration.py` is the file format, and `state.py` what is carried from round to round.
 """

@@ -9,8 +9,8 @@ from manor.verwalter.scheduler.roles import pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.nodes import Node, amounts
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, Room, place, place_on
-from manor.verwalter.scheduler.roles.ports import PortBook
+from manor.verwalter.scheduler.roles.placement import Budget, Counts, NodeUsage, Placed, Request, place, place_on
+from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     Override,
@@ -24,9 +24,9 @@ class Allocator:
 
     rounds: Mapping[str, RoleRound]
     nodes: Mapping[str, Node]
-    room: Room
+    room: NodeUsage
     budget: Budget
-    ports: PortBook
+    ports: PortAllocator
     majority: bool
     _with_rules: list[str] = field(default_factory=list, init=False)  # the roles that use `not-with`
 
@@ -67,7 +67,7 @@ class Allocator:
                     if (at := next_step_at(rules, state)) is not None:
                         this.wake(at)
                     if state.count != this.state.scaling.get(key, state).count:
-                        this.say(f"{key}: load {load:g} asks for {state.count}")
+                        this.say(f"{key}: load {load:g}, scaling to {state.count}")
                 this.state.scaling = {**this.state.scaling, key: state}
                 this.wanted[key] = 0 if stopped else state.count if override.count is None else override.count
                 told = "no answer" if load is None else f"{load:g} / {rules.target:g}"
@@ -79,7 +79,7 @@ class Allocator:
             this.why[key] = this.waits_for or "no majority here"
 
     def _belongs_to(self, daemon: Daemon, node: Node) -> bool:
-        """Nodes of a `per-node` daemon. One that is being left keeps it until everything else is gone."""
+        """Whether a `per-node` daemon runs on a node. A draining node keeps it until all other instances are gone."""
         if node.state == "dead" or node.mode == "maintenance":
             return False
         if node.reported and node.unmet(daemon.placement.require) is not None:
@@ -87,7 +87,7 @@ class Allocator:
         return node.mode == "active" or (node.host in self.busy_hosts() and not node.leaves_at_once)
 
     def busy_hosts(self) -> set[str]:
-        """Host names with instances that are counted in the cluster, as the round before left it."""
+        """The nodes that have instances other than `per-node` ones."""
         return {
             host
             for this in self.rounds.values()
@@ -124,7 +124,7 @@ class Allocator:
         return placed
 
     def _place_counted(self, this: RoleRound, key: str, request: Request, before: Mapping[str, Counts]) -> Placed:
-        """Nodes that are being left are emptied at the pace of updates: what is on them counts as the old side."""
+        """Draining nodes are emptied like a rolling update, with their instances as the old version."""
         slot = this.state.slot
         leaving = {
             host: count

@@ -1,4 +1,4 @@
-"""How many instances a load asks for, and how fast that number may be followed. Pure."""
+"""Autoscaling: the instance count for a measured load, with tolerance, scale-down delay and rate limits."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def scale(rules: Autoscale, state: Scaling, load: float | None, now: int, *, com
 
 
 def _step(state: Scaling, goal: int, speed: Speed | None, now: int) -> Scaling:
-    """As far towards the goal as the speed allows. A percentage counts of the present number, at least one."""
+    """Move towards the goal as far as the token bucket allows. A percentage refers to the current count."""
     distance = abs(goal - state.count)
     if speed is not None:
         amount = max(1, speed.amount.of(state.count)) if speed.amount.percent else speed.amount.number

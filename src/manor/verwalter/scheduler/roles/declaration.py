@@ -1,4 +1,4 @@
-"""The format of `roles.yaml`: what the administrator declares, as frozen data."""
+"""The format of `roles.yaml`, and of a release's `role:` section."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def parse_amount(text: str) -> Amount:
     if body.endswith("%"):
         percent = float(body[:-1]) if re.fullmatch(r"[0-9]{1,3}(\.[0-9]+)?%", body) else 101.0
         if percent > 100:
-            raise ValueError(f"`{text}` is no share; `25%` would be right")
+            raise ValueError(f"`{text}` is not a percentage; for example `25%`")
         return Amount(percent, percent=True)
     count = parse_int(body)
     if not 0 <= count <= COUNT_MAX:
-        raise ValueError(f"`{text}` is no count from 0 to {COUNT_MAX}")
+        raise ValueError(f"`{text}` is not a count from 0 to {COUNT_MAX}")
     return Amount(count)
 
 
@@ -66,17 +66,17 @@ class Speed(msgspec.Struct, frozen=True):
 def parse_speed(text: str) -> Speed:
     amount, word, time = text.partition(" per ")
     if not word:
-        raise ValueError(f"`{text}` is no speed; `3 per 10s` or `50% per 1m` would be right")
+        raise ValueError(f"`{text}` is not a rate; for example `3 per 10s` or `50% per 1m`")
     per_s = parse_duration(time)
     if per_s <= 0:
-        raise ValueError(f"`{text}`: a time above zero would be right")
+        raise ValueError(f"`{text}`: expected a time above zero")
     return Speed(parse_amount(amount), per_s)
 
 
 def parse_share(text: str) -> float:
     amount = parse_amount(text)
     if not amount.percent:
-        raise ValueError(f"`{text}` is no share; `5%` would be right")
+        raise ValueError(f"`{text}` is not a percentage; for example `5%`")
     return amount.number
 
 
@@ -111,9 +111,7 @@ _EXPRESSION: Final = re.compile(r"(?P<not>!?)(?P<label>[^=~!]+)(?:(?P<how>[=~])(
 
 def _is_expression(text: str) -> str | None:
     right = _EXPRESSION.match(text.strip()) is not None
-    return (
-        None if right else f"`{text}` is no condition; `label`, `!label`, `label=value` or `host~glob` would be right"
-    )
+    return None if right else f"`{text}` is not a condition; expected `label`, `!label`, `label=value` or `host~glob`"
 
 
 Expression = Annotated[str, Check(_is_expression)]
@@ -158,7 +156,7 @@ def parse_ports(text: str) -> PortRange:
     match = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?", text.strip())
     first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 1 <= first <= last <= 65_535:
-        raise ValueError(f"`{text}` is no range of ports; `10000-10099` would be right")
+        raise ValueError(f"`{text}` is not a range of ports; for example `10000-10099`")
     return PortRange(first, last)
 
 
@@ -233,12 +231,12 @@ def _is_zone(name: str) -> str | None:
     try:
         ZoneInfo(name)
     except (ValueError, OSError, KeyError):
-        return f"`{name}` is no time zone; `Europe/Berlin` would be right"
+        return f"`{name}` is not a time zone; for example `Europe/Berlin`"
     return None
 
 
 class Command(_Options, frozen=True, kw_only=True):
-    """Without a `schedule` it is there for updates and people, wherever the role has instances."""
+    """A one-shot job. Without a `schedule` it runs only as a step of an update, or on request."""
 
     schedule: Annotated[str, Check(schedule_problem)] | None = None
     timezone: Annotated[str, Check(_is_zone)] = "UTC"
@@ -297,7 +295,7 @@ class NodeFacts(_Options, frozen=True, kw_only=True):
 
 
 class Declaration(_Options, frozen=True, kw_only=True):
-    """The whole file. The first role gets room first."""
+    """The whole file. Earlier roles have priority for capacity."""
 
     schema: Literal["1"]
     vars: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""One-shot commands: run because an update or a person says so, or by time."""
+"""One-shot jobs: migrations, cron jobs, and commands that operators run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def start(
     host: str | None = None,
     at: int | None = None,
 ) -> str | None:
-    """Order a run; its id, None if there is no node that could do it now."""
+    """Schedule a run and return its id; None if no node can run it now."""
     declared, setup = this.role.commands[command], this.state.slots[slot].commands.get(command)
     if setup is None:
         return None
@@ -69,7 +69,7 @@ def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
 
 
 def outcome(this: RoleRound, id: str) -> Outcome | None:
-    """How a run ended; None while it has not. One that nobody can tell of any more has failed."""
+    """A run's result, or None while it runs. A run whose result is lost has failed."""
     run = this.state.runs.get(id)
     if run is None:
         return Outcome(False, "it was forgotten")
@@ -90,7 +90,7 @@ def outcome(this: RoleRound, id: str) -> Outcome | None:
 
 
 def forget_ended(this: RoleRound) -> None:
-    """Runs that nobody waits for any more."""
+    """Log and drop finished runs that no update is waiting for."""
     update = this.state.update
     awaited = {this.state.preparing_run, update.run if update is not None else None}
     left = {}
@@ -105,7 +105,7 @@ def forget_ended(this: RoleRound) -> None:
 
 
 def start_due(this: RoleRound) -> None:
-    """What the clock says. Several missed times count as one."""
+    """Start the cron jobs that are due. Several missed times count as one."""
     for name, command in this.role.commands.items():
         if command.schedule is None:
             continue

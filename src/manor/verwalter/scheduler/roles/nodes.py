@@ -1,4 +1,4 @@
-"""The nodes of a round: who lives, what each has and runs. Parsed once from the round's input."""
+"""The nodes as one round sees them: state, mode, labels, capacity, images and instances."""
 
 from __future__ import annotations
 

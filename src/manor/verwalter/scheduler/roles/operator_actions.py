@@ -1,4 +1,4 @@
-"""What operators ask: each action changes a role or the cluster, or is refused, and gets an answer."""
+"""Operator actions: update, rollback, scale, restart and run for a role; drain, maintenance and forget for a node."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, O
 Action = Mapping[str, Any]
 
 
-class Refused(Exception):
+class ActionRefused(Exception):
     """Becomes the answer `{"ok": false, "error": …}`; nothing has changed."""
 
 
 def apply(this: RoleRound, action: Action) -> str:
-    """Change the role's state; the text for the answer and the change log. Raises Refused."""
+    """Change the role's state; the text for the answer and the change log. Raises ActionRefused."""
     name = action.get("action")
     handler = _ACTIONS.get(name) if isinstance(name, str) else None
     if handler is None:
-        raise Refused(f"unknown action `{name}`; known are {', '.join(f'`{one}`' for one in _ACTIONS)}")
+        raise ActionRefused(f"unknown action `{name}`; known are {', '.join(f'`{one}`' for one in _ACTIONS)}")
     for key in ("daemon", "version", "command", "node"):
         if not isinstance(action.get(key, ""), str | None):
-            raise Refused(f"`{key}` has to be a text")
+            raise ActionRefused(f"`{key}` has to be a string")
     return handler(this, action)
 
 
@@ -43,10 +43,10 @@ def _start_update(this: RoleRound, action: Action) -> str:
     if state.update is not None and slots.has_served(this):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
-            raise Refused(f"a rollback to {source} is running; wait until it ends, or `force` a version")
-        raise Refused(f"an update to {target} is running; revert it or wait for its end")
+            raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or `force` a version")
+        raise ActionRefused(f"an update to {target} is running; revert it or wait for its end")
     if version == state.version:
-        raise Refused(f"{version} is the current version already; `restart` replaces its instances")
+        raise ActionRefused(f"{version} is the current version already; `restart` replaces its instances")
     state.failed = {name: one for name, one in state.failed.items() if name != version}
     text = f"update {state.version} -> {version}"
     slots.begin(this, version)
@@ -68,14 +68,14 @@ def _force_version(this: RoleRound, action: Action) -> str:
 
 def _running(this: RoleRound) -> Update:
     if this.state.update is None:
-        raise Refused("no update is running")
+        raise ActionRefused("no update is running")
     return this.state.update
 
 
 def _pause(this: RoleRound, _action: Action) -> str:
     update = _running(this)
     if update.paused_ts is not None or update.switched_ts is not None:
-        raise Refused(
+        raise ActionRefused(
             "the update is paused already" if update.paused_ts is not None else "the update has switched over"
         )
     update.paused_ts, update.reason = this.now, None
@@ -85,7 +85,7 @@ def _pause(this: RoleRound, _action: Action) -> str:
 def _resume(this: RoleRound, _action: Action) -> str:
     update = _running(this)
     if update.paused_ts is None:
-        raise Refused("the update is not paused")
+        raise ActionRefused("the update is not paused")
     update.paused_ts, update.reason, update.run, update.goal_ts = None, None, None, this.now
     return "update resumed"
 
@@ -93,7 +93,7 @@ def _resume(this: RoleRound, _action: Action) -> str:
 def _revert(this: RoleRound, _action: Action) -> str:
     update = _running(this)
     if update.backward:
-        raise Refused("the update is being rolled back already")
+        raise ActionRefused("the update is being rolled back already")
     source = this.state.slots[update.source].version
     rollback.revert_update(this, None)
     return f"back to {source}"
@@ -105,12 +105,12 @@ def _rollback(this: RoleRound, action: Action) -> str:
     if expected == state.version and expected != target and this.incoming_version in (None, expected):
         return f"{expected} is the current version already"
     if target is None:
-        raise Refused(f"no version has served before {state.version}; start an update to a version by its name")
+        raise ActionRefused(f"no version has served before {state.version}; start an update to a version by its name")
     if expected not in (None, target):
-        raise Refused(f"a rollback would lead to {target} now, not to {expected}")
+        raise ActionRefused(f"a rollback would lead to {target} now, not to {expected}")
     for setup in this.new_slot(target).daemons.values() if state.update is None else ():
         if not any(not node.reported or node.has_image(this.sandbox, setup.image) for node in this.nodes.values()):
-            raise Refused(f"no node has the image {setup.image} of {target} any more; deploy that code again")
+            raise ActionRefused(f"no node has the image {setup.image} of {target} any more; deploy that code again")
     rollback.roll_back(this)
     return f"rollback to {target}"
 
@@ -118,7 +118,7 @@ def _rollback(this: RoleRound, action: Action) -> str:
 def _proceed(this: RoleRound, _action: Action) -> str:
     update = _running(this)
     if update.hold_ts is None or update.backward:
-        raise Refused("the update is not waiting at a `hold`")
+        raise ActionRefused("the update is not waiting at a `hold`")
     update.proceed = True
     return "update proceeds"
 
@@ -126,7 +126,7 @@ def _proceed(this: RoleRound, _action: Action) -> str:
 def _auto_update(this: RoleRound, action: Action) -> str:
     on = action.get("on")
     if not isinstance(on, bool):
-        raise Refused("`on` has to be true or false")
+        raise ActionRefused("`on` has to be true or false")
     this.state.auto_update = (on, this.now)
     return f"automatic updates {'on' if on else 'off'}"
 
@@ -134,9 +134,9 @@ def _auto_update(this: RoleRound, action: Action) -> str:
 def _scale(this: RoleRound, action: Action) -> str:
     name, count = action.get("daemon"), action.get("count")
     if name not in this.role.daemons:
-        raise Refused(f"unknown daemon `{name}`; known are {', '.join(this.role.daemons) or 'none'}")
+        raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(this.role.daemons) or 'none'}")
     if count != "auto" and (isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= COUNT_MAX):
-        raise Refused(f"count `{count}` is not a number from 0 to {COUNT_MAX}, nor `auto`")
+        raise ActionRefused(f"count `{count}` is not a number from 0 to {COUNT_MAX}, nor `auto`")
     override = Override(count=None if count == "auto" else count, ts=this.now, by=str(action.get("by") or ""))
     this.state.overrides = {**this.state.overrides, name: override}
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
@@ -145,7 +145,7 @@ def _scale(this: RoleRound, action: Action) -> str:
 def _restart(this: RoleRound, _action: Action) -> str:
     state = this.state
     if state.update is not None:
-        raise Refused("an update is running; its instances are new anyway")
+        raise ActionRefused("an update is running; its instances are new anyway")
     slots.begin(this, state.version, restart=True)
     return f"restart of {state.version}"
 
@@ -153,14 +153,14 @@ def _restart(this: RoleRound, _action: Action) -> str:
 def _run(this: RoleRound, action: Action) -> str:
     command, args, host = action.get("command"), action.get("args") or [], action.get("node")
     if command not in this.role.commands:
-        raise Refused(f"unknown command `{command}`; known are {', '.join(this.role.commands) or 'none'}")
+        raise ActionRefused(f"unknown command `{command}`; known are {', '.join(this.role.commands) or 'none'}")
     if not isinstance(args, list) or not all(isinstance(word, str) for word in args):
-        raise Refused("`args` has to be a list of texts")
+        raise ActionRefused("`args` has to be a list of strings")
     if host is not None and host not in this.nodes:
-        raise Refused(f"unknown node `{host}`")
+        raise ActionRefused(f"unknown node `{host}`")
     id = jobs.start(this, command, this.state.slot, args=args, host=host)
     if id is None:
-        raise Refused(f"cannot run {command}: {jobs.why_not_startable(this, command, this.state.slot)}")
+        raise ActionRefused(f"cannot run {command}: {jobs.why_not_startable(this, command, this.state.slot)}")
     return id
 
 
@@ -168,8 +168,8 @@ def _usable(this: RoleRound, version: object) -> str:
     if isinstance(version, str) and version in this.versions.usable:
         return version
     if version in this.versions.bad:
-        raise Refused(f"version {version} cannot be used: {this.versions.bad[str(version)]}")
-    raise Refused(f"unknown version `{version}`; known are {', '.join(this.versions.newest_first) or 'none'}")
+        raise ActionRefused(f"version {version} cannot be used: {this.versions.bad[str(version)]}")
+    raise ActionRefused(f"unknown version `{version}`; known are {', '.join(this.versions.newest_first) or 'none'}")
 
 
 _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
@@ -191,18 +191,18 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
 
 
 def apply_to_cluster(cluster: ClusterState, nodes: Mapping[str, Node], action: Action, now: int) -> str:
-    """Actions on nodes. Raises Refused."""
+    """Actions on nodes. Raises ActionRefused."""
     name, host = action.get("action"), action.get("node")
     if name not in ("drain_node", "maintenance_node", "active_node", "forget_node"):
-        raise Refused(
+        raise ActionRefused(
             f"unknown action `{name}`; known are `drain_node`, `maintenance_node`, `active_node`, `forget_node`"
         )
     if not isinstance(host, str) or host not in nodes:
-        raise Refused(f"unknown node `{host}`; known are {', '.join(nodes)}")
+        raise ActionRefused(f"unknown node `{host}`; known are {', '.join(nodes)}")
     by = str(action.get("by") or "")
     if name == "forget_node":
         if nodes[host].state in ("alive", "unmanaged"):
-            raise Refused(f"{host} is alive; stop its verwalter first")
+            raise ActionRefused(f"{host} is alive; stop its verwalter first")
         cluster.forgotten = {**cluster.forgotten, host: now}
         cluster.modes = {other: mode for other, mode in cluster.modes.items() if other != host}
         return f"{host} is forgotten"
@@ -227,12 +227,12 @@ def _time(value: object, now: int) -> int | None:
     try:
         moment = datetime.fromisoformat(str(value))
     except ValueError:
-        raise Refused(f"`{value}` is no time; `1h` or `2027-01-01T12:00Z` would be right") from None
+        raise ActionRefused(f"`{value}` is not a time; for example `1h` or `2027-01-01T12:00Z`") from None
     return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
 def end_modes(cluster: ClusterState, busy: set[str], now: int, say: Callable[[str], None]) -> None:
-    """Maintenance that is over, and nodes that have been emptied."""
+    """End expired maintenance, and record which draining nodes are empty."""
     for host, mode in list(cluster.modes.items()):
         if mode.mode == "maintenance" and mode.until_ts is not None and now >= mode.until_ts:
             cluster.modes[host] = Mode(mode="active", ts=now)

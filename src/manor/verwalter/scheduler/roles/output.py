@@ -1,4 +1,4 @@
-"""What a role contributes to the schedule: to itself, to each node, and to whoever asks why."""
+"""Build a role's part of the schedule: its status, its entries on each node, and the reasons for `explain`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Part:
 
 
 def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> Part:
-    """Everything the role says in this round. `newest` is the schedule before it."""
+    """The role's output for this round. `newest` is the previous schedule."""
     role, versions, state = this.role, this.versions, this.state
     named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
     newest_ones = versions.newest_first[: role.keep_versions]
@@ -207,8 +207,11 @@ def _entries(this: RoleRound, key: str, slot: str, setup: Setup, host: str, coun
 
 
 def _old_templates(this: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]:
-    """Host name -> the template it keeps for now. Another one may restart all that runs there, so it goes from node to
-    node: to the next when everything serves, or does not for `up-timeout`; at once where nothing serves."""
+    """Host name -> the old template that it keeps for now.
+
+    A new template may restart everything on a node, so it is rolled out node by node: to the next when all instances
+    are ready or `up-timeout` has passed, and at once to nodes where nothing is ready.
+    """
     role, state = this.role, this.state
     before = ((newest.get("roles") or {}).get(this.name) or {}).get("template", role.template)
     had = {
@@ -245,7 +248,7 @@ def _old_templates(this: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]
     return {host: template for host, template in old.items() if host not in moving}
 
 
-# Why.
+# Reasons for `explain`.
 
 
 def _reasons(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> dict[str, Any]:

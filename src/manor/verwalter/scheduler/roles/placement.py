@@ -1,10 +1,9 @@
-"""Which node gets which instances: keep what fits, take surplus away, place what is missing. Nothing moves for beauty.
+"""Placement: keep the instances that still fit, remove the surplus, and add what is missing. There is no rebalancing.
 
-Theory of operation. Daemons are placed one after another in the order the caller gives them, each in its slots. What
-the round before placed is kept while its node lives, satisfies `require` and has room. Surplus goes first from nodes
-that are being left or may be dying, then from the fullest; missing instances are put one by one on the node that has
-the least. Ties are broken by a hash of role, daemon and host, so that small roles do not all sit on the first node.
-Nodes in maintenance keep what they have and are none of this.
+An instance stays while its node is not dead, satisfies `require` and has capacity. Surplus is removed from draining and
+suspect nodes first, then from the fullest. New instances go to the least loaded node, one by one. Ties are broken by a
+hash of role, daemon and host, so that small roles do not all land on the first node. Nodes in maintenance are handled
+by the caller.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ Counts = dict[str, int]  # host name -> instances
 Needs = Mapping[str, float]  # of the nodes' capacity, what one instance takes
 
 
-class Room:
-    """What is used of every node in this round."""
+class NodeUsage:
+    """The CPU and memory allocated on each node in this round."""
 
     def __init__(self, nodes: Mapping[str, Node]) -> None:
         self._nodes = nodes
@@ -100,7 +99,7 @@ def may_keep(request: Request, node: Node, slot: str = "") -> bool:
 
 
 def exclusion(request: Request, node: Node, slot: str) -> str | None:
-    """Why nothing new may be placed on a node, room aside."""
+    """Why no new instance may be placed on a node, apart from capacity."""
     location = request.locations.get(slot)
     if location is not None and location.host != node.host:
         return location.reason
@@ -119,7 +118,7 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
 
 
 def place(
-    request: Request, before: Mapping[str, Counts], nodes: Mapping[str, Node], room: Room, budget: Budget
+    request: Request, before: Mapping[str, Counts], nodes: Mapping[str, Node], room: NodeUsage, budget: Budget
 ) -> Placed:
     """Place the instances of one daemon. `before` is slot -> host name -> instances of the round before."""
     result = Placed({slot: {} for slot in request.wanted})
@@ -177,7 +176,9 @@ def place(
             if chosen is None or not budget.spend():
                 result.unplaced += missing - done
                 for host in eligible:
-                    result.excluded.setdefault(host, full(host, slot) or "many nodes died at once; it goes slowly")
+                    result.excluded.setdefault(
+                        host, full(host, slot) or "rescheduling is throttled: many nodes died at once"
+                    )
                 break
             put(slot, chosen)
             queue.give_back(chosen)
@@ -185,9 +186,13 @@ def place(
 
 
 def place_on(
-    request: Request, wanted: Mapping[str, Counts], before: Mapping[str, Counts], nodes: Mapping[str, Node], room: Room
+    request: Request,
+    wanted: Mapping[str, Counts],
+    before: Mapping[str, Counts],
+    nodes: Mapping[str, Node],
+    room: NodeUsage,
 ) -> Placed:
-    """Instances whose nodes are given: what does not fit is unplaced. What is there already needs no image."""
+    """Place `per-node` instances on the given nodes. Those that do not fit are unplaced."""
     result = Placed({slot: {} for slot in wanted})
     for slot, counts in wanted.items():
         for host, count in sorted(counts.items()):
@@ -206,7 +211,7 @@ def place_on(
 
 
 def _worst(node: Node) -> int:
-    """Surplus goes first from nodes that are being left, then from those that may be dying."""
+    """Priority for removing surplus: draining nodes, then those that are not alive."""
     return 2 if node.mode == "drain" else 1 if node.state != "alive" else 0
 
 
@@ -260,7 +265,7 @@ class _Queue:
     holds it; the heads of the groups, which are few, are compared in full.
     """
 
-    def __init__(self, hosts: Iterable[str], tally: _Tally, room: Room, ties: _Ties) -> None:
+    def __init__(self, hosts: Iterable[str], tally: _Tally, room: NodeUsage, ties: _Ties) -> None:
         self._tally, self._room, self._ties = tally, room, ties
         self._groups: dict[tuple[str | None, ...], list[tuple[int, float, int, str]]] = defaultdict(list)
         for host in hosts:

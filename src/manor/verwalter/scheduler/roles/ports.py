@@ -1,4 +1,4 @@
-"""Ports that instances have for themselves: which are free on a node, and who gets which. An instance keeps its own."""
+"""Dynamic port allocation for daemons with `ports`. An instance keeps its ports; freed ones are not reused at once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RESTS_MS: Final = 60_000  # before somebody else gets a port that was released
 
 
 @dataclass(frozen=True, slots=True)
-class PortBook:
+class PortAllocator:
     """All ports of the cluster in one round."""
 
     rounds: Mapping[str, RoleRound]
@@ -26,7 +26,7 @@ class PortBook:
     now: int
 
     def taken(self, node: Node, role: str, key: str) -> set[int]:
-        """Ports of a node that somebody but this daemon has, or had until a moment ago."""
+        """A node's ports that are reserved, used by other daemons, or recently freed."""
         released = self.cluster.released.get(node.host, {})
         found = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
         found |= {port for one in node.reserved_ports for port in range(one.first, one.last + 1)}

@@ -1,4 +1,4 @@
-"""One role in one round: its declaration, versions and state beside what can be seen of its instances."""
+"""One role during one round: its declaration, releases and state, and queries about its reported instances."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from manor.verwalter.scheduler.versions import Process, Versions
 
 @dataclass(slots=True)
 class RoleRound:
-    """The working table of a role; discarded at the end of the round.
+    """A role's working data; discarded at the end of the round.
 
     Attributes:
-        wake: asks for a round at a moment, ms.
-        values, troubles: of `query_metrics` in this round, by the names this role gave its queries.
+        wake: requests another round at a time, in ms.
+        values, troubles: results and errors of the metric queries, by name.
     """
 
     name: str
@@ -138,7 +138,7 @@ class RoleRound:
         return {host: count for host, count in counts.items() if self.is_in_maintenance(host) == in_maintenance}
 
     def is_in_maintenance(self, host: str) -> bool:
-        """Then its part of the schedule is repeated, and it counts for nothing else."""
+        """A node in maintenance keeps its part of the schedule and is otherwise ignored."""
         node = self.nodes.get(host)
         return node is not None and node.mode == "maintenance" and node.state != "dead"
 

@@ -1,9 +1,8 @@
-"""Updates: rolling, canary (steps with a `share`), restart and blue-green; their pace, health, and the way back.
+"""Advance an update: migrations, canary steps, rolling batches and the blue-green switch.
 
-Theory of operation. An update leads from one slot of a role to the other. It asks for more and more instances of the
-growing side (`goals`), each time as soon as the last ones serve; `pace` says how many of each side may stand meanwhile,
-so that there are never fewer than wanted. Forward the target grows, backward the source: everything else is the same.
-What waits says for what, and asks for a round at the moment when that may have changed.
+An update raises `goals`, the number of new instances per daemon, each time the previous batch is ready. `pacing.py`
+turns goals into instance counts. A rollback is the same process with the two slots swapped; `rollback.py` starts it
+when `update_health.py` or `up-timeout` says so. Whatever waits sets `waits_for` and requests a round for its deadline.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ def _go_forward(this: RoleRound, update: Update) -> None:
 
 
 def _has_run(this: RoleRound, update: Update, command: str) -> bool:
-    """Whether the step's command has ended well; orders it first."""
+    """Whether the step's command has succeeded; starts it if needed."""
     if update.run is None:
         if not _dependencies_ready(this, update, command):
             return False
@@ -129,13 +128,13 @@ def _first_commands(this: RoleRound) -> list[str]:
 
 
 def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
-    """Whether the time is over for which a reached share is watched; also blue-green's `verify`."""
+    """Whether a canary's `hold`, or blue-green's `verify`, has passed."""
     if update.hold_ts is None:
         update.hold_ts = this.now
     if update.proceed or step.hold <= 0:
         return True
     if math.isinf(step.hold):
-        this.waits_for = "hold until `proceed`"  # the pages show their button for a hold
+        this.waits_for = "hold until `proceed`"  # the web UI looks for the word "hold"
         return False
     ends_at = update.hold_ts + int(step.hold * 1000)
     this.wake(ends_at)
@@ -144,7 +143,7 @@ def _hold_is_over(this: RoleRound, update: Update, step: Step) -> bool:
 
 
 def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str] = ()) -> bool:
-    """Whether every daemon has that share of its instances on the growing side, serving; else more are asked for."""
+    """Whether that share of each changed daemon is ready in the growing slot. If not, raise its goal when possible."""
     update, settings = this.state.update, this.role.update
     assert update is not None
     if not update.backward and _waits_for_images(this, update, growing):
@@ -171,12 +170,12 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
 
 
 def units(this: RoleRound, daemon: str) -> int:
-    """What goals count: instances, or nodes where there are so many on each."""
+    """What goals count: instances, or nodes for a `per-node` daemon."""
     return len(this.hosts[daemon]) if daemon in this.hosts else this.wanted[daemon]
 
 
 def part(whole: int, share: float) -> int:
-    """Rounded down, but at least one of two or more."""
+    """A percentage of a count, rounded down, but at least one out of two or more."""
     return whole if share >= 100 else max(int(whole * share // 100), 1 if whole >= 2 and share > 0 else 0)
 
 
@@ -194,7 +193,7 @@ def _daemon_reached(this: RoleRound, update: Update, daemon: str, growing: str, 
 
 
 def _waits_for_images(this: RoleRound, update: Update, slot: str) -> bool:
-    """Two minutes at most, for nodes that would get instances if they had the image."""
+    """Wait up to two minutes for eligible nodes that lack a new image."""
     lacking = set()
     for daemon in this.role.daemons.keys() & this.changed_daemons(slot):
         setup, rules = this.state.slots[slot].daemons[daemon], this.role.daemons[daemon].placement
@@ -215,7 +214,7 @@ def _waits_for_images(this: RoleRound, update: Update, slot: str) -> bool:
     return True
 
 
-# The end, either way.
+# Completion.
 
 
 def complete(this: RoleRound) -> None:
@@ -247,7 +246,7 @@ def _keep_old(this: RoleRound, update: Update) -> None:
 
 
 def _check_timeout(this: RoleRound, update: Update, what: str, *, only_forward: bool = False) -> None:
-    """An update that does not get further within `up-timeout` has failed. The way back has no such limit."""
+    """Fail an update that makes no progress within `up-timeout`. A rollback has no time limit."""
     if update.backward and only_forward:
         return
     ends_at = update.goal_ts + int(this.role.update.up_timeout * 1000)
@@ -266,8 +265,7 @@ def _still_waits_for_images(update: Update, now: int) -> bool:
 
 
 def prepare_first(this: RoleRound) -> bool:
-    """Whether the commands before the first `share` have succeeded: a new site needs its `migrate`, and that its
-    database. They are tried again, soon at first: a database needs some seconds."""
+    """Run a first version's migrations; True when they are done. They are retried while the database starts."""
     state, steps = this.state, this.role.steps
     while state.preparing_ts is not None:
         if _waits_for_migrations(this):

@@ -1,8 +1,9 @@
-"""`roles.yaml` as a scheduler: the input of a round in, a schedule out. Start reading here.
+"""One round of the `roles.yaml` scheduler, from input to schedule. Start reading here.
 
-merge -> actions -> node modes -> versions -> updates -> wanted counts -> placement -> ports -> jobs -> output. Roles
-are taken in the order of the file, and what goes wrong in one freezes that one only. Equal input gives byte-equal
-output, and a round that decides nothing gives the schedule of the round before.
+merge state -> actions -> versions -> wanted counts -> updates -> volumes, jobs, placement -> output
+
+An error in one role freezes only that role. Equal input gives equal output, and a round that decides nothing repeats
+the previous schedule.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from manor.verwalter.scheduler.roles.declaration import (
     read_declaration,
 )
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
-from manor.verwalter.scheduler.roles.operator_actions import Refused
+from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of
-from manor.verwalter.scheduler.roles.placement import Budget, Room
-from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortBook
+from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
+from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.releases import declaring_versions
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
@@ -46,7 +47,7 @@ from manor.verwalter.scheduler.versions import read_versions
 
 CLUSTER: Final = "_cluster"
 
-# When more than this share of the nodes, and more than one, died lately, a cut is likelier than a fire: move slowly.
+# If more than this share of the nodes, and more than one, died recently, suspect a partition and move slowly.
 MASS_DEATH_SHARE: Final = 0.3
 MASS_DEATH_WINDOW_MS: Final = 300_000
 MASS_DEATH_PART: Final = 0.1  # of all instances may be placed anew ...
@@ -87,7 +88,7 @@ class _Round:
         self.answers: dict[str, Any] = {}
         self.next_run = self.now + 86_400_000
         self.nodes: dict[str, Node] = {}
-        self.ports = PortBook(self.rounds, self.cluster, self.now)
+        self.ports = PortAllocator(self.rounds, self.cluster, self.now)
         self.runtime: Mapping[str, Any] = document.get("runtime") or {}
         self.deployed = {host: (node.get("report") or {}).get("schedule") for host, node in document["nodes"].items()}
         self.names = [*declaration.roles, *self._declared_by_releases()]
@@ -143,7 +144,9 @@ class _Round:
         for this in self.rounds.values():
             this.nodes = self.nodes
         self.budget = self._budget()
-        self.allocator = Allocator(self.rounds, self.nodes, Room(self.nodes), self.budget, self.ports, self.majority)
+        self.allocator = Allocator(
+            self.rounds, self.nodes, NodeUsage(self.nodes), self.budget, self.ports, self.majority
+        )
 
     def _is_forgotten(self, node: Node) -> bool:
         if node.host in self.cluster.forgotten and node.state in ("alive", "unmanaged"):
@@ -151,7 +154,7 @@ class _Round:
         return node.host in self.cluster.forgotten
 
     def _budget(self) -> Budget:
-        """No limit, unless so many nodes died together that a cut is likelier."""
+        """Limit rescheduling if so many nodes died together that a network partition is the likelier cause."""
         dead = {host for host, node in self.nodes.items() if node.state == "dead"}
         for host in sorted(dead - self.cluster.died.keys()):
             self.changes.append(f"{CLUSTER}: {host} is dead")
@@ -220,23 +223,23 @@ class _Round:
             with self.isolated(name) if isinstance(name, str) and name in self.rounds else contextlib.nullcontext():
                 try:
                     self.answers[key] = {"ok": True, "message": self._apply(given[key])}
-                except Refused as refused:
+                except ActionRefused as refused:
                     self.answers[key]["error"] = str(refused)
 
     def _apply(self, action: Any) -> str:
         if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):
-            raise Refused('an action is an object such as {"role": "site", "action": "restart"}')
+            raise ActionRefused('an action is an object such as {"role": "site", "action": "restart"}')
         name, by = action["role"], f" (by {action['by']})" if action.get("by") else ""
         if name == CLUSTER:
             text = operator_actions.apply_to_cluster(self.cluster, self.nodes, action, self.now)
         else:
             if name in self.parts:
-                raise Refused(f"role `{name}`: {self.parts[name].role['info']['error']}")
+                raise ActionRefused(f"role `{name}`: {self.parts[name].role['info']['error']}")
             if name not in self.rounds:
-                raise Refused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
+                raise ActionRefused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
             this = self.rounds[name]
             if not self.majority and this.role.in_minority == "keep":
-                raise Refused("this side of the partition has no majority; nothing is decided here")
+                raise ActionRefused("this side of the partition has no majority; nothing is decided here")
             text = operator_actions.apply(this, action)
         self.changes.append(f"{name}: {text}{by}")
         return text

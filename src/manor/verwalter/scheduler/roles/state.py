@@ -1,10 +1,8 @@
-"""What the scheduler remembers from round to round, and how the memories of several parents become one.
+"""The scheduler's state between rounds, and how the states of several parents are merged after a network partition.
 
-Times are stored only where something was decided, never measured values: a round that decides nothing gives the
-state of the round before, and so the same schedule.
-
-During an upgrade leaders of two versions take turns. So what a struct does not know it leaves out, and a field that is
-new has a default with which the older version's decisions stay right.
+It holds decisions and their times, never measurements, so an idle round repeats the previous schedule. During an
+upgrade, old and new leaders alternate: unknown fields are dropped, and each new field needs a default that keeps the
+older version's decisions valid.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ class Setup(_Fixed, frozen=True, kw_only=True):
 
 
 class Slot(_Fixed, frozen=True, kw_only=True):
-    """One side of a role: it keeps what its instances were started with, whatever happens to files meanwhile."""
+    """One version of a role, with a snapshot of what its instances were started with."""
 
     version: str
     daemons: dict[str, Setup] = {}
@@ -56,7 +54,7 @@ class Slot(_Fixed, frozen=True, kw_only=True):
 
 
 class Update(_State, kw_only=True):
-    """On the way from one slot to the other."""
+    """An update in progress, from slot `source` to slot `target`."""
 
     id: str
     source: str
@@ -73,7 +71,7 @@ class Update(_State, kw_only=True):
     switched_ts: int | None = None  # blue-green: since when the target serves
     backward: bool = False
     paused_ts: int | None = None
-    reason: str | None = None  # of turning back or pausing
+    reason: str | None = None  # of the rollback or pause
     auto: bool = False
     rollback: bool = False  # it leads to the previous version, at an operator's request
 
@@ -87,7 +85,7 @@ class Update(_State, kw_only=True):
 
 
 class Failure(_Fixed, frozen=True, kw_only=True):
-    """Why a version was turned back by itself, and whose output says more."""
+    """Why a version was rolled back, and the lithos entries whose logs explain it."""
 
     ts: int
     reason: str
@@ -96,7 +94,7 @@ class Failure(_Fixed, frozen=True, kw_only=True):
 
 
 class Override(_Fixed, frozen=True, kw_only=True):
-    """What an operator said in place of `instances`; None: as declared."""
+    """An operator's instance count; None means as declared."""
 
     count: int | None
     ts: int
@@ -292,8 +290,9 @@ def _best(parts: Iterable[Mapping[str, T]], key: Callable[[T], Any]) -> dict[str
 def _merge_places(
     by_hash: Mapping[str, RoleState], newest: RoleState, slots: Mapping[str, Slot], deployed: Mapping[str, str | None]
 ) -> tuple[Places, Ports]:
-    """Per node the entry of the parent whose schedule the node has deployed, else of the newest. What stands in a slot
-    of another version is none of ours: it is placed anew."""
+    """Take each node's placements from the parent it has applied, else the newest. Those of other versions
+    are dropped.
+    """
     hosts = {
         host
         for state in by_hash.values()
@@ -317,7 +316,7 @@ def _merge_places(
 
 
 def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
-    """What cannot be read counts as nothing: it is about nodes, which can be asked again."""
+    """Merge the cluster-wide state. An unreadable one is skipped."""
     states = []
     for parent in parents:
         try:

@@ -15,7 +15,7 @@ import msgspec
 
 from manor.verwalter.scheduler.roles.declaration import PerNode
 from manor.verwalter.scheduler.roles.nodes import Node, amounts
-from manor.verwalter.scheduler.roles.placement import Location, Room, tie_value
+from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Setup, VolumePin
 
@@ -65,7 +65,7 @@ def confirm_pins(pins: dict[str, VolumePin], nodes: Mapping[str, Node], parent_h
         pins[key] = msgspec.structs.replace(pin, confirmed=confirmed, stored_by=[] if confirmed else sorted(stored_by))
 
 
-def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: Room, *, majority: bool) -> None:
+def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *, majority: bool) -> None:
     """Record where the role's volumes are reported, and choose a node for new ones."""
     for group in _groups(this):
         keys = {name: f"{this.sandbox}/{name}" for name in group}
@@ -97,7 +97,9 @@ def _follow_reports(this: RoleRound, pins: dict[str, VolumePin], name: str, key:
             this.unpinned[name] = f"it exists on {' and '.join(holders)}; move the stale copies away"
 
 
-def _choose(this: RoleRound, group: Sequence[str], known: Sequence[VolumePin], room: Room) -> tuple[str | None, str]:
+def _choose(
+    this: RoleRound, group: Sequence[str], known: Sequence[VolumePin], room: NodeUsage
+) -> tuple[str | None, str]:
     """The node for new volumes, or why there is none: with their siblings, else where the most disk is free."""
     if silent := [
         host for host, node in this.nodes.items() if node.state in ("alive", "suspect") and not node.reported
