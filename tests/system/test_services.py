@@ -3,7 +3,6 @@
 import hashlib
 import http.client
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -16,8 +15,10 @@ import pytest
 import yaml
 
 from manor.demo.wait import wait_until
+from manor.kernel.files import write_whole
 from manor.kernel.namespaces import in_network_namespace
 from manor.ports import VERWALTER_PORT
+from manor.trust.tokens import make_token
 from tests.demo.machines import machines
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(900)]
@@ -111,18 +112,15 @@ class Project:
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     with machines(2) as cluster:
-        admin = {"XDG_CONFIG_HOME": str(tmp_path_factory.mktemp("admin")), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
+        config_home = tmp_path_factory.mktemp("admin")
+        (admin_token, admin_entry), (token, entry) = make_token("admin", "admin"), make_token("ci", "deployer")
+        stored = config_home / "manor/clusters/default"
+        stored.mkdir(mode=0o700, parents=True)
+        write_whole(stored / "token", admin_token.encode(), mode=0o600)
+        write_whole(stored / "tokens.yaml", (admin_entry + entry).encode(), mode=0o600)
+        admin = {"XDG_CONFIG_HOME": str(config_home), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
         subprocess.run([MANOR, "setup", *cluster.names], env=os.environ | admin, check=True)
         cluster.run("node1", "sh", "-ec", ACCOUNT)
-        created = cluster.run(
-            "node1", "verwalter-ctl", "token", "create", "ci", "--role=deployer", "--file=/etc/manor/tokens.yaml"
-        )
-        token = re.search(r"\bci\.\S+", created)[0]
-        wait_until(
-            "the token works",
-            lambda: cluster.agent("node1", VERWALTER_PORT, token).get("/v1/roles") == {},
-            within_s=120,
-        )
         project = Project(cluster, tmp_path_factory.mktemp("shop"), token)
         first = project.deploy("first")
         assert first.returncode == 0, first.stdout + first.stderr

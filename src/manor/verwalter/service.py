@@ -247,6 +247,7 @@ class Daemon:
         config_dir = self.options.config_dir
         yield "timers", self.network.run_timers()
         yield "rounds", self.rounds.run()
+        yield "scheduler retry", self.rounds.retry_loads()
         yield "metrics", self.rounds.ask_metrics()
         yield "deployer", self.deployer.run()
         yield "service map", self.service_map.run()

@@ -17,6 +17,7 @@ from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.settings import History as HistorySettings
+from tests.verwalter.cluster import until
 
 
 class Scheduler:
@@ -92,3 +93,23 @@ def test_a_leader_whose_disk_takes_no_schedule_for_a_minute_makes_room(tmp_path:
     assert old.leads
     clock.run_until(clock.now + 2)
     assert not old.leads
+
+
+def test_a_load_that_timed_out_is_retried(tmp_path, monkeypatch):
+    (tmp_path / "scheduler/v1").mkdir(parents=True)
+    (tmp_path / "scheduler/v1/main.py").write_text("def scheduler(input): return {}")
+    monkeypatch.setattr("manor.verwalter.scheduler.rounds.LOAD_RETRY_S", 0.0)
+    rounds = rounds_of(leader().node, None, tmp_path)
+
+    async def main():
+        with monkeypatch.context() as patch:
+            patch.setattr("manor.verwalter.scheduler.runner.LOAD_WITHIN_S", 0.0)
+            await rounds.load()
+        assert "exceeded its limit" in rounds.node.errors["scheduler_load"]
+        retrying = asyncio.create_task(rounds.retry_loads())
+        await asyncio.to_thread(until, lambda: rounds.runner, "the scheduler is loaded")
+        retrying.cancel()
+        await rounds.close()
+
+    asyncio.run(main())
+    assert "scheduler_load" not in rounds.node.errors

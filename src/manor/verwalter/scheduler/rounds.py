@@ -49,6 +49,7 @@ AFTER_FAILURE_S: Final = 1.0
 FIRST_ROUND_WAITS_S: Final = 1.0  # of a new leader, for the reports of those who answered
 FIRST_SCHEDULE_WAITS_S: Final = 5.0  # likewise for the very first schedule, since instances are never rebalanced
 UNSTORED_S_MAX: Final = 60.0  # then another node may have a better disk
+LOAD_RETRY_S: Final = 10.0
 PURITY_EVERY: Final = 100
 SHADOW_MISSES_MAX: Final = 5
 SHADOW_REST_S: Final = 300.0
@@ -127,6 +128,8 @@ class Rounds:
         self._config_dir = config_dir
         self._woken = asyncio.Event()
         self._beside: asyncio.Task[None] | None = None  # shadows and the check of purity
+        self._load_interrupted = asyncio.Event()
+        self._loading = asyncio.Lock()
         self._purity_checked: Runner | None = None
         self._states: dict[str, str] = {}  # of the nodes, as the last round may have seen them
 
@@ -134,6 +137,17 @@ class Rounds:
 
     async def load(self) -> None:
         """Read the active scheduler and the shadows again; one that does not load leaves the old one working."""
+        async with self._loading:
+            await self._load_all()
+
+    async def retry_loads(self) -> None:
+        """Load again after a timeout or a killed process, which need not be the files' fault. Until cancelled."""
+        while await self._load_interrupted.wait():
+            await asyncio.sleep(LOAD_RETRY_S)
+            self._load_interrupted.clear()
+            await self.load()
+
+    async def _load_all(self) -> None:
         settings, errors = self.node.settings.scheduler, self.node.errors
         active = active_directory(self._config_dir, settings.active)
         had_directory = self.runner is not None and self.runner.sources is not BUILT_IN
@@ -170,6 +184,8 @@ class Rounds:
             loaded = await runner.load()
         except SchedulerLoadFailed as error:
             errors.set("scheduler_load", str(error), source)
+            if isinstance(error.__cause__, SchedulerFailed):
+                self._load_interrupted.set()
             return None
         errors.set("scheduler_load", None, source)
         log.info("scheduler.loaded engine=%s directory=%s hash=%s", loaded.engine, sources.directory, runner.hash[:8])

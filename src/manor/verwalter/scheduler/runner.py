@@ -30,7 +30,7 @@ from manor.verwalter.scheduler.worker import (
 )
 from manor.verwalter.settings import Scheduler as SchedulerSettings
 
-LOAD_WITHIN_S: Final = 10.0
+LOAD_WITHIN_S: Final = 60.0  # includes starting Python, on a machine that may be booting
 PATIENCE_S: Final = 10.0  # beyond the limit that the worker itself keeps
 ANSWERS_BYTES_MAX: Final = 8 * 1024 * 1024
 TRIES: Final = 5  # of a run that had to give way
