@@ -3,13 +3,14 @@
 import asyncio
 import errno
 import json
+import os
 import re
 import signal
 from pathlib import Path
 
 import pytest
 
-from manor.verwalter import metadata
+from manor.verwalter import ctl, metadata
 from manor.verwalter.config_check import find_problems
 from tests.verwalter.cluster import ALONE, Cluster, running_cluster, until, with_sandbox
 
@@ -82,3 +83,12 @@ def test_a_dead_lithos_and_a_pending_sandbox_change_are_reported(tmp_path):
         assert cluster.ask("a", "nodes")[1]["a"]["report"]["instances"]["site/web-a.0"]["error"] == "changed"
     finally:
         cluster.close()
+
+
+@pytest.mark.system
+def test_a_tokens_file_that_root_edits_stays_readable_for_the_daemon(tmp_path):
+    file = tmp_path / "tokens.yaml"
+    file.touch(mode=0o600)
+    os.chown(file, 1, 1)
+    assert ctl.main(["token", "create", "ci", "--role", "deployer", "--file", str(file)]) == 0
+    assert file.stat().st_uid == 1 and "deployer" in file.read_text()

@@ -14,7 +14,9 @@ from typing import Final
 UNFINISHED: Final = ".tmp."  # name prefix of temporary files
 
 
-def write_whole(path: Path, content: bytes, *, mode: int = 0o644, durable: bool = False) -> None:
+def write_whole(
+    path: Path, content: bytes, *, mode: int = 0o644, durable: bool = False, owner: tuple[int, int] | None = None
+) -> None:
     """Replace a file atomically, even with concurrent writers. On OSError the old file remains.
 
     With `durable`, also fsync the file and its directory.
@@ -24,6 +26,8 @@ def write_whole(path: Path, content: bytes, *, mode: int = 0o644, durable: bool 
         with open(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
             file.write(content)
             file.flush()
+            if owner is not None:
+                os.fchown(file.fileno(), *owner)
             os.fchmod(file.fileno(), mode)  # whatever the umask is
             if durable:
                 os.fsync(file.fileno())

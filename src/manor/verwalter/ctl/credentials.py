@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from pathlib import Path
 from typing import Final
@@ -107,8 +108,9 @@ def _parse(text: str, file: str) -> Entries:
 
 
 def _write(file: Path, text: str) -> None:
-    """Write atomically, readable by the owner only."""
+    """Write atomically, readable by the owner only. Root keeps the owner, or the daemon could no longer read it."""
     try:
-        write_whole(file, text.encode(), mode=0o600, durable=True)
+        old = file.stat() if os.geteuid() == 0 and file.exists() else None
+        write_whole(file, text.encode(), mode=0o600, durable=True, owner=(old.st_uid, old.st_gid) if old else None)
     except OSError as error:
         raise BadUsage(f"{file}: {error.strerror}") from error
