@@ -192,3 +192,24 @@ def test_a_pin_follows_the_data_and_never_an_empty_disk(play, disks):
     assert not any(disks.values())
     disks["n1"].add("data")
     assert role(settle(play))["volumes"] == {"data": "n1"}
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_daemons_first_start_after_their_dependencies(play, first):
+    if not first:
+        deploy(play, "v1", {}, db=None)
+        settle(play)
+    chain = {"api": {"after": ["pool"]}, "pool": {"after": ["db"]}, "db": {"volumes": ["data"]}}
+    migrate = {"before-deploy": True, "after": ["api"]}
+    deploy(play, "v1" if first else "v2", {"daemons": chain, "commands": {"migrate": migrate}}, api="api", pool="pool")
+    settle(play)
+    by_image = {one.image: one for one in running(play).values()}
+    assert by_image["db.1"].ready_at < by_image["pool"].since and by_image["pool"].ready_at < by_image["api"].since
+    assert by_image["api"].ready_at < migrations(play)[0]
+
+
+def test_a_command_runs_on_the_node_of_its_volume(play):
+    play.runtime["site"]["v1"]["commands"]["migrate"]["named_volumes"] = ["data"]
+    settle(play)
+    assert "volume `data` is on n2" in answer_to(play, role="site", action="run", command="migrate", node="n1")["error"]
+    assert [host for host, machine in play.machines.items() if machine.jobs] == ["n2"]

@@ -100,6 +100,9 @@ class Allocator:
     def _place(self, this: RoleRound, key: str, daemon: Daemon) -> Placed:
         state = this.state
         before = state.place.get(key, {})
+        if not before and (dependency := _awaited_dependency(this, key)) is not None:
+            this.waits_for = this.why[key] = f"{dependency}, which {key} needs"
+            return Placed({})
         kept = {slot: this.placed(key, slot, in_maintenance=True) for slot in before}
         if key in this.hosts:
             wanted_on = pacing.counts_on_nodes(this, key)
@@ -187,3 +190,15 @@ class Allocator:
                 if {other, f"{other}/{name}"} & set(rules) or mine & set(theirs):
                     found |= {host: f"{other}/{name}" for counts in slots.values() for host in counts}
         return found
+
+
+def _awaited_dependency(this: RoleRound, daemon: str) -> str | None:
+    """A daemon in `after` that is not ready yet. It only delays the first start, never a replacement."""
+    state = this.state
+    is_new = state.unproven or daemon not in state.slots[state.slot].daemons
+    for other in this.role.daemons[daemon].after if is_new and this.total(daemon) else ():
+        if this.total(other) and not any(
+            this.ready(other, slot, this.placed(other, slot), any_age=True) for slot in state.slots
+        ):
+            return other
+    return None

@@ -173,6 +173,7 @@ class Daemon(_Options, frozen=True, kw_only=True):
     volumes: tuple[Name, ...] = ()
     listen: tuple[ListenPort, ...] | None = None  # None: the ports that its container config exposes
     aliases: tuple[HostName, ...] = ()
+    after: tuple[Name, ...] = ()  # daemons of the role that must be ready before its first start
 
 
 def _parse_hold(text: str) -> float:
@@ -250,6 +251,16 @@ class Command(_Options, frozen=True, kw_only=True):
     after: tuple[Name, ...] = ()  # daemons of the role that must be ready before it runs in an update
 
 
+class Backup(_Options, frozen=True, kw_only=True):
+    """Scheduled backups of a named volume: the output of `command`, or else an archive made while its users stop."""
+
+    schedule: Annotated[str, Check(schedule_problem)]
+    timezone: Annotated[str, Check(_is_zone)] = "UTC"
+    daemon: Name | None = None  # in which `command` runs; None: the first that mounts the volume
+    command: tuple[str, ...] = ()
+    keep: Annotated[int, Range(1, 100)] = 7
+
+
 class Role(_Options, frozen=True, kw_only=True):
     template: str = LITHOS
     runtime: Name | Literal[""] = OF_THE_ROLE
@@ -264,6 +275,14 @@ class Role(_Options, frozen=True, kw_only=True):
     in_minority: Literal["keep", "full", "stop"] = "keep"
     with_: tuple[Name, ...] = msgspec.field(name="with", default=())
     networks: tuple[Name, ...] = ()
+    backups: dict[Name, Backup] = {}  # by volume
+
+    def with_dependencies(self, daemons: Iterable[str]) -> list[str]:
+        """The daemons and all that they start after, transitively."""
+        found = list(dict.fromkeys(daemons))
+        for name in found:
+            found.extend(other for other in self.daemons[name].after if other not in found)
+        return found
 
     @property
     def steps(self) -> tuple[Step, ...]:
@@ -273,13 +292,28 @@ class Role(_Options, frozen=True, kw_only=True):
         return (*(Step(run=name) for name in first), *self.update.steps)
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
-        for name, command in self.commands.items():
-            for missing in (daemon for daemon in command.after if daemon not in self.daemons):
-                yield ("commands", name, "after"), f"no daemon `{missing}` in this role; list it under `daemons`"
+        references = {
+            **{("commands", name, "after"): one.after for name, one in self.commands.items()},
+            **{("daemons", name, "after"): one.after for name, one in self.daemons.items()},
+            **{("backups", name, "daemon"): (one.daemon,) for name, one in self.backups.items() if one.daemon},
+        }
+        for path, names in references.items():
+            for missing in (name for name in names if name not in self.daemons):
+                yield path, f"no daemon `{missing}` in this role; list it under `daemons`"
+        if cycle := _find_cycle({name: daemon.after for name, daemon in self.daemons.items()}):
+            yield ("daemons", cycle[0], "after"), f"`after` forms a cycle ({', '.join(cycle)}); remove one of them"
         for number, step in enumerate(self.update.steps):
             if step.run is not None and step.run not in self.commands:
                 known = ", ".join(f"`{name}`" for name in self.commands) or "none"
                 yield ("update", "steps", number, "run"), f"no command `{step.run}`; there are {known}"  # type: ignore[misc]
+
+
+def _find_cycle(graph: dict[str, tuple[str, ...]]) -> list[str]:
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return list(error.args[1])
+    return []
 
 
 class Reserved(_Options, frozen=True, kw_only=True):
@@ -306,10 +340,7 @@ class Declaration(_Options, frozen=True, kw_only=True):
         for name, role in self.roles.items():
             for missing in (other for other in role.with_ if other not in self.roles):
                 yield ("roles", name, "with"), f"no role `{missing}`; there are {', '.join(self.roles)}"
-        try:
-            graphlib.TopologicalSorter({name: role.with_ for name, role in self.roles.items()}).prepare()
-        except graphlib.CycleError as error:
-            cycle = error.args[1]
+        if cycle := _find_cycle({name: role.with_ for name, role in self.roles.items()}):
             yield ("roles", cycle[0], "with"), f"`with` forms a cycle ({', '.join(cycle)}); one direction is enough"
         known = {f"{name}/{daemon}" for name, role in self.roles.items() for daemon in role.daemons}
         entries = [

@@ -95,16 +95,16 @@ def _has_run(this: RoleRound, update: Update, command: str) -> bool:
 
 def _dependencies_ready(this: RoleRound, update: Update, command: str) -> bool:
     """Whether the daemons in the command's `after` are ready. Those that are new, or changed and down, start first."""
-    for daemon in this.role.commands[command].after:
+    starting = []
+    for daemon in this.role.with_dependencies(this.role.commands[command].after):
         if daemon not in update.goals and _is_up(this, daemon):
             continue
         if this.is_unchanged(daemon):
             this.waits_for = f"{daemon}, which {command} needs"
             _check_timeout(this, update, this.waits_for)
             return False
-        if not _reached(this, update.target, 100.0, [daemon]):
-            return False
-    return True
+        starting.append(daemon)
+    return not starting or _reached(this, update.target, 100.0, starting)
 
 
 def _is_up(this: RoleRound, daemon: str) -> bool:
@@ -152,6 +152,8 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
     for daemon in itertools.filterfalse(this.is_unchanged, daemons or this.role.daemons):
         at_once = update_order(this, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
         limit = 0 if at_once and share < 100 else part(units(this, daemon), share)
+        if daemon not in this.state.slots[update.shrinking].daemons:  # nothing to compare a canary with; others need it
+            limit = units(this, daemon)
         batch = limit if at_once else 1 if daemon in this.hosts else max(1, settings.batch.of(units(this, daemon)))
         while True:
             goal = min(update.goals.get(daemon, 0), limit)
@@ -298,13 +300,10 @@ def prepare_first(this: RoleRound) -> bool:
     return True
 
 
-def needed_first(this: RoleRound) -> set[str]:
+def needed_first(this: RoleRound) -> list[str]:
     """The daemons that start before a first version's migrations, because those depend on them."""
-    return {
-        daemon
-        for name in _first_commands(this)[: this.state.preparing + 1]
-        for daemon in this.role.commands[name].after
-    }
+    commands = _first_commands(this)[: this.state.preparing + 1]
+    return this.role.with_dependencies(daemon for name in commands for daemon in this.role.commands[name].after)
 
 
 def _clock(moment_ms: int) -> str:
