@@ -14,8 +14,8 @@ import { parseRange, type TimeRange } from "../lib/time-range.ts"
 const EXAMPLES: [string, string][] = [
   ["Busy cores of each node", `sum by (instance) (rate(node_cpu_seconds_total{mode!~"idle|iowait"}[10s]))`],
   ["Memory in use", "1 - node_memory_MemAvailable_bytes / node_memory_MemTotal_bytes"],
-  ["CPU of each daemon", "sum by (sandbox, process) (rate(container_cpu_usage_seconds_total[10s]))"],
-  ["Memory of each daemon", "sum by (sandbox, process) (container_memory_working_set_bytes)"],
+  ["CPU of each daemon", `sum by (sandbox, process) (rate(container_cpu_usage_seconds_total{sandbox!=""}[10s]))`],
+  ["Memory of each daemon", `sum by (sandbox, process) (container_memory_working_set_bytes{sandbox!=""})`],
   ["The five busiest processes", "topk(5, rate(process_cpu_seconds_total[10s]))"],
   ["Requests per second", "sum(rate(http_requests_total[10s]))"],
 ]
