@@ -41,12 +41,12 @@ class HistoryHandlers:
         own = await asyncio.to_thread(self._log.search, search, count + 1)
         result = Decisions(decisions=own, has_led=self._log.has_rounds())
         if not was_forwarded(request):
-            await self._add_other_leaders(request, result)
+            await self._add_other_leaders(request, search, result)
         merged = merge(result.decisions)
         result.decisions, result.truncated = merged[:count], result.truncated or len(merged) > count
         return result
 
-    async def _add_other_leaders(self, request: Request, result: Decisions) -> None:
+    async def _add_other_leaders(self, request: Request, search: Search, result: Decisions) -> None:
         election, membership, slots = self._node.election, self._node.membership, asyncio.Semaphore(PEERS_AT_ONCE)
         if self._epoch != election.epoch:
             self._epoch, self._has_led = election.epoch, {}
@@ -56,7 +56,7 @@ class HistoryHandlers:
                 if id not in membership.responsive or membership.is_called_dead(id):
                     raise TimeoutError
                 async with slots, asyncio.timeout(PEER_TIMEOUT_S):
-                    found = await self._forwarding.fetch(replace(request, path="/v1/decisions"), id, Decisions)
+                    found = await self._search_peer(request, search, id, hostname)
             except (HttpProblem, TimeoutError):
                 result.unreachable.append(hostname)
             else:
@@ -69,6 +69,19 @@ class HistoryHandlers:
         ]
         await asyncio.gather(*(add(one.id, one.hostname) for one in leaders))
         result.unreachable.sort()
+
+    async def _search_peer(self, request: Request, search: Search, id: str, hostname: str) -> Decisions:
+        try:
+            return await self._forwarding.fetch(replace(request, path="/v1/decisions"), id, Decisions)
+        except HttpProblem:
+            if id != self._node.election.leader:
+                raise
+        # An older version cannot search, but lists its rounds while it leads.
+        listing = replace(request, path="/v1/history", query={"last": str(COUNT_MAX)})
+        rounds = await self._forwarding.fetch(listing, id, list[Decision])
+        for one in rounds:
+            one.leader = hostname
+        return Decisions(decisions=list(filter(search.matches, rounds)), has_led=True)
 
     def where_stored(self, handler: Handler) -> Handler:
         """Run the handler on the node that made the round `{id}`; if that is unknown, on the leader."""
