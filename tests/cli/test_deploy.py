@@ -77,9 +77,11 @@ def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: p
             raise found
         return found
 
-    def get(agent: Client, _: str) -> Any:
+    def get(agent: Client, path: str, *_into) -> Any:
         if agent.url == "a":
             raise NoConnection("it is off")
+        if path == "/v1/problems":
+            return Problems(at=0, problems=[])
         return {"site": {"version": "v2", "ready": 1, "wanted": 1}}
 
     monkeypatch.setattr(Cluster, "any_agent", any_agent)
@@ -145,6 +147,7 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
         {"version": "v1", "ready": 4, "wanted": 4, "failed_versions": {"v2": {}}},
     ]
     said: list[Any] = []
+    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", lambda *_: {"site": answers.pop(0)})
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
@@ -219,3 +222,9 @@ def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, d
     with pytest.raises(ManorError, match="busy") if direction == "forward" else contextlib.nullcontext():
         deploy.begin(agent, release, LinesDisplay())
     assert len(responses) == (3 if direction == "forward" else 0)
+
+
+def test_a_crash_loop_is_not_a_finished_deployment():
+    loop = Problem(kind="crash_loop", severity="critical", role="site", since=0, message="site: web crashes", remedy="")
+    role = {"version": "v1", "ready": 2, "wanted": 2}
+    assert deploy.progress(role, "v1", [loop]) == deploy.Progress("2 of 2 ready; web crashes", 100, done=False)

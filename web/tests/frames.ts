@@ -28,6 +28,7 @@ for (const path of PAGES) {
   const page = await browser.newPage({ viewport: { width: 1280, height: 900 } })
   await page.goto(server.url + path)
   await page.locator("main :is(.tile, table, canvas, .output p)").first().waitFor({ timeout: DEADLINE_MS })
+  if (/role/.test(path)) await page.getByText("from 100 nodes").waitFor({ timeout: DEADLINE_MS })
   await page.waitForTimeout(2000) // the first drawing is not an update
   const painted = await page.evaluate(() => performance.getEntriesByName("first-contentful-paint")[0]?.startTime ?? NaN)
   await browser.startTracing(page, { categories: ["toplevel", "disabled-by-default-toplevel"] })

@@ -31,12 +31,14 @@ from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.api.output_page import OutputLine
 from manor.verwalter.health.client import fetch_problems
+from manor.verwalter.models import Kind, Problem
 
 POLL_S: Final = 0.5
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 SEEN_POLL_S: Final = 0.1
 FIRST_RELEASE_WITHIN_S: Final = 180.0
 ROLLBACK_WITHIN_S: Final = 180.0
+BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 LAST_LINES: Final = 10
 INTERRUPTED: Final = 130
 BUILD_TIMEOUT_S: Final = 3600.0
@@ -283,12 +285,12 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
     began = time.monotonic()
     while left:
         try:
-            roles = agent.get("/v1/roles")
+            roles, problems = agent.get("/v1/roles"), fetch_problems(agent).problems
         except NoConnection:
             agent = cluster.another_agent()  # others go on with the update
             continue
         for name, version in list(left.items()):
-            state = progress(roles.get(name) or {}, version)
+            state = progress(roles.get(name) or {}, version, [one for one in problems if one.role == name])
             display.node(name, state.text, state.percent)
             if state.failure is not None:
                 raise DeployFailed(f"{name}: {state.failure}{last_log_lines(agent, name, roles[name], version)}")
@@ -323,8 +325,8 @@ class Progress:
     failure: str | None = None
 
 
-def progress(role: Mapping[str, Any], version: str) -> Progress:
-    """Summarize a role of `/v1/roles` for the progress display."""
+def progress(role: Mapping[str, Any], version: str, problems: Sequence[Problem] = ()) -> Progress:
+    """Summarize a role of `/v1/roles` and its problems for the progress display."""
     update = role.get("update")
     ready, wanted = role.get("ready", 0), role.get("wanted", 0)
     failed = (role.get("failed_versions") or {}).get(version)
@@ -333,10 +335,9 @@ def progress(role: Mapping[str, Any], version: str) -> Progress:
         return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
     if why := (role.get("bad_versions") or {}).get(version):
         return Progress("refused", failure=f"{version} cannot be used: {why}")
-    node, error = next(iter((role.get("failed") or {}).items()), ("", ""))
-    trouble = f"; {node}: {error}" if error else ""
-    trouble += "".join(f"; {daemon}: {why}" for daemon, why in (role.get("unplaced_reasons") or {}).items())
-    trouble += f"; {role['error']}" if role.get("error") and role.get("version") else ""
+    errors = [f"{node}: {error}" for node, error in (role.get("failed") or {}).items()]
+    causes = [one.message.removeprefix(f"{one.role}: ") for one in problems if one.kind in BLOCKING] or errors
+    trouble = f"; {causes[0]}" if causes else ""
     if update:
         waits = f", waits for {update['waits_for']}" if update.get("waits_for") else ""
         return Progress(f"{update.get('step') or 'updating'} to {version}{waits}{trouble}", update.get("percent"))
@@ -349,7 +350,8 @@ def progress(role: Mapping[str, Any], version: str) -> Progress:
         return Progress(f"waits for {role['waits_for']}{trouble}")
     if missing and not wanted:
         return Progress("nothing to run", failure=f"nothing runs{missing}")
-    if ready < wanted or (not wanted and "rollback_to" not in role):
+    is_crashing = any(one.kind == Kind.CRASH_LOOP for one in problems)  # it may be ready between two crashes
+    if ready < wanted or is_crashing or (not wanted and "rollback_to" not in role):
         return Progress(f"{ready} of {wanted} ready{trouble}", 100 * ready // max(1, wanted))
     return Progress(f"{version}, {ready} of {wanted} ready{missing}", 100, done=True)
 

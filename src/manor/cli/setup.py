@@ -140,7 +140,8 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
         display.node(host.login, "ready")
     if not changed:
         display.say("nothing had to be changed")
-    display.say("next: `manor deploy` in a project, or `manor pages` for the web UI")
+    option = "" if cluster.name == DEFAULT else f" --cluster {cluster.name}"
+    display.say(f"next: `manor deploy{option}` in a project, or `manor pages{option}` for the web UI")
     display.done({"hosts": [host.name for host in hosts], "changed": changed})
     return 0
 
