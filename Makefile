@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-slow test-machines test-machines-quick simulate lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-slow test-machines test-machines-quick test-install test-targets simulate lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -29,6 +29,15 @@ test-machines:
 
 test-machines-quick:
 	@$(MAKE) --no-print-directory test-machines DEBIAN=12 ARGS="-k test_quick"
+
+# `manor demo --check` in an empty directory, with manor installed from HEAD's git URL and from a wheel
+test-install: setup
+	scripts/check-install $(ARGS)
+
+# arm64 under QEMU, and Ubuntu's differences; see docs/install.md
+test-targets:
+	@scripts/setup demo targets
+	MANOR_TARGETS=1 .venv/bin/python -m pytest tests/packaging/targets $(ARGS)
 
 simulate: venv
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)

@@ -1,0 +1,1 @@
+"""The node package on other systems than this one: `make test-targets`."""
