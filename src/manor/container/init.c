@@ -592,6 +592,9 @@ static void become_user(void)
     if (!inherit) {
         sets[0].inheritable = sets[1].inheritable = 0;
     }
+    if (system_mounts && capabilities >> CAP_SETUID & 1) { /* to signal a process that has switched user; lost at exec */
+        sets[0].effective = sets[0].permitted |= 1U << CAP_KILL;
+    }
     must(syscall(SYS_capset, &header, sets), "capabilities");
     for (int number = 0; number <= CAPABILITIES_MAX; number++) {
         if (inherit && capabilities >> number & 1) {
@@ -806,6 +809,22 @@ static void note_end(int status)
 
 /* ---- exec requests ---------------------------------------------------------------------------------------------- */
 
+/* The entry MANOR_MAIN_ENVIRON=1 selects the main process's initial environment. Entries before it override variables
+ * of the same name there. Entries after it are for an older manor-init, and are ignored. */
+static char **requested_environment(char **variables)
+{
+    char **marker = variables;
+    while (*marker && strcmp(*marker, "MANOR_MAIN_ENVIRON=1") != 0) {
+        marker++;
+    }
+    for (char **given = variables; *marker && given < marker; given++) {
+        for (char **own = environment; *own; own++) {
+            *own = strncmp(*own, *given, strcspn(*given, "=") + 1) ? *own : *given;
+        }
+    }
+    return *marker ? environment : variables;
+}
+
 /* Serve one exec request: run a program as the main process's user and reply with its status in decimal.
  *
  * The request is one packet of NUL-terminated strings: argument count, arguments, environment. It may carry three
@@ -865,7 +884,7 @@ static void serve(int connection)
         ioctl(STDIN_FILENO, TIOCSCTTY, 0); /* succeeds only for an unclaimed terminal */
         syscall(SYS_close_range, STDERR_FILENO + 1, ~0U, 0);
         report = -1;
-        execute(program, variables);
+        execute(program, requested_environment(variables));
     }
     sigset_t child;
     sigemptyset(&child);

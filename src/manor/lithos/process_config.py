@@ -107,7 +107,7 @@ Warn = Callable[[Problem], None]
 SANDBOX_SUFFIX: Final = ".yaml"
 DELIVERED_OBJECTS: Final = ".objects"
 EXTENDS_DEPTH_MAX: Final = 8
-MERGED_OPTIONS: Final = ("environ", "secret-environ", "volumes", "variables", "tcp-ports")
+MERGED_OPTIONS: Final = ("environ", "secret-environ", "volumes", "variables", "tcp-ports", "ulimits", "extra-hosts")
 
 
 def read_master(path: Path = DEFAULT_MASTER_CONFIG) -> Document[MasterConfig]:

@@ -113,6 +113,15 @@ def test_mount_points_resolve_inside_the_container(machine, image):
         run(machine, "true", "volumes: {/system: !Tmpfs {}}")
 
 
+def test_image_paths_are_mounted_read_only_even_from_under_a_volume(machine, image):
+    (image / "data/site").mkdir()
+    (image / "data/site/conf").write_text("text\n")
+    options = """writable-root: true
+volumes: {/data: !Volume {name: d, seed: false}, /data/a/file: !ImagePath /data/site/conf, /b: !ImagePath /data/site}"""
+    script = "ls /data; cat /data/a/file /b/conf; touch /data/a/file /b/new 2>&1 | grep -c Read-only"
+    assert run(machine, script, options) == ["a", "text", "text", "2"]
+
+
 def test_only_root_may_symlink_an_image(machine, image):
     image.rename(machine.host_dir / "elsewhere")
     image.symlink_to(machine.host_dir / "elsewhere")
@@ -141,6 +150,41 @@ readiness: {exec: [/bin/sh, -c, 'test -e /up -a -e /proc/self/status'], interval
     assert machine.stop() == 0
     assert "exited with code 0" in machine.output().splitlines()[-1]
     assert machine.leftovers() == []
+
+
+def test_a_config_sets_names_limits_and_secret_files_on_a_read_only_root(machine):
+    secret = json.dumps(encrypt_secret(machine.default_sandbox(), "shop", b"hunter2\n"))
+    machine.image("shop/first")
+    options = f"""
+extra-hosts: {{db: 192.0.2.1}}\ndns: [192.0.2.53]\ndns-search: [a.test, b.test]\npids-limit: 20
+ulimits: {{core: 0, nofile: {{soft: 77, hard: -1}}}}
+volumes: {{/run/secrets/db: !SecretFile {{content: {secret}, mode: 0o440, user: 7}}}}"""
+    script = """head -1 /etc/hosts; grep -E '^(nameserver|search|domain)' /etc/resolv.conf; ulimit -Hc; ulimit -Sn
+    cat $(find /sys/fs/cgroup -name pids.max) /run/secrets/db; stat -c '%a %u:%g' /run/secrets/db"""
+    assert run(machine, script, options) == [
+        "192.0.2.1 db", "nameserver 192.0.2.53", "search a.test b.test", "0", "77", "22", "hunter2", "440 7:0",
+    ]  # fmt: skip
+
+
+def test_a_daemon_that_switches_user_and_environment_is_checked_entered_and_stopped(machine):
+    web = shell(
+        "grep CapPrm /proc/self/status; exec /bin/busybox env -i su app -c 'echo switched; exec sleep 1000'",
+        secret_environ={"WORD": encrypt_secret(machine.default_sandbox(), "shop", b"hunter2")},
+        environ={"WORD": "overridden by the secret"},
+        drop_capabilities=["ALL"],
+        add_capabilities=["setuid", "CAP_SETGID"],
+        readiness={"exec": ["/bin/sh", "-c", "test $WORD = hunter2"], "with-secrets": True, "timeout": 60},
+        kill_timeout=100,
+    )
+    (machine.image("shop/first", {"web": web}) / "etc/passwd").write_text("app:x:999:999::/:/bin/sh\n")
+    machine.processes(WEB)
+    machine.start()
+    machine.wait_states(web_0="ready")
+    wait_until(lambda: machine.said("switched"), machine.describe)
+    assert machine.said("CapPrm:\t00000000000000c0")
+    entered = machine.run("lithos_cmd", "--master", machine.config, "--in", "shop/web.0", "sh", "-c", "echo $WORD")
+    assert entered.stdout == "hunter2\n"
+    assert machine.stop() == 0 and "killed by signal SIGTERM" in machine.output()
 
 
 @pytest.mark.case("svc-09")

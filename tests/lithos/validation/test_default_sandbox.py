@@ -59,6 +59,8 @@ def test_only_role_bound_sandboxes_may_share_the_key(places):
         ({"writable_root": True}, "`own-ids: true`"),
         ({"volumes": {"/d": DataVolume(name="d")}}, "`volumes-dir`"),
         ({"volumes": {"/d": Persistent(path="/srv")}}, "`writable-paths: { /srv: HOST_DIRECTORY }`"),
+        ({"pids_limit": 5000}, "`pids-limit: 5000`"),
+        ({"add_capabilities": ("net_admin",)}, "`capabilities: [NET_ADMIN]`"),
         ({"memory_limit": 101}, "`memory-limit: 101`"),
         ({"supplementary_groups": (5, 500)}, "group id 500 is not allowed"),
     ],

@@ -22,8 +22,9 @@ from manor.lithos.errors import Fatal, StartRefused, UsageError
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.output import JOURNAL, log_of
+from manor.lithos.formats.processes import entry_of_instance
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
-from manor.lithos.instance.container_exec import run_inside
+from manor.lithos.instance.container_exec import MAIN_ENVIRON, run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
@@ -31,6 +32,7 @@ from manor.lithos.instance.start import Request, Started, find_main_process, is_
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.file_watcher import FileWatcher
+from manor.lithos.process_config import ConfigError, read_container
 from manor.lithos.validation.machine_config import ConfiguredSandbox, locate_finding, read_configured
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Instance
@@ -223,10 +225,21 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str]) -> int:
         environ = Path(f"/proc/{main_pid}/environ").read_bytes().split(b"\0")
         uid = Path(f"/proc/{main_pid}").stat().st_uid
         variables = [os.fsdecode(variable) for variable in environ if variable]
-        found = _find_program(record.init_pid, command[0], variables)
+        found = _find_program(record.init_pid, command[0], [*variables, _configured_path(record)])
+        # Servers that set their process title overwrite /proc/PID/environ, so prefer the copy in manor-init.
+        term = [f"TERM={os.environ['TERM']}"] if os.isatty(0) and "TERM" in os.environ else []
+        variables = [*term, MAIN_ENVIRON, *variables]
         return run_inside(places.files_of(record.id), record.init_pid, uid, [found, *command[1:]], variables)
     except OSError as error:
         raise Fatal(f"{name}: {error.strerror}; it may have just exited") from error
+
+
+def _configured_path(record: Record) -> str:
+    try:
+        config = read_container(Path(record.image), entry_of_instance(record.config).config, warn=lambda _: None)
+    except ConfigError:  # the image has changed or is gone
+        return "PATH="
+    return f"PATH={config.value.environ.get('PATH', '')}"
 
 
 def _find_program(init_pid: int, program: str, variables: Sequence[str]) -> str:

@@ -10,6 +10,7 @@ from typing import Annotated, ClassVar, Final, Literal
 import msgspec
 
 from manor.config.units import AbsolutePath, Check, Duration, Mode, Pattern, Range, Size
+from manor.container.plan import CAPABILITIES
 from manor.lithos.formats.field_types import (
     NO_LIMIT,
     PLAIN_NAME,
@@ -102,6 +103,22 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True, tag="Secrets"):
     files: dict[Annotated[str, Pattern(r"(?!\.{1,2}$)[^/\0]{1,255}", "write a file name without `/`")], Secret]
 
 
+class SecretFile(msgspec.Struct, frozen=True, kw_only=True, tag="SecretFile"):
+    """`!SecretFile {content: TEXT}`: one decrypted, read-only file. By default it belongs to the process's user."""
+
+    text: Secret = msgspec.field(name="content")
+    mode: Annotated[Mode, Range(0, 0o777)] = 0o400
+    user: Id | None = None
+    group: Id | None = None
+
+
+class ImagePath(msgspec.Struct, frozen=True, kw_only=True, tag="ImagePath"):
+    """`!ImagePath /config/site.conf`: a file or directory of the image, mounted read-only at another path."""
+
+    content: ClassVar[str] = "path"
+    path: PlainAbsolute
+
+
 class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
     """`!Volume {name: data}`: a directory in the sandbox's `volumes-dir`. Without a name it belongs to one instance."""
 
@@ -110,7 +127,7 @@ class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
     seed: bool = True
 
 
-Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | DataVolume
+Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | SecretFile | ImagePath | DataVolume
 
 RESERVED_PLACES: Final = ("/proc", "/sys", "/dev")
 
@@ -156,6 +173,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     tcp: PortText | None = None
     http: HttpProbe | None = None
     exec: tuple[str, ...] | None = None
+    with_secrets: bool = False
     notify: Literal["systemd"] | None = None
     file: PlainAbsolute | None = None
     timeout: ProbeSeconds = 1.0
@@ -219,6 +237,37 @@ def _exposed_port_problem(text: str) -> str | None:
     return None if found and 1 <= int(found[1]) <= 65535 else f"`{text[:80]}` is not a port; write `5432` or `53/udp`"
 
 
+def capability_names(names: Iterable[str]) -> set[str]:
+    """Normalise names to upper case without `CAP_`, and expand `ALL`."""
+    found = {name.upper().removeprefix("CAP_") for name in names}
+    return set(CAPABILITIES) if "ALL" in found else found
+
+
+def _capability_problem(name: str) -> str | None:
+    known = capability_names([name]) <= set(CAPABILITIES)
+    return None if known else f"unknown capability `{name[:80]}`; write ALL or a name from capabilities(7)"
+
+
+Capability = Annotated[str, Check(_capability_problem)]
+HostName = Annotated[str, Pattern(r"[A-Za-z0-9_.-]{1,253}", "write a name of letters, digits and `_.-`")]
+
+# In the order of asm-generic/resource.h, which is their number.
+UlimitName = Literal[
+    "cpu", "fsize", "data", "stack", "core", "rss", "nproc", "nofile", "memlock", "as", "locks", "sigpending",
+    "msgqueue", "nice", "rtprio", "rttime",
+]  # fmt: skip
+UlimitValue = Annotated[int, Range(-1, NO_LIMIT)]  # -1: unlimited
+
+
+class Ulimit(msgspec.Struct, frozen=True, kw_only=True):
+    soft: UlimitValue
+    hard: UlimitValue
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        if self.hard != -1 and not 0 <= self.soft <= self.hard:
+            yield ("soft",), f"the soft limit is above the hard one; write at most {self.hard}"
+
+
 SUPPLEMENTARY_GROUPS_MAX: Final = 62  # manor-init takes 64 ids, including the user and primary group
 
 EnvironmentName = Annotated[str, Check(_variable_problem)]
@@ -252,6 +301,13 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     cpu_quota: Annotated[float, Range(0.01, 1_000_000)] | None = None
     io_weight: Annotated[int, Range(1, 10_000)] | None = None
     fileno_limit: Annotated[int, Range(1, NO_LIMIT)] = 1024
+    pids_limit: Annotated[int, Range(1, NO_LIMIT)] | None = None
+    ulimits: dict[UlimitName, UlimitValue | Ulimit] = {}
+    drop_capabilities: tuple[Capability, ...] = ()
+    add_capabilities: tuple[Capability, ...] = ()
+    extra_hosts: dict[HostName, IpAddress] = {}
+    dns: tuple[IpAddress, ...] = ()
+    dns_search: tuple[HostName, ...] = ()
     restart_timeout: Timeout = 1.0
     kill_timeout: Timeout = 5.0
     stop_signal: Literal["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"] = "TERM"

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+MAIN_ENVIRON: Final = "MANOR_MAIN_ENVIRON=1"  # see requested_environment() in init.c
 ANSWER_BYTES_MAX: Final = 32
 PACKET_BYTES_MAX: Final = 60_000  # just below manor-init's limit
 BLOCK_BYTES: Final = 65_536

@@ -14,7 +14,7 @@ from typing import Final
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, request_exec
+from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.http_check import fetch_status
 from manor.lithos.instance.plan import environment
@@ -77,8 +77,9 @@ class Prober:
         return await self._in_thread(lambda: _file_failure(asked.record, path, within_s))
 
     async def _execute(self, asked: RunProbe, hang_up: asyncio.Event) -> str | None:
-        """Let the container's init run the command, as the main process's user and without its secrets."""
+        """Let the container's init run the command, as the main process's user."""
         command, loop = asked.probe.probe.exec, asyncio.get_running_loop()
+        with_secrets = asked.probe.probe.with_secrets
         assert command is not None
         with contextlib.ExitStack() as opened:
             # The pipe bounds the output: a command that fills it blocks and times out.
@@ -87,7 +88,7 @@ class Prober:
             empty = os.open("/dev/null", os.O_RDONLY | os.O_CLOEXEC)
             opened.callback(os.close, empty)
             try:
-                variables = environment(asked.instance, term="dumb", secrets={})
+                variables = (MAIN_ENVIRON,) if with_secrets else environment(asked.instance, term="dumb", secrets={})
                 files = self._host.places.files_of(asked.record.id)
                 connection = opened.enter_context(request_exec(files, command, variables, (empty, output, output)))
             except OSError as error:
@@ -103,6 +104,8 @@ class Prober:
             status = await answer
             if not status:
                 return "the container's init has ended, or has no task left under `pids-limit` to run it"
+            if with_secrets and status != b"0":  # its output could put a secret into status.json
+                return f"status {int(status)}"
             return None if status == b"0" else _describe_exit(int(status), said)
 
 

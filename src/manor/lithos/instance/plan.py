@@ -1,4 +1,4 @@
-"""Build a container's launch plan and environment. Pure functions."""
+"""Build a container's launch plan and environment."""
 
 from __future__ import annotations
 
@@ -6,16 +6,30 @@ import resource
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 from manor.container.plan import Mount, Plan, capability_mask
 from manor.kernel.id_map import format_map
-from manor.lithos.formats.container import SYSTEMD_VARIABLES, DataVolume, Persistent, Readonly, Secrets, Statedir, Tmpfs
+from manor.lithos.formats.container import (
+    SYSTEMD_VARIABLES,
+    ContainerConfig,
+    DataVolume,
+    ImagePath,
+    Persistent,
+    Readonly,
+    SecretFile,
+    Secrets,
+    Statedir,
+    Tmpfs,
+    Ulimit,
+    UlimitName,
+)
 from manor.lithos.instance.host import CONSOLE, NOTIFY_DIRECTORY
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
 
 UMASK: Final = 0o022
+UNLIMITED: Final = 2**64 - 1  # RLIM_INFINITY
 HOSTS: Final = "/etc/hosts"
 RESOLV_CONF: Final = "/etc/resolv.conf"
 NOTIFY_SOCKET: Final = f"{NOTIFY_DIRECTORY}/socket"
@@ -44,13 +58,11 @@ class Prepared:
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     terminal: str | None = None
     more_arguments: Sequence[str] = ()
-    open_files_max: int | None = None
 
 
 def container_plan(instance: Instance, prepared: Prepared) -> Plan:
     """Build the launch plan. With `own-ids`, the caller replaces its mounts with those of `rootfs.py`."""
     config, who = instance.container, instance.identity
-    open_files = min(config.fileno_limit, prepared.open_files_max or config.fileno_limit)
     return Plan(
         mounts=(
             ("read-only", (str(prepared.image), ""), "/", 0, 0),
@@ -62,7 +74,7 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
         pid_variables=(*instance.pid_variables, *((LISTEN_PID,) if config.socket_activated else ())),
         directory=config.workdir,
         umask=UMASK,
-        limits=((resource.RLIMIT_NOFILE, open_files, open_files),),
+        limits=tuple(_resource_limits(config)),
         filters=tuple(prepared.filters),
         user=(who.uid, who.gid, *config.supplementary_groups),
         ids=(format_map(who.uid_map), format_map(who.gid_map)) if who.uid_map and not instance.limits.own_ids else None,
@@ -91,6 +103,16 @@ def environment(instance: Instance, *, term: str, secrets: Mapping[str, str]) ->
     return tuple(f"{name}={value}" for name, value in variables.items())
 
 
+def _resource_limits(config: ContainerConfig) -> Iterator[tuple[int, int, int]]:
+    """Yield (resource, soft, hard), capped at the hard limits of lithos itself."""
+    wanted: dict[UlimitName, int | Ulimit] = {"nofile": config.fileno_limit, **config.ulimits}
+    for name, limit in wanted.items():
+        number = get_args(UlimitName).index(name)
+        values = (limit, limit) if isinstance(limit, int) else (limit.soft, limit.hard)
+        soft, hard, most = (UNLIMITED if value < 0 else value for value in (*values, resource.getrlimit(number)[1]))
+        yield number, min(soft, most), min(hard, most)
+
+
 def device_mounts(prepared: Prepared) -> Iterator[Mount]:
     """/dev and the mounts of lithos inside it."""
     yield ("device", (str(prepared.devices), ""), "/dev", 0, 0)
@@ -114,9 +136,11 @@ def volume_mount(planned: PlannedVolume, number: int, prepared: Prepared) -> Mou
     match volume:
         case Tmpfs():
             return ("tmpfs", None, place, volume.mode, volume.size)
+        case ImagePath():
+            return ("read-only", (str(prepared.image), volume.path.strip("/")), place, 0, 0)
         case Statedir():
             return ("writable", (str(prepared.state_dir), volume.path.strip("/")), place, 0, 0)
-        case Secrets():
+        case Secrets() | SecretFile():
             return ("read-only", (str(prepared.files), f"secrets/{number}"), place, 0, 0)
         case Readonly() | Persistent() | DataVolume():
             assert planned.host is not None

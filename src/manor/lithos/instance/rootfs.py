@@ -20,7 +20,7 @@ from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import make_directories_inside, open_inside
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, Readonly, reserved_place
+from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, ImagePath, Readonly, reserved_place
 from manor.lithos.instance.data_volumes import ensure_volume
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
@@ -45,17 +45,25 @@ def assemble_rootfs(
     os.umask(0o022)  # of this thread only
     mount_overlay(prepared.image, first_id, attributes)
     shm: Mount = ("tmpfs", None, SHM, 0o1777, SHM_BYTES)
-    with closing_fd(os.open(ROOT, os.O_PATH)) as fd:
+    with closing_fd(os.open(ROOT, os.O_PATH)) as fd, contextlib.ExitStack() as opened:
         root = _Root(fd, first_id)
         root.make_system_directories()
+        in_image = {}
         for volume in instance.volumes:  # before any mount hides a part of the image
             root.seed(volume)
+            if isinstance(volume.volume, ImagePath):
+                source = open_inside(fd, volume.volume.path, os.O_PATH)
+                in_image[volume.mount_point] = opened.enter_context(closing_fd(source))
         for path in prepared.covered:
             with root.mount_point(path, is_file=True) as target:
                 bind_source((str(prepared.files), posixpath.basename(path)), target, read_only=True)
         for number, volume in enumerate(instance.volumes):
             mount = volume_mount(volume, number, prepared)
-            if volume.mount_point == SHM:
+            if volume.mount_point in in_image:
+                source = in_image[volume.mount_point]
+                with root.mount_point(volume.mount_point, is_file=not os.path.isdir(source)) as target:
+                    mounts.bind_descriptors(source, target, read_only=True)
+            elif volume.mount_point == SHM:
                 shm = mount
             else:
                 root.mount_volume(volume, mount)
@@ -128,7 +136,8 @@ class _Root:
 
     def mount_volume(self, planned: PlannedVolume, mount: Mount) -> None:
         kind, source, place, mode, size = mount
-        with self.mount_point(place, is_file=planned.host is not None and os.path.isfile(planned.host.path)) as target:
+        is_file = isinstance(source, tuple) and os.path.isfile(os.path.join(*filter(None, source)))
+        with self.mount_point(place, is_file=is_file) as target:
             if not isinstance(source, tuple):
                 options = f"size={size},mode={mode:o},uid={self._first_id},gid={self._first_id}"
                 mounts.mount("tmpfs", f"/proc/self/fd/{target}", "tmpfs", MOUNT_FLAGS, options)

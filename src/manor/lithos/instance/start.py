@@ -26,21 +26,21 @@ from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import Persistent, Secrets, Statedir
+from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secrets, Statedir
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.image_layers import attributes_layer, resolve_image
 from manor.lithos.instance.log_rotation import open_log, write_line
+from manor.lithos.instance.name_resolution import write_name_resolution
 from manor.lithos.instance.own_ids import user_namespace, with_allocated_ids
-from manor.lithos.instance.plan import HOSTS, RESOLV_CONF, Prepared, container_plan
+from manor.lithos.instance.plan import Prepared, container_plan
 from manor.lithos.instance.rootfs import assemble_rootfs
 from manor.lithos.log import log
 from manor.lithos.network.bridge import make_network
 from manor.lithos.network.router import Router
-from manor.lithos.validation.image import image_findings, is_regular_in_image
-from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
+from manor.lithos.validation.image import image_findings
 from manor.lithos.validation.resolve import has_secrets
 from manor.lithos.validation.results import Instance, PlannedVolume, start_line
 from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, sandbox_keys, secret_variables
@@ -227,7 +227,7 @@ def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str
 
     Yields the unenforceable limits, the v1 `tasks` descriptors and the v2 directory descriptor.
     """
-    config, tasks, layout = instance.container, instance.limits.pids_limit, host.layout
+    config, tasks, layout = instance.container, instance.pids_limit, host.layout
     groups = cgroups.make(path, CONTROLLERS, at=layout)
     limits = cgroups.Limits(
         memory=instance.memory_limit,
@@ -281,17 +281,16 @@ def _prepare(request: Request, record: Record, host: Host) -> Prepared:
         devices=places.devices,
         filters=_filters(request, places.filters),
         notify=request.notify,
-        covered=_write_network_files(instance, files),
+        covered=write_name_resolution(instance, files),
         term=request.term,
         secrets=secrets,
         terminal=request.terminal,
         more_arguments=request.more_arguments,
-        open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
     )
 
 
 def _write_secrets(instance: Instance, files: Path) -> dict[str, str]:
-    """Decrypt secrets: write each !Secrets volume to a numbered directory, and return the environment variables."""
+    """Decrypt secrets: write each secret volume under its number, and return the environment variables."""
     config, limits = instance.container, instance.limits
     if not has_secrets(config):
         return {}
@@ -300,25 +299,35 @@ def _write_secrets(instance: Instance, files: Path) -> dict[str, str]:
     try:
         keys = sandbox_keys(limits, instance.name.sandbox)
         for number, planned in enumerate(instance.volumes):
-            if isinstance(planned.volume, Secrets):
-                _write_secret_files(files / f"secrets/{number}", planned.volume, planned.owner, keys)
+            volume, path = planned.volume, files / f"secrets/{number}"
+            if isinstance(volume, SecretFile):
+                path.parent.mkdir(exist_ok=True)
+                _write_secret_file(
+                    path, _decrypt_file(planned.mount_point, volume.text, keys), planned.owner, volume.mode
+                )
+            elif isinstance(volume, Secrets):
+                path.mkdir(parents=True)
+                path.chmod(0o555)
+                for name, secret in volume.files.items():
+                    _write_secret_file(path / name, _decrypt_file(name, secret, keys), planned.owner, 0o400)
         return secret_variables(config, keys)
     except BadSecret as error:
         raise StartRefused(f"{instance.entry.config}: {error}") from None
 
 
-def _write_secret_files(directory: Path, volume: Secrets, owner: tuple[int, int], keys: Keys) -> None:
-    directory.mkdir(parents=True)
-    directory.chmod(0o555)
-    for name, secret in volume.files.items():
-        try:
-            content = decrypt(secret, keys)
-        except BadSecret as error:
-            raise BadSecret(f"secret file `{name}`: {error}") from None
-        fd = os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o400)
-        with open(fd, "wb") as file:
-            os.fchown(fd, *owner)
-            file.write(content)
+def _decrypt_file(name: str, secret: Secret, keys: Keys) -> bytes:
+    try:
+        return decrypt(secret, keys)
+    except BadSecret as error:
+        raise BadSecret(f"secret file `{name}`: {error}") from None
+
+
+def _write_secret_file(path: Path, content: bytes, owner: tuple[int, int], mode: int) -> None:
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o400)
+    with open(fd, "wb") as file:
+        os.fchown(fd, *owner)
+        os.fchmod(fd, mode)
+        file.write(content)
 
 
 def _make_state_dir(directory: Path, instance: Instance) -> None:
@@ -363,42 +372,6 @@ def _make_missing(planned: PlannedVolume) -> None:
         os.close(fd)
     except OSError as error:
         raise StartRefused(f"volume `{planned.mount_point}`: cannot make {part.path}: {error.strerror}") from error
-
-
-def _write_network_files(instance: Instance, files: Path) -> tuple[str, ...]:
-    """Write `hosts` and `resolv.conf` if they can be mounted. Returns their paths in the container."""
-    limits, covered = instance.limits, []
-    if limits.own_ids or is_regular_in_image(instance.image, HOSTS):
-        lines = "".join(f"{address} {name}\n" for name, address in sorted(limits.additional_hosts.items()))
-        hosts = _read(limits.hosts_file, "hosts-file")
-        if limits.own_ids:  # Erlang, Java and Apache look up their own host name
-            names = (socket.gethostname(), socket.gethostname().partition(".")[0])
-            lines += "".join(
-                f"127.0.1.1 {name}\n" for name in dict.fromkeys(names) if name.encode() not in hosts.split()
-            )
-        _write(files / "hosts", hosts, lines.encode())
-        covered.append(HOSTS)
-    if (limits.own_ids and os.path.exists(limits.resolv_conf)) or is_regular_in_image(instance.image, RESOLV_CONF):
-        source = limits.resolv_conf
-        if limits.network != "host" and only_loopback(source) and RESOLVED_CONF.exists():
-            source = str(RESOLVED_CONF)
-        _write(files / "resolv.conf", _read(source, "resolv-conf"))
-        covered.append(RESOLV_CONF)
-    return tuple(covered)
-
-
-def _read(source: str, option: str) -> bytes:
-    try:
-        return Path(source).read_bytes()
-    except OSError as error:
-        raise StartRefused(f"`{option}` {source}: {error.strerror}; name a file that can be read") from error
-
-
-def _write(path: Path, content: bytes, more: bytes = b"") -> None:
-    if more and content and not content.endswith(b"\n"):
-        content += b"\n"
-    path.write_bytes(content + more)
-    path.chmod(0o644)
 
 
 def _filters(request: Request, directory: Path) -> list[str]:

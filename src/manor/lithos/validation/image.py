@@ -15,7 +15,7 @@ from typing import Final
 from manor.container.launch import open_source
 from manor.kernel.process import kernel_version
 from manor.kernel.rooted_paths import open_inside, stat_inside
-from manor.lithos.formats.container import DataVolume, Persistent, Readonly, Statedir, Tmpfs, reserved_place
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Readonly, Statedir, Tmpfs, reserved_place
 from manor.lithos.formats.field_types import normal
 from manor.lithos.validation.results import Finding, HostPath, Instance, PlannedVolume, container, sandbox
 from manor.lithos.validation.volumes import volume_above
@@ -42,6 +42,17 @@ def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
             yield container((), f"the image has no directory `{needed}`, or a link; create it when building the image")
     for volume in instance.volumes:
         yield from _volume_findings(instance, volume, starting=starting)
+    for option, path in (
+        ("extra_hosts", "/etc/hosts"),
+        ("dns", "/etc/resolv.conf"),
+        ("dns_search", "/etc/resolv.conf"),
+    ):
+        if (
+            getattr(instance.container, option)
+            and not instance.limits.own_ids
+            and not is_regular_in_image(instance.image, path)
+        ):
+            yield container(option, f"the image has no regular file `{path}` to replace; create it in the image")
     yield from _workdir_findings(instance)
     yield from _executable_findings(instance)
 
@@ -90,6 +101,11 @@ def _elf_machine(image: Path, path: str) -> int:
 
 def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: bool) -> Iterator[Finding]:
     path = ("volumes", volume.mount_point)
+    if isinstance(volume.volume, ImagePath):
+        try:
+            stat_inside(instance.image, volume.volume.path)
+        except OSError as error:
+            yield container(path, f"`{volume.volume.path}`: {error.strerror} in the image; add it when building")
     if volume.host is not None and not isinstance(volume.volume, DataVolume):
         makes = isinstance(volume.volume, Persistent) and volume.volume.mkdir
         try:

@@ -9,7 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.formats.container import ContainerConfig, DataVolume, Probe, Readonly, Secrets
+from manor.lithos.formats.container import (
+    ContainerConfig,
+    DataVolume,
+    ImagePath,
+    Probe,
+    Readonly,
+    SecretFile,
+    Secrets,
+    capability_names,
+)
 from manor.lithos.formats.field_types import (
     COMMAND_PREFIX,
     ID_MAX,
@@ -26,7 +35,16 @@ from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT, SandboxConfig
 from manor.lithos.validation import variables
 from manor.lithos.validation.ports import descriptor_findings, is_port, ports
-from manor.lithos.validation.results import Finding, Identity, Instance, Port, ResolvedProbe, container, sandbox
+from manor.lithos.validation.results import (
+    OWN_ROOT_CAPABILITIES,
+    Finding,
+    Identity,
+    Instance,
+    Port,
+    ResolvedProbe,
+    container,
+    sandbox,
+)
 from manor.lithos.validation.volumes import planned_volumes
 
 DEFAULT_INTERVAL_S: Final = {"readiness": 1.0, "health": 5.0}
@@ -153,7 +171,9 @@ def _kind_findings(entry: ProcessEntry, config: ContainerConfig) -> Iterator[Fin
 
 
 def has_secrets(config: ContainerConfig) -> bool:
-    return bool(config.secret_environ) or any(isinstance(volume, Secrets) for volume in config.volumes.values())
+    return bool(config.secret_environ) or any(
+        isinstance(volume, Secrets | SecretFile) for volume in config.volumes.values()
+    )
 
 
 def _secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
@@ -166,11 +186,15 @@ def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[
     for option in ("writable_root", "pid_1"):
         if getattr(config, option) and not limits.own_ids:
             yield container(option, f"`{option.replace('_', '-')}` needs `own-ids: true` in the sandbox; add it there")
-    for option in ("memory_limit", "writable_root_size"):
+    allowed = {*limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if limits.own_ids else ())}
+    if missing := capability_names(config.add_capabilities) - allowed:
+        line = f"capabilities: [{', '.join(sorted({*limits.kept_capabilities, *missing}))}]"
+        yield container("add_capabilities", f"the sandbox does not allow this; remove it, or set `{line}` there")
+    for option in ("memory_limit", "writable_root_size", "pids_limit"):
         requested, most = getattr(config, option), getattr(limits, option)
         if requested is not None and most is not None and requested > most:
             line = f"{option.replace('_', '-')}: {requested}"
-            yield container(option, f"the sandbox allows {most} bytes; request less, or set `{line}` in the sandbox")
+            yield container(option, f"the sandbox allows {most}; request less, or set `{line}` in the sandbox")
 
 
 def _option_findings(config: ContainerConfig) -> Iterator[Finding]:
@@ -194,7 +218,11 @@ def _is_on_writable_volume(config: ContainerConfig, path: str) -> bool:
     if not above:
         return config.writable_root
     volume = max(above, key=lambda item: len(item[0]))[1]
-    return not (volume.read_only if isinstance(volume, DataVolume) else isinstance(volume, Readonly | Secrets))
+    return not (
+        volume.read_only
+        if isinstance(volume, DataVolume)
+        else isinstance(volume, Readonly | Secrets | SecretFile | ImagePath)
+    )
 
 
 def _probe_findings(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel.id_map import IdMap, to_outside
-from manor.lithos.formats.container import ContainerConfig, Probe, Volume
+from manor.lithos.formats.container import ContainerConfig, Probe, Volume, capability_names
 from manor.lithos.formats.field_types import InstanceName, OptionPath
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
@@ -169,6 +169,10 @@ class Instance:
         return self.container.memory_limit or self.limits.memory_limit
 
     @property
+    def pids_limit(self) -> int | None:
+        return self.container.pids_limit or self.limits.pids_limit
+
+    @property
     def writable_root_size(self) -> int:
         return self.container.writable_root_size or self.limits.writable_root_size
 
@@ -176,7 +180,9 @@ class Instance:
     def capabilities(self) -> tuple[str, ...]:
         """Names without `CAP_`. With `own-ids`, root also gets the usual ones, in its own user namespace."""
         is_own_root = self.limits.own_ids and self.identity.uid == 0
-        return (*self.limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if is_own_root else ()))
+        allowed = {*self.limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if is_own_root else ())}
+        dropped = capability_names(self.container.drop_capabilities) - capability_names(self.container.add_capabilities)
+        return tuple(sorted(allowed - dropped))
 
 
 def start_line(name: str, command: Sequence[str]) -> str:

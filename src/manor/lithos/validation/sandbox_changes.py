@@ -46,7 +46,7 @@ def start_time_settings(instance: Instance) -> dict[str, str]:
         "output-to": sandbox.output_to,
         "memory-limit": instance.memory_limit,
         "writable-root-size": instance.container.writable_root and instance.writable_root_size,
-        "pids-limit": sandbox.pids_limit,
+        "pids-limit": instance.pids_limit,
         "seccomp-profile": profile,
         "capabilities": sandbox.kept_capabilities,
     }

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from manor.lithos.formats.bound_secrets import bind_secret
-from manor.lithos.formats.container import ContainerConfig, Secret, Secrets
+from manor.lithos.formats.container import ContainerConfig, Secret, SecretFile, Secrets
 from manor.lithos.formats.field_types import OptionPath
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.resolve import has_secrets
@@ -176,6 +176,8 @@ def _all_secrets(config: ContainerConfig) -> Iterator[tuple[OptionPath, Secret]]
     for name, secret in config.secret_environ.items():
         yield ("secret_environ", name), secret
     for place, volume in config.volumes.items():
-        if isinstance(volume, Secrets):
+        if isinstance(volume, SecretFile):
+            yield ("volumes", place), volume.text
+        elif isinstance(volume, Secrets):
             for name, secret in volume.files.items():
                 yield ("volumes", place, name), secret

@@ -10,7 +10,16 @@ from collections.abc import Mapping
 from urllib.parse import quote
 
 from manor.kernel.id_map import IdNotMapped, to_outside
-from manor.lithos.formats.container import ContainerConfig, DataVolume, Persistent, Readonly, Statedir, Volume
+from manor.lithos.formats.container import (
+    ContainerConfig,
+    DataVolume,
+    ImagePath,
+    Persistent,
+    Readonly,
+    SecretFile,
+    Statedir,
+    Volume,
+)
 from manor.lithos.formats.field_types import InstanceName, is_below, normal
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.results import Finding, HostPath, Identity, PlannedVolume, container
@@ -33,6 +42,9 @@ def planned_volumes(
                 text = f"volume `{key}`: `{volume.path}` is not in {options} of the sandbox; add it: `{line}`"
                 findings.append(container(("volumes", key), text))
                 continue
+        elif isinstance(volume, SecretFile | ImagePath) and not limits.own_ids:
+            text = f"volume `{key}`: `!{type(volume).__name__}` needs `own-ids: true` in the sandbox; add it"
+            findings.append(container(("volumes", key), text))
         elif isinstance(volume, DataVolume):
             if volume.name is None and name is not None and name.is_command and config.writable_root:
                 continue  # nothing of a command outlives its run, so the writable root serves
@@ -98,10 +110,11 @@ def volume_above(planned: tuple[PlannedVolume, ...], path: str, *, or_at: bool =
 def _owner(key: str, volume: Volume, who: Identity) -> tuple[tuple[int, int], list[Finding]]:
     """Map a volume's owner to host ids. An unmapped 0 becomes the host's root, which the container cannot act as."""
     findings: list[Finding] = []
-    if not isinstance(volume, Persistent | Statedir):
+    if not isinstance(volume, Persistent | Statedir | SecretFile):
         return who.on_host, findings
     found = []
-    for option, number, id_map in (("user", volume.user, who.uid_map), ("group", volume.group, who.gid_map)):
+    user, group = who.uid if volume.user is None else volume.user, who.gid if volume.group is None else volume.group
+    for option, number, id_map in (("user", user, who.uid_map), ("group", group, who.gid_map)):
         try:
             found.append(to_outside(id_map, number) if id_map else number)
         except IdNotMapped:

@@ -1,0 +1,63 @@
+"""Generate a container's /etc/hosts and /etc/resolv.conf. `network/hosts_file.py` adds service names later."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+from manor.lithos.errors import StartRefused
+from manor.lithos.instance.plan import HOSTS, RESOLV_CONF
+from manor.lithos.validation.image import is_regular_in_image
+from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
+from manor.lithos.validation.results import Instance
+
+
+def write_name_resolution(instance: Instance, files: Path) -> tuple[str, ...]:
+    """Write each file that can be mounted into `files`. Returns their paths in the container."""
+    covered = []
+    for path, generate in ((HOSTS, _hosts), (RESOLV_CONF, _resolv_conf)):
+        if instance.limits.own_ids or is_regular_in_image(instance.image, path):
+            with open(files / os.path.basename(path), "wb") as file:
+                os.fchmod(file.fileno(), 0o644)
+                file.write(generate(instance))
+            covered.append(path)
+    return tuple(covered)
+
+
+def _hosts(instance: Instance) -> bytes:
+    sandbox = instance.limits
+    first = "".join(f"{address} {name}\n" for name, address in instance.container.extra_hosts.items())
+    hosts = first.encode() + _read(sandbox.hosts_file, "hosts-file")
+    lines = [f"{address} {name}" for name, address in sorted(sandbox.additional_hosts.items())]
+    if sandbox.own_ids:  # Erlang, Java and Apache look up their own host name
+        names = dict.fromkeys((socket.gethostname(), socket.gethostname().partition(".")[0]))
+        lines += [f"127.0.1.1 {name}" for name in names if name.encode() not in hosts.split()]
+    return _appended(hosts, lines)
+
+
+def _resolv_conf(instance: Instance) -> bytes:
+    sandbox, config = instance.limits, instance.container
+    source = sandbox.resolv_conf
+    if sandbox.network != "host" and only_loopback(source) and RESOLVED_CONF.exists():
+        source = str(RESOLVED_CONF)
+    is_optional = sandbox.own_ids and source == RESOLV_CONF  # a machine need not have one
+    text = b"" if is_optional and not os.path.exists(source) else _read(source, "resolv-conf")
+    replaced = (b"nameserver",) * bool(config.dns) + (b"search", b"domain") * bool(config.dns_search)
+    kept = b"".join(line for line in text.splitlines(keepends=True) if not line.lstrip().startswith(replaced))
+    lines = [f"nameserver {address}" for address in config.dns]
+    if config.dns_search:
+        lines.append(f"search {' '.join(config.dns_search)}")
+    return _appended(kept, lines)
+
+
+def _appended(text: bytes, lines: list[str]) -> bytes:
+    separator = b"\n" if lines and text and not text.endswith(b"\n") else b""
+    return text + separator + "".join(f"{line}\n" for line in lines).encode()
+
+
+def _read(source: str, option: str) -> bytes:
+    try:
+        return Path(source).read_bytes()
+    except OSError as error:
+        raise StartRefused(f"`{option}` {source}: {error.strerror}; name a file that can be read") from error
