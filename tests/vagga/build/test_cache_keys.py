@@ -13,8 +13,8 @@ from manor.config.loader import load
 from manor.vagga.build.cache_keys import Versions
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.python_project import expanded_lines
 from manor.vagga.project.loader import Config
-from manor.vagga.steps.python import expanded_lines
 from manor.vagga.warm_start.plan_cache import cache_directory
 
 
@@ -185,7 +185,7 @@ def test_nested_requirements_are_expanded_in_place(root: Path) -> None:
     (root / "more/extra.txt").write_text("c==3\n--constraint=limits.txt\n")
     (root / "more/limits.txt").write_text("d<4\n")
     (root / "circle.txt").write_text("-r circle.txt\n")
-    assert expanded_lines("requirements.txt", ProjectFiles(root)) == ["a==1", "c==3", "d<4", "b==2"]
+    assert expanded_lines("requirements.txt", ProjectFiles(root)) == ["a==1", "c==3", "b==2"]
     with pytest.raises(ConfigurationError, match=r"circle\.txt -> circle\.txt"):
         expanded_lines("circle.txt", ProjectFiles(root))
 

@@ -102,6 +102,7 @@ def in_child(work: Callable[[], int]) -> None:
 def _perform(line: socket.socket, caller: int, work: Callable[[CallParent], Any]) -> int:
     try:
         namespaces.unshare(namespaces.NEWUSER | namespaces.NEWNS)
+        mounts.make_slave("/")  # Ubuntu's AppArmor policy can allow the namespace and deny all capabilities in it
     except OSError as error:
         _send(line, _Message(failure=why_no_namespaces(error)))
         return 0
@@ -115,7 +116,6 @@ def _perform(line: socket.socket, caller: int, work: Callable[[CallParent], Any]
     process.set_parent_death_signal(signal.SIGKILL)  # not before setresuid, which takes it back
     if os.getppid() != caller:
         return 0
-    mounts.make_slave("/")
     os.umask(0o022)
 
     def ask(question: Any) -> Any:
@@ -164,12 +164,16 @@ def why_no_namespaces(error: OSError) -> str:
     switches = {
         "kernel.unprivileged_userns_clone": ("/proc/sys/kernel/unprivileged_userns_clone", "0", "1"),
         "user.max_user_namespaces": ("/proc/sys/user/max_user_namespaces", "0", "15000"),
-        "kernel.apparmor_restrict_unprivileged_userns": (
-            "/proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1", "0",
-        ),
-    }  # fmt: skip
+    }
     for name, (path, forbidding, right) in switches.items():
         with contextlib.suppress(OSError), open(path) as file:
             if file.read().strip() == forbidding:
                 return f"user namespaces are forbidden by {name}={forbidding}; as root: sysctl -w {name}={right}"
+    with contextlib.suppress(OSError), open("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") as file:
+        if file.read().strip() == "1":
+            return (
+                "AppArmor restricts user namespaces (kernel.apparmor_restrict_unprivileged_userns=1); allow vagga with"
+                " `manor package --apparmor-profile | sudo tee /etc/apparmor.d/manor"
+                " && sudo apparmor_parser -r /etc/apparmor.d/manor`"
+            )
     return f"user namespaces cannot be made here: {error.strerror}; the host or the container around forbids them"

@@ -267,7 +267,7 @@ def _new(session: Session, chosen: argparse.Namespace) -> int:
         raise ConfigurationError(f"{path} exists already; with --force it is replaced")
     text, what = propose(Path.cwd())
     path.write_text(text)
-    print(f"vagga: {what}; `vagga` lists the commands", file=sys.stderr)
+    print(f"vagga: wrote {what}; `vagga` lists the commands", file=sys.stderr)
     return 0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import tempfile
@@ -14,14 +15,18 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.container.launch import BWRAP, INIT, LaunchFailed, Surroundings, launch
 from manor.container.plan import Plan
+from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
 from manor.vagga.build.garbage_collection import ALL_IDS
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, cleanup_on_signal, describe_os_error
 from manor.vagga.id_ranges import maps_for
-from manor.vagga.image_store.store import locked
+from manor.vagga.image_store.store import locked, storage_problem
+from manor.vagga.project.loader import read_project
 from manor.vagga.steps.bases import DEBIAN_KEYRING
+
+BUILDAH: Final = "buildah, for `!Dockerfile`"  # optional: it does not affect the exit status
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -43,7 +48,7 @@ def run_checks(*, as_json: bool) -> int:
             print(
                 f"{'ok' if finding.works else 'MISSING':8}{finding.what}{': ' * bool(finding.remedy)}{finding.remedy}"
             )
-    return 0 if all(finding.works for finding in findings) else 121
+    return 0 if all(finding.works or finding.what == BUILDAH for finding in findings) else 121
 
 
 def _run_check(what: str, check: Callable[[], None]) -> Finding:
@@ -62,6 +67,24 @@ def _program(path: str, package: str) -> Callable[[], None]:
             raise PreparationError(f"`{path}` is missing; install the package `{package}`")
 
     return check
+
+
+def _kernel() -> None:
+    if kernel_version() < KERNEL_LEAST:
+        raise PreparationError(
+            f"Linux {os.uname().release} is too old; upgrade to {'.'.join(map(str, KERNEL_LEAST))} or newer"
+        )
+
+
+def _bubblewrap() -> None:
+    _program(BWRAP, "bubblewrap")()
+    if problem := bubblewrap_problem(BWRAP):
+        raise PreparationError(problem)
+
+
+def _executable_storage() -> None:
+    if os.statvfs(_here()).f_flag & os.ST_NOEXEC:
+        raise storage_problem(Path(_here()), "is mounted noexec")
 
 
 def _id_helpers() -> None:
@@ -109,20 +132,26 @@ def _container() -> None:
 
 def _here() -> str:
     """Where projects are: the current directory, if it is ours."""
+    with contextlib.suppress(ManorError):
+        if storage := read_project().settings.directory("storage_dir"):
+            return str(storage)
     return os.getcwd() if os.access(os.getcwd(), os.W_OK) else tempfile.gettempdir()
 
 
 CHECKS: Final[dict[str, Callable[[], None]]] = {
-    "bubblewrap": _program(BWRAP, "bubblewrap"),
+    "kernel": _kernel,
+    "bubblewrap": _bubblewrap,
     "manor-init": _program(INIT, "manor"),
     "newuidmap and newgidmap": _id_helpers,
     "subordinate ids": lambda: (maps_for(ALL_IDS, ALL_IDS), None)[1],
     "user namespaces": lambda: run_in_user_namespace(maps_for(("0",), ("0",)), lambda _: None),
     "overlays in this directory": _overlays,
     "locks in this directory": _locks,
+    "programs in this directory": _executable_storage,
     "a container": _container,
     "mmdebstrap, for `!Debian`": _program("mmdebstrap", "mmdebstrap"),
     "Debian's keys, for `!Debian`": _program(str(DEBIAN_KEYRING), "debian-archive-keyring"),
     "skopeo, for `!Image`": _program("skopeo", "skopeo"),
     "git, for `!Git`": _program("git", "git"),
+    BUILDAH: _program("buildah", "buildah"),
 }

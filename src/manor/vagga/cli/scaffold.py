@@ -1,12 +1,32 @@
-"""`_new`: a vagga.yaml for a project that has none, by what lies there."""
+"""`vagga _new`: detect the kind of project in a directory and generate a vagga.yaml for it."""
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import re
+import shlex
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
+
+from manor.config.errors import ManorError
+from manor.vagga.inputs.file_digests import ProjectFiles, decode_text
+from manor.vagga.inputs.manifests import parse_toml, table
+from manor.vagga.inputs.node_project import INSTALL_SCRIPTS, NodeProject
+from manor.vagga.inputs.python_project import LOCK_FILES, expanded_lines
+from manor.vagga.steps.build_root import PATH
+
+DEBIAN_PYTHONS: Final = {"3.11.2": "bookworm", "3.13.5": "trixie"}
+DEBIAN_NODES: Final = {18: "bookworm", 20: "trixie"}
+REQUIREMENTS_FILES: Final = (
+    "requirements.txt", "requirements/dev.txt", "requirements/local.txt", "requirements/base.txt", "pyproject.toml",
+)  # fmt: skip
+SEARCH_DEPTH: Final = 3
+NOT_SOURCE: Final = ("node_modules", "venv", "env", "vendor", "build", "dist", "tests", "docs", "examples")
 NEEDED_LIBRARIES: Final = {  # Python packages that are compiled -> packages to run, packages to build
     "psycopg2": ("libpq5", "libpq-dev"),
     "psycopg": ("libpq5", "libpq-dev"),
@@ -16,7 +36,7 @@ NEEDED_LIBRARIES: Final = {  # Python packages that are compiled -> packages to 
 }
 
 PLAIN: Final = """\
-# What this project needs to run. `vagga` lists what can be done here; `vagga COMMAND` does it.
+# The project's containers and commands. `vagga` lists the commands; `vagga COMMAND` runs one.
 containers:
   main:
     setup:
@@ -32,68 +52,178 @@ commands:
 """
 
 
+class _Command(NamedTuple):
+    description: str
+    run: str | list[str]
+    directory: str | None = None
+
+
 def propose(directory: Path) -> tuple[str, str]:
-    """The file's text, and what it is for."""
-    if (directory / "manage.py").exists():
-        return _python(directory, "django", *_DJANGO), "a vagga.yaml for a Django project"
-    if (module := _flask_module(directory)) is not None:
-        run = f"python3 -m flask --app {module} run --debug"
-        return _python(directory, "flask", run, "python3 -m pytest"), "a vagga.yaml for a Flask project"
-    if (directory / "package.json").exists():
-        return _node((directory / "package.json").read_text(errors="replace")), "a vagga.yaml for a Node project"
-    return PLAIN, "a vagga.yaml to begin with"
+    """Return the text of a vagga.yaml, and a phrase that says what was detected."""
+    files = ProjectFiles(directory.resolve())
+    for detect in (_dockerfile, _python, _go, _node):
+        if found := detect(files):
+            return found[0], f"a vagga.yaml for a {found[1]}"
+    return PLAIN, "a minimal vagga.yaml"
 
 
-_DJANGO: Final = ("python3 manage.py migrate --noinput && exec python3 manage.py runserver", "python3 manage.py test")
+def _dockerfile(files: ProjectFiles) -> tuple[str, str] | None:
+    if (name := next(filter(files.exists, ("Dockerfile", "Containerfile")), None)) is None:
+        return None
+    commands = {
+        "run": _Command("Run the image's entrypoint", ["$image"]),
+        "shell": _Command("Open a shell in the image, with the project at /work", ["/bin/sh"]),
+    }
+    return _render("app", [f"!Dockerfile {name}"], commands), name
 
 
-def _python(directory: Path, package: str, run: str, test: str) -> str:
-    requirements = directory / "requirements.txt"
-    names = set()
-    if requirements.exists():
-        names = {
-            re.split(r"[\[<>=!~; ]", line.strip().lower())[0]
-            for line in requirements.read_text(errors="replace").splitlines()
-        }
-    found = [NEEDED_LIBRARIES[name] for name in sorted(names & NEEDED_LIBRARIES.keys())]
-    steps = ["!Debian bookworm"]
-    if libraries := " ".join(run for run, _ in found).split():
-        steps.append(f"!Install [{', '.join(libraries)}]")
-    if headers := " ".join(build for _, build in found).split():
-        steps.append(f"!BuildDeps [{', '.join(headers)}]")
-    steps.append("!Py3Requirements requirements.txt" if requirements.exists() else f"!Py3Install [{package}]")
-    if "pytest" in test and "pytest" not in names:
-        steps.append("!Py3Install [pytest]")
-    return _file(package, steps, {"run": ("Development server", run), "test": ("Run the tests", test)})
+def _python(files: ProjectFiles) -> tuple[str, str] | None:
+    pyproject = parse_toml(files.text("pyproject.toml"), "pyproject.toml") if files.exists("pyproject.toml") else {}
+    has_project = "project" in pyproject or "poetry" in table(pyproject, "tool")  # not only settings of linters
+    candidates = [name for name in (*LOCK_FILES, *REQUIREMENTS_FILES) if has_project or name != "pyproject.toml"]
+    source = next(filter(files.exists, candidates), None)
+    kind, commands = _python_application(files.root)
+    subdirectory = commands["run"].directory if commands else None
+    if files.exists("package.json") or files.exists("go.mod"):
+        if not commands or (subdirectory and not source):
+            return None
+    elif not (commands or source or files.exists("setup.py")):
+        return None
+    if subdirectory and not source:  # a monorepo may keep the dependencies beside the application
+        source = next(
+            filter(files.exists, (f"{subdirectory}/{name}" for name in LOCK_FILES + REQUIREMENTS_FILES)), None
+        )
+    listed = files.text(source) if source else ""
+    if source and source.endswith(".txt"):
+        with contextlib.suppress(ManorError):  # the build will report it
+            listed = "\n".join(expanded_lines(source, files))
+    pattern = r'(?m)^name = "([\w.-]+)"' if source and "lock" in source else r"(?m)(?:^|[\"'])([\w.-]+)"
+    names = set(re.findall(pattern, listed.lower()))
+    steps = _python_base(listed + "\n" + (files.text("pyproject.toml") if pyproject else ""))
+    libraries = [NEEDED_LIBRARIES[name] for name in sorted(names & NEEDED_LIBRARIES.keys())]
+    for column, step in enumerate(("!Install", "!BuildDeps")):
+        if packages := dict.fromkeys(name for row in libraries for name in row[column].split()):
+            steps.append(f"{step} [{', '.join(packages)}]")
+    commands.setdefault("test", _Command("Run the tests", ["python3", "-m", "pytest"]))
+    commands["python"] = _Command("Run Python", ["python3"])
+    # Missing tools come first, so that the project's pinned versions win over their dependencies.
+    if tools := [tool for tool in ("uvicorn", "pytest") if tool in str(commands) and tool not in names]:
+        steps.append(f"!Py3Install [{', '.join(tools)}]")
+    unlisted = "'-e .'" if files.exists("setup.py") else kind.lower()
+    steps.append(f"!Py3Requirements {_scalar(source)}" if source else f"!Py3Install [{unlisted}]")
+    return _render(kind.lower(), steps, commands), f"{kind} project"
 
 
-def _flask_module(directory: Path) -> str | None:
-    for path in sorted(directory.glob("*.py")):
-        if re.search(r"\bFlask\(", path.read_text(errors="replace")):
-            return path.stem
-    return None
+def _python_application(root: Path) -> tuple[str, dict[str, _Command]]:
+    """Find a web application, and return its framework and commands."""
+    sources = sorted(_source_files(root, ".py"), key=lambda path: (len(path.parts), path.name != "manage.py", path))
+    for path in sources:
+        if path.name == "manage.py":
+            directory = os.path.dirname(path) or None
+            run = "python3 manage.py migrate --noinput && exec python3 manage.py runserver"
+            return "Django", {
+                "run": _Command("Development server", run, directory),
+                "test": _Command("Run the tests", "python3 manage.py test", directory),
+                "manage": _Command("Run manage.py", ["python3", "manage.py"], directory),
+            }
+        text = decode_text((root / path).read_bytes())
+        top = next((above for above in path.parents if not (root / above / "__init__.py").exists()), Path())
+        if top.parts and re.search(rf"(?m)^(from|import) (\.|{re.escape(top.name)}\b)", text):  # a namespace package
+            top = top.parent
+        module = ".".join(path.relative_to(top).with_suffix("").parts).removesuffix(".__init__")
+        directory = str(top) if top.parts else None
+        if found := re.search(r"(?m)^(\w+)(?:: *[\w.]+)? *= *(?:fastapi\.)?FastAPI\(", text):
+            words = ["python3", "-m", "uvicorn", f"{module}:{found[1]}", "--reload"]
+            return "FastAPI", {"run": _Command("Development server", words, directory)}
+        if re.search(r"\bFlask\(", text):
+            run = f"python3 -m flask --app {shlex.quote(module)} run --debug"
+            return "Flask", {"run": _Command("Development server", run, directory)}
+    return "Python", {}
 
 
-def _node(package: str) -> str:
-    """The scripts of package.json become commands; npm itself does not stay in the image."""
+def _python_base(text: str) -> list[str]:
+    """Choose the first Debian release whose Python the project accepts, else an official Python image."""
+    wanted = SpecifierSet(">=3.12" if re.search(r"(?i)\bdjango *[=>~]= *[6-9]", text) else "")
+    for declared in re.findall(r"(?m)^(?:requires-)?python *= *[\"']([^\"']+)", text):
+        with contextlib.suppress(InvalidSpecifier):
+            wanted &= declared.replace("^", ">=")
+    for version in wanted.filter([*DEBIAN_PYTHONS, *(f"3.{minor}.99" for minor in (*range(14, 7, -1), 15))]):
+        if version in DEBIAN_PYTHONS:
+            return [f"!Debian {DEBIAN_PYTHONS[version]}"]
+        return [f"!Image docker://python:{version.removesuffix('.99')}", "!PipConfig { python-exe: python3 }"]
+    return ["!Debian trixie"]
+
+
+def _go(files: ProjectFiles) -> tuple[str, str] | None:
+    if not files.exists("go.mod"):
+        return None
+    steps = ["!Debian trixie", "!Install [golang-go, gcc, libc6-dev, git, ca-certificates]", "!Env { GOPATH: /go }"]
+    steps += [f"!Depends {name}" for name in ("go.mod", "go.sum") if files.exists(name)]
+    steps.append("!Sh go mod download  # and a newer toolchain, if go.mod asks for one")
+    commands = {"test": _Command("Run the tests", ["go", "test", "./..."]), "go": _Command("Run the go tool", ["go"])}
+    for path in _source_files(files.root, ".go"):
+        if re.search(r"(?m)^func main\(", decode_text((files.root / path).read_bytes())):
+            commands["run"] = _Command("Build and run the program", ["go", "run", f"./{os.path.dirname(path)}"])
+            break
+    options = [
+        "environ: { GOPATH: /go, GOCACHE: /cache/build, GOTMPDIR: /cache }",
+        "volumes: { /cache: !CacheDir go, /go: !Snapshot {} }",
+    ]
+    return _render("go", [*steps, "!EnsureDir /go"], commands, options), "Go project"
+
+
+def _node(files: ProjectFiles) -> tuple[str, str] | None:
+    """The scripts of package.json and of its workspaces become commands."""
+    if not files.exists("package.json"):
+        return None
+    commands = {"node": _Command("Run Node", "node")}
     try:
-        described = json.loads(package)
-    except ValueError:  # npm will say it better
-        described = None
-    scripts = described.get("scripts") if isinstance(described, dict) else None
-    commands = {}
-    for name, script in scripts.items() if isinstance(scripts, dict) else ():
-        if not str(script).startswith("npm ") and re.fullmatch("[A-Za-z0-9_][A-Za-z0-9._-]*", name):
-            commands[name] = (f"`{script}`", str(script))
-    # Node looks for modules in the directories above a file, so one link serves all of /work.
-    steps = ["!Debian bookworm", "!NpmDependencies", "!Sh ln -s /usr/lib/node_modules /node_modules"]
-    return _file("node", steps, commands or {"node": ("An interactive Node", "node")})
+        project = NodeProject(files, "package.json")
+    except ManorError:  # the build will report it
+        return _render("node", [*_node_base(""), "!NpmDependencies"], commands), "Node project"
+    for directory in (".", *project.workspaces):
+        scripts = table(project.manifests[directory], "scripts")
+        for name in (name for name in scripts if name not in INSTALL_SCRIPTS):
+            parts = [str(scripts[key]) for key in (f"pre{name}", name, f"post{name}") if key in scripts]
+            script = " && ".join(f"({part})" for part in parts) if len(parts) > 1 else parts[0]
+            called = re.sub(r"[^A-Za-z0-9._]+", "-", f"{os.path.basename(directory)}-{name}").lstrip(".-")
+            if called and script:
+                commands.setdefault(called, _Command(f"`{scripts[name]}`", script, directory))
+    steps = _node_base(str(table(project.manifests["."], "engines").get("node", "")))
+    used = {name for command in commands.values() for name in re.findall(r"\b(np[mx]|pnpm|yarn)\b", str(command.run))}
+    if used & {"npm", "npx"} and steps[0].startswith("!Debian"):
+        steps.append("!Install [npm]  # the scripts call it")
+    if project.manager.name in used - {"npm"}:
+        steps.append(f"!NpmInstall [{project.manager.package}]")
+    options = [f"environ: {{ HOME: /tmp, PATH: {json.dumps(f'node_modules/.bin:{PATH}')} }}"]
+    return _render("node", [*steps, "!NpmDependencies"], commands, options), "Node project"
 
 
-def _file(container: str, steps: list[str], commands: dict[str, tuple[str, str]]) -> str:
-    lines = ["# What this project needs to run. `vagga` lists what can be done here; `vagga COMMAND` does it."]
-    lines += ["containers:", f"  {container}:", "    setup:", *(f"    - {step}" for step in steps), "", "commands:"]
-    for name, (description, run) in commands.items():
-        lines += [f"  {name}: !Command", f"    description: {json.dumps(description)}", f"    container: {container}"]
-        lines.append(f"    run: {json.dumps(run)}")
+def _node_base(engines: str) -> list[str]:
+    """Choose by the lowest major version in `engines.node`."""
+    lowest, newest = min(map(int, re.findall(r"(?<![0-9.<])[0-9]{1,3}", engines)), default=0), max(DEBIAN_NODES)
+    is_open_ended = ">" in engines and "<" not in engines
+    major = newest if not lowest or (is_open_ended and lowest < newest) else lowest
+    return [f"!Debian {DEBIAN_NODES[major]}" if major in DEBIAN_NODES else f"!Image docker://node:{major}"]
+
+
+def _source_files(root: Path, suffix: str) -> Iterator[Path]:
+    for directory, names, files in os.walk(root):
+        inner = Path(directory).relative_to(root)
+        deeper = names if len(inner.parts) < SEARCH_DEPTH else []
+        names[:] = sorted(name for name in deeper if name[0] != "." and name not in NOT_SOURCE)
+        yield from (inner / name for name in sorted(files) if name.endswith(suffix) and (root / inner / name).is_file())
+
+
+def _scalar(text: str) -> str:
+    return text if re.fullmatch(r"[\w./][\w./-]*", text) else json.dumps(text, ensure_ascii=False)
+
+
+def _render(container: str, steps: list[str], commands: dict[str, _Command], options: Sequence[str] = ()) -> str:
+    lines = [PLAIN.partition("\n")[0], "containers:", f"  {container}:", "    setup:"]
+    lines += [*(f"    - {step}" for step in steps), *(f"    {option}" for option in options), "", "commands:"]
+    for name, (description, run, directory) in commands.items():
+        lines += [f"  {name}: !Command", f"    description: {json.dumps(description, ensure_ascii=False)}"]
+        lines += [f"    container: {container}", *([f"    work-dir: {_scalar(directory)}"] if directory else [])]
+        lines.append(f"    run: {json.dumps(run, ensure_ascii=False)}")
     return "\n".join([*lines, ""])

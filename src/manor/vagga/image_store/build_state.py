@@ -51,3 +51,8 @@ class BuildState(msgspec.Struct, kw_only=True):
     def image_config(self) -> RuntimeConfig:
         """The config of the image imported by `!Image` or `!Dockerfile`; empty without one."""
         return msgspec.convert(self.tools.get("image", {}), RuntimeConfig)
+
+    @property
+    def mounts(self) -> dict[str, str]:
+        """Path below /work -> the directory of the image that steps and commands see there."""
+        return self.tools.get("mounts", {})

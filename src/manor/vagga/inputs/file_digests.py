@@ -10,7 +10,7 @@ import hashlib
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -20,7 +20,7 @@ import msgspec
 from manor.kernel import rooted_paths
 from manor.kernel.files import write_whole
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
-from manor.vagga.inputs.file_selection import FileFilter
+from manor.vagga.inputs.file_selection import FileFilter, parse_rules
 from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory
 
 if TYPE_CHECKING:
@@ -120,6 +120,16 @@ class ProjectFiles:
         except UnknownVersion:
             return False
         return True
+
+    def directories_with(self, name: str, top: str, globs: Iterable[str]) -> list[str]:
+        """List the directories below `top` that match the globs (`!` excludes) and hold a file of this name."""
+        rules = [f"{'!' * glob.startswith('!')}/{os.path.normpath(glob.lstrip('!') + '/' + name)}" for glob in globs]
+        try:
+            selection = parse_rules((*rules, "!node_modules/", "!.venv/"), with_defaults=True)
+        except ValueError as error:
+            raise ConfigurationError(f"{os.path.join(top, name)}: unsupported workspace pattern: {error}") from None
+        found = self.select(self.behind_links(top).place, selection) if rules else []
+        return [os.path.dirname(one.path) for one in found if one.path.endswith(f"/{name}")]
 
     def save(self) -> None:
         """Keep what was learnt about contents for the next call."""

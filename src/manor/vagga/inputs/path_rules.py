@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated, Final
 
 from manor.config.units import Check
@@ -39,6 +40,11 @@ def below_work(path: str) -> str | None:
     """The path relative to the project if it lies in /work (`.` for /work itself), else None."""
     words = [word for word in path.split("/") if word and word != "."]
     return ("/".join(words[1:]) or ".") if words[:1] == ["work"] else None
+
+
+def project_relative(path: str, directory: str = "") -> str | None:
+    """Resolve a path as a program in that directory of the project would; None if it leads out of /work."""
+    return None if "\0" in path else below_work(os.path.normpath(os.path.join(WORK, directory, path)))
 
 
 def normal(path: str) -> str:

@@ -164,6 +164,9 @@ class Planner:
         places: dict[str, list[Mount]] = {"/sys": [("read-only", ("/sys", ""), "/sys", 0, 0)]}
         if not self._runs_entrypoint and "/work" not in self.volumes:
             places["/work"] = [("writable", (str(self._project.root), ""), "/work", 0, 0)]
+            for path, directory in self._state.mounts.items():  # writable, since bundlers keep caches there
+                if path not in self.volumes and self._is_directory_in_image(directory):
+                    places[path] = [("device", self.snapshot(None, directory), path, 0, 0)]
             if isinstance(self.volumes["/run"], Tmpfs):
                 places |= {mount[2]: [mount] for mount in worktree_mounts(self._project.root, self._store)}
         for path in HOST_FILES:

@@ -370,7 +370,12 @@ class BuildRoot:
         project = self.files.root
         git = worktree_mounts(project, self._store)
         if "/work" not in self._lent:
-            return [*self._store.guarded([("writable", (str(project), ""), "/work", 0, 0)]), *git]
+            mounts = self._store.guarded([("writable", (str(project), ""), "/work", 0, 0)])
+            for path, directory in self.state.mounts.items():
+                if self.list_directory(directory):
+                    self.make_directory(path)
+                    mounts.append(("writable", (str(self.root), directory), path, 0, 0))
+            return [*mounts, *git]
         if (project / ".git").is_dir() and not (project / ".git").is_symlink():  # packages derive versions from tags
             git = [("read-only", (str(project), ".git"), "/work/.git", 0, 0)]
         return [("writable", self._store.source(self._lent["/work"][0]), "/work", 0, 0), *git]

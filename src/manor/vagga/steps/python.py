@@ -1,39 +1,48 @@
-"""Python packages: `!PipConfig`, `!Py3Install`, `!Py3Requirements`; by uv or pip, neither of which stays."""
+"""Python packages: `!PipConfig`, `!Py3Install`, `!Py3Requirements`. The installer does not stay in the image."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
-import shutil
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
 
 from manor.config.units import Length
 from manor.kernel import rooted_paths
-from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed
-from manor.vagga.inputs.file_digests import ProjectFiles
-from manor.vagga.inputs.file_selection import parse_rules
-from manor.vagga.inputs.path_rules import ProjectPath
-from manor.vagga.steps.packages import install_packages
-from manor.vagga.steps.step import CacheInputs, Step, content_fields
+from manor.vagga.errors import PreparationError, StepFailed
+from manor.vagga.inputs.downloads import Fetcher
+from manor.vagga.inputs.file_digests import TEXT_BYTES_MAX, ProjectFiles
+from manor.vagga.inputs.git_ssh_relay import mentions_ssh, start_relay
+from manor.vagga.inputs.manifests import strings, table, tables
+from manor.vagga.inputs.path_rules import ProjectPath, normal
+from manor.vagga.inputs.python_project import LOCK_FILES, NESTED, PythonInputs, local_path
+from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
+from manor.vagga.steps.packages import distribution, install_packages
+from manor.vagga.steps.step import CacheInputs, Problems, Step, content_fields
+from manor.vagga.steps.uv import UV_ENVIRON, lend_uv
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
 
-UV: Final = "/run/vagga/uv"
-UV_CACHE: Final = "/run/vagga/uv-cache"
 PIP_CACHE: Final = "/run/vagga/pip-cache"
-PIP: Final = "/tmp/pip"  # of the image, so that later steps find it; emptied at the end
+PIP: Final = "/tmp/pip"  # in the image, so that later steps find it; /tmp is emptied at the end
 REQUIREMENTS: Final = "/run/vagga/requirements.txt"
-DESCRIPTIONS: Final = ("/pyproject.toml", "/setup.cfg", "/setup.py")
+EXPORT: Final = "/run/vagga/export"
+POETRY: Final = ("--from=poetry>=2,<3", "--with=poetry-plugin-export>=1.9,<2", "poetry")
 COMPILER: Final = ("build-essential", "python3-dev")
-_NESTED: Final = re.compile(r"(?:-r|-c|--requirement|--constraint)(?:\s+|=|(?<=-[rc]))\s*(\S+)$")
+ALPINE_COMPILER: Final = ("build-base", "python3-dev", "linux-headers")
+_BUILD_FAILURE: Final = re.compile("(?i)build|compil|subprocess|gcc")
+# Failures of uv and pip that a compiler cannot fix.
+_NOT_A_BUILD_FAILURE: Final = re.compile(
+    "No solution found|Git operation failed|Failed to fetch|Hash mismatch|Couldn't parse|Distribution not found"
+    "|No matching distribution|ResolutionImpossible|Invalid requirement|DO NOT MATCH THE HASHES|remote error"
+)
 
 
 class PipConfig(Step, frozen=True, kw_only=True):
-    """How the Python steps that follow install; replaces an earlier one."""
+    """Options for the Python steps that follow. Replaces an earlier `!PipConfig`."""
 
     layer: ClassVar[bool] = False
 
@@ -44,154 +53,266 @@ class PipConfig(Step, frozen=True, kw_only=True):
     allow_pre_releases: bool = False
     python_exe: str | None = None
 
+    def counts(self, files: ProjectFiles) -> CacheInputs:
+        inputs = PythonInputs(files)
+        for location in (*self.find_links, *self.index_urls):
+            inputs.add_links(location)
+        return super().counts(files) | (_cache_inputs(inputs, files) if inputs.local else {})
+
     def build(self, guest: BuildRoot) -> None:
         guest.state.tools["pip"] = {name: getattr(self, name) for name in self.__struct_fields__}
+        if local := guest.counted.get("local"):  # the state is part of the following layers' cache keys
+            guest.state.tools["pip-links"] = {"digest": _digest(repr(local))}
 
 
 class Py3Install(Step, frozen=True):
-    """Requirements, for all users."""
+    """Install requirements system-wide. Each is a line in the syntax of requirements.txt."""
 
     content: ClassVar[str] = "requirements"
 
     requirements: Annotated[tuple[str, ...], Length(1)]
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
-        return {"requirements": self.requirements, "local": _local(self.requirements, files)}
+        inputs = self._inputs(files)
+        nested = {"lines": inputs.lines} if inputs.paths else {}
+        return {"requirements": self.requirements, **nested, **_cache_inputs(inputs, files)}
+
+    def fetch(self, fetcher: Fetcher) -> Any:
+        return start_relay()
 
     def build(self, guest: BuildRoot) -> None:
-        _install(guest, self.requirements)
+        installer = _Installer(self, guest, self._inputs(guest.files))
+        installer.install(installer.lend_requirements([*map(_anchored, self.requirements)]))
+
+    def _inputs(self, files: ProjectFiles) -> PythonInputs:
+        inputs = PythonInputs(files)
+        inputs.add_lines(self.requirements, ("!Py3Install",))
+        return inputs
 
 
 class Py3Requirements(Step, frozen=True):
-    """What a requirements file lists. Its lines count, not its comments; and files that it names."""
+    """Install from a requirements file, a pyproject.toml (by the lock file beside it, if any) or a lock file."""
 
     content: ClassVar[str] = "file"
+    content_or_mapping: ClassVar[bool] = True
 
     file: ProjectPath = "requirements.txt"
+    extras: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
+    dev: bool = True
+    editable: bool = True
+
+    def __problems__(self) -> Problems:
+        if not self._is_toml and (self.extras or self.groups or not self.dev or not self.editable):
+            yield (), "`extras`, `groups`, `dev` and `editable` need a pyproject.toml or a lock file; remove them"
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
-        lines = expanded_lines(self.file, files)
-        return {"lines": lines, "local": _local(lines, files)}
+        inputs = self._inputs(files)
+        return (super().counts(files) if self._is_toml else {"lines": inputs.lines}) | _cache_inputs(inputs, files)
+
+    def fetch(self, fetcher: Fetcher) -> Any:
+        return start_relay()
 
     def build(self, guest: BuildRoot) -> None:
-        _install(guest, guest.counted["lines"])
-
-
-def expanded_lines(file: str, files: ProjectFiles, above: tuple[str, ...] = ()) -> list[str]:
-    """Stripped lines without empty ones and comments; `-r FILE` and `-c FILE` expanded in their place."""
-    if file in above:
-        raise ConfigurationError(f"requirements files name each other in a circle: {' -> '.join([*above, file])}")
-    lines: list[str] = []
-    for raw in files.text(file).splitlines():
-        line = re.sub(r"(^|\s)#.*", "", raw).strip()
-        nested = _NESTED.match(line)
-        if nested is None or "://" in nested[1]:
-            lines += [line] if line else []
+        inputs = self._inputs(guest.files)
+        if not self._is_toml:
+            _Installer(self, guest, inputs).install(["-r", f"/work/{self.file}"])
+            return
+        directory, name = os.path.split(self._source(guest.files))
+        installer = _Installer(self, guest, inputs, project=f"/work/{directory}")
+        selection = [*(f"--extra={one}" for one in self.extras), *(f"--group={one}" for one in self.groups)]
+        copies = ["--no-editable"] * (not self.editable)
+        if name.startswith("pylock."):
+            installer.install(["-r", name, *selection, *copies])
+            return
+        pyproject = inputs.read_toml(os.path.join(directory, "pyproject.toml"))
+        itself = ["-e ."] if _is_package(pyproject, directory, guest.files) else []
+        if name == "uv.lock":
+            words = ["--locked", "--all-packages", "--quiet", *selection, *["--no-default-groups"] * (not self.dev)]
+            lines = installer.export(["export", *words, "--output-file"])
+            lines += _private_indexes(pyproject)
+        elif name == "poetry.lock":
+            groups = ",".join(["main", *self.groups, *(_poetry_groups(pyproject) if self.dev else ())])
+            words = ["export", f"--only={groups}", *(f"--extras={one}" for one in self.extras), "--output"]
+            lines = installer.export(["tool", "run", *installer.indexes, *POETRY, *words]) + itself
         else:
-            inner = os.path.normpath(os.path.join(os.path.dirname(file), nested[1]))
-            if inner.startswith(("../", "/")):
-                raise ConfigurationError(f"{file}: `{line}` leads out of the project; keep the file in it")
-            lines += expanded_lines(inner, files, (*above, file))
-    return lines
+            selection += ["--group=dev"] * (self.dev and "dev" in table(pyproject, "dependency-groups"))
+            installer.install(["-r", name, *selection, *copies, *["--editable=."] * bool(itself)])
+            return
+        # Versions and hashes are pinned, so it does not matter which index has a package.
+        installer.install([*installer.lend_requirements(lines), "--no-deps", *copies], any_index=True)
+
+    @property
+    def _is_toml(self) -> bool:
+        return re.fullmatch(r"(uv|poetry)\.lock|(pyproject|pylock(\.[^.]+)?)\.toml", Path(self.file).name) is not None
+
+    def _source(self, files: ProjectFiles) -> str:
+        directory, name = os.path.split(self.file)
+        locks = [os.path.join(directory, lock) for lock in LOCK_FILES if name == "pyproject.toml"]
+        return next(filter(files.exists, locks), self.file)
+
+    def _inputs(self, files: ProjectFiles) -> PythonInputs:
+        inputs = PythonInputs(files)
+        if self._is_toml:
+            inputs.add_project(self._source(files), editable=self.editable)
+        else:
+            inputs.add_requirements(self.file)
+        return inputs
 
 
-def _local(requirements: Sequence[str], files: ProjectFiles) -> list[Any]:
-    """The content of every requirement that is a path in the project, such as `./lib` or `-e ./lib`."""
-    found: list[Any] = []
-    for requirement in requirements:
-        path = re.sub(r"^(-e|--editable)[\s=]*|^file:", "", requirement).split(";")[0].split("[")[0].strip()
-        if path == "." or path.startswith("./"):
-            # Of the whole project, used where it lies, all that it does would count.
-            rules = DESCRIPTIONS if path == "." and requirement.startswith("-") else ()
-            chosen = files.select(os.path.normpath(path), parse_rules(rules, with_defaults=True))
-            found.append([path, content_fields(files, chosen)])
-    return found
+class _Installer:
+    """Prepares the image for one Python step and runs its installer.
+
+    `project` is the directory of a pyproject.toml or lock file. uv always installs those, and applies `[tool.uv]`.
+    """
+
+    def __init__(self, step: Step, guest: BuildRoot, inputs: PythonInputs, project: str | None = None) -> None:
+        self._guest, self._project, self._read = guest, project, [*inputs.paths, *inputs.documents]
+        self._config = config = PipConfig(**guest.state.tools.get("pip", {}))
+        self.indexes = _indexes(guest, config)
+        text = "\n".join([*inputs.lines, *inputs.constraints, *inputs.documents.values(), *inputs.metadata])
+        patterns = {"git": r"git\+|\bgit ?=|type = \"git\"|setuptools.scm|hatch-vcs", "mercurial": r"hg\+"}
+        needed = [package for package, pattern in patterns.items() if re.search(pattern, text)]
+        needed += ["ca-certificates"] if needed else []
+        if needed or config.python_exe is None:
+            install_packages(guest, [] if config.python_exe else ["python3"], for_build=needed)
+        name = config.python_exe or "python3"
+        if (python := name if "/" in name else guest.which(name)) is None:  # to uv a bare `python3` means any version
+            raise PreparationError(f"`{name}` was not found in PATH; install it, or name another with `python-exe`")
+        self._python = python
+        self._uv = lend_uv(guest)
+        self._environ = {**UV_ENVIRON, "UV_PYTHON": python, **({} if project else {"UV_NO_CONFIG": "1"})}
+        self._environ |= guest.fetch() if mentions_ssh(text) else {}
+        self._scratch = guest.own_directory(guest.cache("uv").parent)
+        if inputs.copied:
+            self._lend_copies(inputs)
+        check_unchanged(step, guest)
+
+    def _lend_copies(self, inputs: PythonInputs) -> None:
+        """Build local packages in copies: a stale `build/` would be installed, and a new one would litter /work."""
+        guest, copy = self._guest, self._scratch / "project"
+        copy.mkdir()
+        copy_inputs(guest.files, {one.place: one for found in inputs.local.values() for one in found}.values(), copy)
+        for place in sorted({found[0].place for found in inputs.copied}):
+            guest.lend(copy / place, normal(f"/work/{place}"), writable=True)
+
+    def lend_requirements(self, lines: Sequence[str]) -> list[str]:
+        """Write a requirements file, and return the options that install it."""
+        (self._scratch / "requirements.txt").write_text("".join(f"{line}\n" for line in lines))
+        self._guest.lend(self._scratch / "requirements.txt", REQUIREMENTS)
+        return ["-r", REQUIREMENTS]
+
+    def export(self, words: Sequence[str]) -> list[str]:
+        """Run a uv command whose last option takes the requirements file to write, and return that file's lines."""
+        (output := self._scratch / "export").mkdir()
+        self._guest.lend(output, EXPORT, writable=True)
+        self._run([*self._uv, *words, f"{EXPORT}/requirements.txt"])
+        return rooted_paths.read_inside(output, "requirements.txt", TEXT_BYTES_MAX).decode().splitlines()
+
+    def install(self, words: Sequence[str], *, any_index: bool = False) -> None:
+        """Try without a compiler first: most packages need none, and it is larger than all of them."""
+        guest, config = self._guest, self._config
+        if any_index or len(config.index_urls) > 1:
+            self._environ["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # as pip does
+        options = [*["--no-deps"] * (not config.dependencies and "--no-deps" not in words), *self.indexes, *words]
+        attempt = self._with_uv if config.installer == "uv" or self._project else self._with_pip
+        try:
+            attempt(options)
+        except StepFailed as error:
+            if (
+                config.python_exe
+                or not _BUILD_FAILURE.search(error.output)
+                or _NOT_A_BUILD_FAILURE.search(error.output)
+            ):
+                raise
+            compiler = ALPINE_COMPILER if distribution(guest).name == "alpine" else COMPILER
+            if set(compiler) <= {*guest.state.build_dependencies, *guest.state.requested}:
+                raise
+            guest.tell("retrying with a compiler and Python's headers")
+            install_packages(guest, (), for_build=compiler)
+            attempt(options)
+        now = ProjectFiles(guest.files.root)
+        if changed := [path for path in self._read if now.text(path) != guest.files.text(path)]:
+            raise InputChanged(f"`{changed[0]}` keeps changing during the build; run it again when it is stable")
+        if self._python not in guest.state.pythons:
+            guest.state.pythons.append(self._python)
+
+    def _with_uv(self, options: Sequence[str]) -> None:
+        pre = ["--prerelease=allow"] * self._config.allow_pre_releases
+        self._uv_install([*pre, "--compile-bytecode", "--reinstall", *options])
+
+    def _with_pip(self, options: Sequence[str]) -> None:
+        """Use the newest pip that supports this interpreter, installed by uv."""
+        guest = self._guest
+        if "pip" not in guest.list_directory(PIP):
+            self._uv_install(["--target", PIP, *self.indexes, "pip", "setuptools", "wheel"])
+        guest.lend(guest.cache("pip"), PIP_CACHE, writable=True)
+        self._run(
+            [self._python, "-m", "pip", "install", "--ignore-installed", "--break-system-packages",
+             "--root-user-action=ignore", "--disable-pip-version-check", "--no-input", "--cache-dir", PIP_CACHE,
+             *["--pre"] * self._config.allow_pre_releases, *options],
+            PYTHONPATH=PIP,
+        )  # fmt: skip
+
+    def _uv_install(self, options: Sequence[str]) -> None:
+        self._run([*self._uv, "pip", "install", "--python", self._python, "--break-system-packages", *options])
+
+    def _run(self, words: Sequence[str], **environ: str) -> None:
+        self._guest.run(words, environ=self._environ | environ, directory=self._project or "/work")
 
 
-def _install(guest: BuildRoot, requirements: Sequence[str]) -> None:
-    """At first without a compiler, which most packages do not need and which costs more than all of them."""
-    config = PipConfig(**guest.state.tools.get("pip", {}))
-    needed = [program for sign, program in (("git+", "git"), ("hg+", "mercurial")) if sign in "\n".join(requirements)]
-    needed += ["ca-certificates"] if needed else []
-    if config.python_exe is None:
-        install_packages(guest, ["python3"], for_build=needed)
-    elif needed:
-        install_packages(guest, (), for_build=needed)
-    python = _located(guest, config.python_exe or "python3")
-    own = guest.own_directory(guest.cache("uv").parent)
-    (own / "requirements.txt").write_text("".join(f"{line}\n" for line in requirements))
-    guest.lend(own / "requirements.txt", REQUIREMENTS)
-    guest.lend(_find_uv(), UV)
-    guest.lend(guest.cache("uv"), UV_CACHE, writable=True)
-    by_installer = _by_uv if config.installer == "uv" else _by_pip
-    try:
-        by_installer(guest, config, python)
-    except StepFailed:
-        if config.python_exe is not None or "build-essential" in guest.state.build_dependencies:
-            raise
-        guest.tell("once more, with a compiler and headers")
-        install_packages(guest, (), for_build=COMPILER)
-        by_installer(guest, config, python)
-    if python not in guest.state.pythons:
-        guest.state.pythons.append(python)
+def _cache_inputs(inputs: PythonInputs, files: ProjectFiles) -> CacheInputs:
+    optional = {
+        "constraints": inputs.constraints,
+        "files": [[p, _digest(text)] for p, text in inputs.documents.items()],
+    }
+    local = [[path, content_fields(files, found)] for path, found in inputs.local.items()]
+    return {"local": local, **{key: value for key, value in optional.items() if value}}
 
 
-def _by_uv(guest: BuildRoot, config: PipConfig, python: str) -> None:
-    options = ["--no-deps"] * (not config.dependencies) + ["--prerelease=allow"] * config.allow_pre_releases
-    indexes = _indexes(guest, config, uv=True)
-    _uv(guest, python, [*options, "--compile-bytecode", "--reinstall", *indexes, "-r", REQUIREMENTS])
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _uv(guest: BuildRoot, python: str, words: Sequence[str]) -> None:
-    guest.run(
-        [UV, "pip", "install", "--python", python, "--break-system-packages", "--no-progress", *words],
-        environ={"UV_CACHE_DIR": UV_CACHE, "UV_LINK_MODE": "copy", "UV_NO_CONFIG": "1", "UV_PYTHON_DOWNLOADS": "never"},
-    )
+def _anchored(line: str) -> str:
+    """Make `-r FILE` and `-c FILE` relative to the project, not to the generated requirements file."""
+    nested = NESTED.fullmatch(line.strip())
+    return f"{nested[1]} /work/{path}" if nested and (path := local_path(nested[3], "")) else line
 
 
-def _by_pip(guest: BuildRoot, config: PipConfig, python: str) -> None:
-    """The newest pip that admits this interpreter, brought by uv."""
-    if not (guest.root / PIP.lstrip("/") / "pip").is_dir():
-        _uv(guest, python, ["--target", PIP, *_indexes(guest, config, uv=True), "pip", "setuptools", "wheel"])
-    guest.lend(guest.cache("pip"), PIP_CACHE, writable=True)
-    options = ["--no-deps"] * (not config.dependencies) + ["--pre"] * config.allow_pre_releases
-    guest.run(
-        [python, "-m", "pip", "install", "--ignore-installed", "--break-system-packages", "--root-user-action=ignore",
-         "--disable-pip-version-check", "--no-input", "--cache-dir", PIP_CACHE, *options,
-         *_indexes(guest, config, uv=False), "-r", REQUIREMENTS],
-        environ={"PYTHONPATH": PIP},
-    )  # fmt: skip
+def _is_package(pyproject: dict[str, Any], directory: str, files: ProjectFiles) -> bool:
+    """Whether the project itself is installed. `poetry init` declares a build system also for mere applications."""
+    poetry = table(pyproject, "tool", "poetry")
+    if poetry.get("package-mode") is False or table(pyproject, "tool", "uv").get("package") is False:
+        return False
+    if "poetry" in str(table(pyproject, "build-system").get("build-backend")) and "packages" not in poetry:
+        module = re.sub(r"\W+", "_", str(table(pyproject, "project").get("name") or poetry.get("name")).lower())
+        places = (module, f"{module}.py", f"src/{module}", f"src/{module}.py")
+        return any(files.exists(os.path.join(directory, place)) for place in places)
+    return "build-system" in pyproject
 
 
-def _indexes(guest: BuildRoot, config: PipConfig, *, uv: bool) -> list[str]:
-    """The first index is the main one; with uv as with pip all are asked for the best version."""
+def _poetry_groups(pyproject: dict[str, Any]) -> list[str]:
+    """Return the groups that `poetry install` installs by default."""
+    poetry = table(pyproject, "tool", "poetry")
+    names = {*table(poetry, "group"), *table(pyproject, "dependency-groups"), *["dev"] * ("dev-dependencies" in poetry)}
+    return sorted(name for name in names if not table(poetry, "group", name).get("optional"))
+
+
+def _private_indexes(pyproject: dict[str, Any]) -> list[str]:
+    """An exported uv.lock does not say which index a package is from, so offer the explicit ones to all."""
+    explicit = [
+        index.get("url") for index in tables(table(pyproject, "tool", "uv").get("index")) if index.get("explicit")
+    ]
+    return [f"--extra-index-url {url}" for url in strings(explicit)]
+
+
+def _indexes(guest: BuildRoot, config: PipConfig) -> list[str]:
+    """Return the index options, which are the same for uv and pip. The first index is the main one."""
     urls = config.index_urls or ((guest.settings.pypi_index,) if guest.settings.pypi_index else ())
     options = [word for url in urls[:1] for word in ("--index-url", url)]
     options += [word for url in urls[1:] for word in ("--extra-index-url", url)]
-    options += [word for link in config.find_links for word in ("--find-links", link)]
-    return [*options, "--index-strategy=unsafe-best-match"] if uv and len(urls) > 1 else options
-
-
-def _located(guest: BuildRoot, python: str) -> str:
-    """The interpreter with its directory: uv takes a bare `python3` for a wish to have some Python 3."""
-    for directory in guest.environment()["PATH"].split(":") if "/" not in python else ():
-        try:
-            rooted_paths.stat_inside(guest.root, f"{directory}/{python}")
-            return f"{directory}/{python}"
-        except OSError:
-            continue
-    if "/" not in python:
-        raise PreparationError(f"`{python}` was not found in PATH; install it, or name another with `python-exe`")
-    return python
-
-
-def _find_uv() -> Path:
-    """It comes with us; else it is the user's own."""
-    beside = Path(sys.executable).with_name("uv")
-    found = str(beside) if beside.exists() else shutil.which("uv")
-    if found is None:
-        raise PreparationError("`uv` was not found; install it, for instance by `pip install uv`")
-    return Path(os.path.realpath(found))
+    return options + [word for link in config.find_links for word in ("--find-links", link)]
 
 
 def installed_packages(root: Path) -> str:
