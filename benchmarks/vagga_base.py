@@ -1,4 +1,4 @@
-"""A base of Debian that is in no cache yet: `vagga _build` beside `mmdebstrap` alone, from the same mirror."""
+"""Bootstrap an uncached Debian base: `vagga _build` against plain `mmdebstrap`, from the same mirror."""
 
 from __future__ import annotations
 

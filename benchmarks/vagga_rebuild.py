@@ -1,4 +1,4 @@
-"""Ten steps, of which the last, a middle or the first has changed: `vagga _build` beside `buildah build --layers`."""
+"""Rebuild ten steps after changing the last, a middle or the first: vagga against `buildah build --layers`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""`vagga` runs `true` in an image that is built already, beside `podman run` of the same files, and beside
-bubblewrap alone: what remains between these two is vagga's own.
-"""
+"""Run `true` in a built image: vagga against `podman run`, and against plain bubblewrap as the lower bound."""
 
 from __future__ import annotations
 

@@ -14,15 +14,15 @@ containers:
 
 commands:
   squeeze: !Command
-    description: Tell how small a file can get
+    description: Print a file's compressed size
     container: squeeze
     run: [squeeze]
   make: !Command
-    description: Build in this directory, as long as something is being changed
+    description: Build in the project directory, for development
     container: compiler
     run: [make, -C, src]
   test: !Command
-    description: Try the installed program
+    description: Test the installed program
     container: squeeze
     run: |
       set -e

@@ -1,4 +1,4 @@
-"""How nodes and clients talk: one line of JSON each way."""
+"""The protocol of nodes and clients: one line of JSON each way."""
 
 import json
 import socket

@@ -1,4 +1,4 @@
-"""Runs beside the network of the three nodes, reaches them all, and decides who reaches whom."""
+"""The partition test. As a bridge command it can reach all three nodes and control their network."""
 
 import subprocess
 import time

@@ -6,7 +6,7 @@ containers:
 
 commands:
   test: !Supervise
-    description: Cut one of three nodes off, and mend the network again
+    description: Partition one of three nodes, then heal the network
     children:
       one: !Command { container: python, run: [python3, node.py], network: { ip: 172.23.0.1 } }
       two: !Command { container: python, run: [python3, node.py], network: { ip: 172.23.0.2 } }

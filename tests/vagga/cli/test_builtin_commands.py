@@ -141,3 +141,17 @@ def test_another_pid_namespace_leaves_a_build_alone(tiny: Tiny) -> None:
             subprocess.run(elsewhere, cwd=project.root, env=project.environment(), check=True)
         project.write("go", "")
         assert build.wait(timeout=120) == 0
+
+
+def test_the_doctor_knows_old_kernels_old_bubblewrap_and_apparmor(project):
+    """Ubuntu's policy is imitated by its sysctl and a namespace in which creating another one fails."""
+    bwrap = project.write("bwrap", "#!/bin/sh\necho --bind --size --perms\n", mode=0o755)
+    script = f"""
+        echo 0 > /proc/sys/user/max_mnt_namespaces; mount --bind {bwrap} /usr/bin/bwrap
+        mount -t tmpfs x /proc/sys/kernel; echo 1 > /proc/sys/kernel/apparmor_restrict_unprivileged_userns
+        exec setarch --uname-2.6 "$@"
+    """
+    project.before = ["unshare", "--user", "--map-root-user", "--mount", "sh", "-ec", script, "sh"]
+    output = project.run("_doctor").stdout.decode()
+    assert "upgrade to 5.12 or newer" in output and "lacks --bind-fd, --ro-bind-fd" in output
+    assert "user namespaces: AppArmor restricts" in output and "manor package --apparmor-profile" in output

@@ -30,11 +30,12 @@ def test_only_the_images_and_stages_of_the_target_are_used(newline):
     parsed = ParsedDockerfile(STAGES.replace("\n", newline), "Dockerfile", "app", {"V": "3.13"})
     python, tools = BaseImage("python:3.13-slim", "arm64"), BaseImage("tools:1")
     assert (parsed.images, parsed.heredoc_line) == ({python: 3, tools: 10}, 6)
-    assert parsed.render({python: "p", tools: "t"}).splitlines()[1:] == [
+    assert parsed.render({python: "p", tools: "t"}, str).splitlines()[1:] == [
         "FROM --platform=linux/arm64 p AS stage1",
         *STAGES.splitlines()[5:8],
         "FROM stage1 AS stage2",
         "COPY --from=t /a /a",
+        "ARG VAGGA_MOUNTED=None",
         "RUN --mount=type=bind,from=stage1,target=/x cmd --from=me",
     ]
 
@@ -95,11 +96,12 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
         rm '/bin/ls'  # comment
         mkdir -m 750 /data && chown app /data
         END
+        RUN --mount=type=bind,source=text,target=/t cat /t > /mounted
         COPY --from=build /made /made
         COPY --chown=app . /srv
         USER app
         HEALTHCHECK CMD ["true"]
-        CMD echo $(id -u) /srv/* $(cat /srv/text) $(cat /made) $SSL_CERT_FILE
+        CMD echo $(id -u) /srv/* $(cat /srv/text /mounted) $(cat /made) $SSL_CERT_FILE
         FROM build AS broken
         RUN exit 7
     """,
@@ -111,7 +113,7 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
         commands: { run: !Command { container: c, run: [$image] } }
     """)
     first = project.run("run")
-    assert first.stdout.split()[:-1] == [b"999", b"/srv/text", b"one", b"given"], first.stderr.decode()
+    assert first.stdout.split()[:-1] == [b"999", b"/srv/text", b"oneone", b"given"], first.stderr.decode()
     assert b"***certificates" in first.stderr
     root = project.image("c")
     assert (root / "data").stat().st_mode & 0o777 == 0o750 and not (root / "bin/ls").exists()

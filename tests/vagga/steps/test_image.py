@@ -62,6 +62,11 @@ def test_malformed_names_are_refused_and_delete_nothing(tmp_path, name):
     assert (tmp_path / "root/a/keep").exists()
 
 
+def test_a_corrupt_header_is_not_the_end_of_the_layer(tmp_path):
+    with pytest.raises(PreparationError, match="corrupt or truncated: bad checksum"):
+        apply(tmp_path / "root", layer("first", "second", "third").replace(b"second", b"SECOND"))
+
+
 def test_users_and_groups_are_resolved_in_the_image(tmp_path):
     apply(root := tmp_path / "root", busybox_layer())
     assert resolve_user(root, None) == (0, 0, [], "/root")

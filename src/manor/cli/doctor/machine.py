@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -13,16 +12,14 @@ from typing import Final
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.firewall import firewall
 from manor.cli.doctor.resource_limits import control_groups
+from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
 
-KERNEL_LEAST: Final = (5, 12)  # mount_setattr(2), which manor-init calls
 KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers
-# The newest options that the launcher uses. Distributions backported them, so the version number does not tell.
-BUBBLEWRAP_OPTIONS: Final = ("--bind-fd", "--ro-bind-fd", "--size", "--perms")
 
 
 def kernel() -> Iterator[Finding]:
     release = os.uname().release
-    numbers = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
+    numbers = kernel_version()
     if numbers < KERNEL_LEAST:
         yield Finding("kernel", Verdict.LACKING, f"{release}; upgrade to Linux 5.12 or newer")
     elif numbers < KERNEL_FOR_WRITABLE_ROOT:
@@ -42,14 +39,8 @@ def launcher() -> Iterator[Finding]:
 
 
 def _check_bubblewrap(path: str) -> Finding:
-    try:
-        usage = subprocess.run([path, "--help"], capture_output=True, text=True, check=False).stdout.split()
-    except OSError as error:
-        return Finding("bubblewrap", Verdict.LACKING, f"{path}: {error.strerror}; `apt install bubblewrap`")
-    if missing := [option for option in BUBBLEWRAP_OPTIONS if option not in usage]:
-        advice = "install bubblewrap 0.10 or newer, or the distribution's update of 0.8 or 0.9"
-        return Finding("bubblewrap", Verdict.LACKING, f"{path} lacks {', '.join(missing)}; {advice}")
-    return Finding("bubblewrap", Verdict.GOOD, path)
+    problem = bubblewrap_problem(path)
+    return Finding("bubblewrap", Verdict.LACKING if problem else Verdict.GOOD, problem or path)
 
 
 def id_maps() -> Iterator[Finding]:

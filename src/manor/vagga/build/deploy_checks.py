@@ -56,6 +56,8 @@ def _config_warnings(root: Path, config: str) -> Iterator[str]:
         return
     if not _is(root, value.executable, stat.S_ISREG):
         yield f"{config}: the executable `{value.executable}` is not in the image; install it or correct the path"
+    if value.writable_root:
+        return  # lithos creates missing directories
     if not _is(root, value.workdir, stat.S_ISDIR):
         yield f"{config}: the work directory `{value.workdir}` is not in the image; add `!EnsureDir {value.workdir}`"
     for place in sorted(value.volumes):

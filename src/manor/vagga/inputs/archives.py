@@ -20,7 +20,7 @@ import zipfile
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Final, cast
+from typing import IO, Final, Self, cast
 
 from manor.kernel import rooted_paths
 from manor.kernel.files import remove_tree
@@ -69,6 +69,17 @@ def unpack(
         raise PreparationError(f"nothing in the archive lies below `{subdir}`; correct `subdir`")
     unpacking.finish()
     return unpacking.newest
+
+
+class _StrictHeader(tarfile.TarInfo):
+    """tarfile takes a corrupt header for the end of the archive, which would silently drop the remaining files."""
+
+    @classmethod
+    def fromtarfile(cls, archive: tarfile.TarFile) -> Self:
+        try:
+            return super().fromtarfile(archive)
+        except (tarfile.InvalidHeaderError, tarfile.TruncatedHeaderError) as error:  # type: ignore[attr-defined]
+            raise tarfile.ReadError(str(error)) from None
 
 
 class _Extractor:
@@ -271,7 +282,7 @@ def _members(file: IO[bytes]) -> Iterator[Member]:
         import zstandard
 
         stream = cast("IO[bytes]", zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True))
-    with tarfile.open(fileobj=stream, mode="r|") as archive:
+    with tarfile.open(fileobj=stream, mode="r|", tarinfo=_StrictHeader) as archive:
         for member in archive:
             yield member, archive.extractfile(member) if member.isreg() else None
     while stream.read(1 << 20):  # sums stand at the very end

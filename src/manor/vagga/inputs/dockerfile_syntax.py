@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -76,8 +76,14 @@ class ParsedDockerfile:
         self.heredoc_line = next((one.line for one in used if one.heredocs), None)
         self.uses_ssh = any("type=ssh" in one.flags for one in used)
 
-    def render(self, local_names: Mapping[BaseImage, str], prologue: Sequence[str] = ()) -> str:
-        """Write the needed stages with their images renamed, and `prologue` at the start of each that has a RUN."""
+    def render(
+        self, local_names: Mapping[BaseImage, str], digest: Callable[[str | None], str], prologue: Sequence[str] = ()
+    ) -> str:
+        """Write the needed stages with their images renamed, and `prologue` at the start of each that has a RUN.
+
+        Older buildah leaves bind mounts out of its cache keys, so their `digest` is added as an ARG. It is called
+        with a path of the context, or with None if the source is a stage or an image.
+        """
         lines = ["# escape=`"] * (self._escape == "`") + [f"ARG {one.rest}" for one in self._preamble]
         for number in sorted(self._needed):
 
@@ -93,6 +99,8 @@ class ParsedDockerfile:
             for one in stage.body[1:]:
                 flags = _SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags)
                 flags = re.sub(r"--link(=\w+)?\s+", "", flags)  # a caching hint that older buildah rejects
+                if digests := [digest(source) for source in _bind_sources(flags)]:
+                    lines.append(f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
                 lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
         return "\n".join([*lines, ""])
 
@@ -159,6 +167,13 @@ class ParsedDockerfile:
 
     def _error(self, line: int, text: str) -> ConfigurationError:
         return ConfigurationError(f"{self._file}:{line}:1: {text}")
+
+
+def _bind_sources(flags: str) -> Iterator[str | None]:
+    for mount in re.findall(r"--mount=(\S+)", flags.replace('"', "")):
+        options = dict(option.partition("=")[::2] for option in mount.split(","))
+        if options.get("type", "bind") == "bind":
+            yield None if "from" in options else options.get("source") or options.get("src") or "."
 
 
 def _inline_heredocs(instruction: _Instruction) -> _Instruction:

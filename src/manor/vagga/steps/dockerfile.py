@@ -14,6 +14,7 @@ import shutil
 import stat
 import subprocess
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -27,7 +28,7 @@ from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.downloads import IMAGE_TRANSPORTS, Fetcher, image_cache_inputs, image_problem
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
-from manor.vagga.inputs.path_rules import ProjectPath
+from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.settings import LAYERS_MAX_BYTES, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, HOST_FILES, PATH
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
@@ -122,7 +123,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
         options, shared = _credential_options(guest, uses_ssh=parsed.uses_ssh)
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
-        (job / "Dockerfile").write_text(parsed.render(names, prologue))
+        (job / "Dockerfile").write_text(parsed.render(names, partial(_mount_digest, guest, linked), prologue))
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
         options += [f"--arch={self.architecture}"] * bool(self.architecture) + ["--no-cache"] * guest.force
         commands += [
@@ -157,6 +158,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
 def _reference(image: BaseImage) -> str:
     return image.name if image.name.startswith(IMAGE_TRANSPORTS) else f"docker://{image.name}"
+
+
+def _mount_digest(guest: BuildRoot, bases: Path, source: str | None) -> str:
+    """Hash the context's files at `source`. For any other source, hash all inputs of the build."""
+    path = normal(source or "").rstrip("/")
+    files = [entry for entry in guest.counted["files"] if source and f"/{entry[0]}/".startswith(f"{path}/")]
+    is_symlink = files and len(files[0]) > 1 and not re.fullmatch("[0-9a-f]{64}", files[0][-1])
+    inputs = files if files and not is_symlink else [guest.counted, sorted(blob.name for blob in bases.glob("*/*"))]
+    return hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
 
 
 def _buildah_version() -> tuple[int, ...]:
