@@ -1,4 +1,4 @@
-"""Projects to build in. The cache, with one Debian base, is shared by all tests and kept between runs."""
+"""Project fixtures. All tests share one download cache, which is kept between runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Projects in temporary directories, and vagga called as its users call it."""
+"""Helpers that create temporary projects and run the real `vagga` command in them."""
 
 from __future__ import annotations
 

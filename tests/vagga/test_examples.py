@@ -1,4 +1,4 @@
-"""The projects in `examples/`, as somebody who has just cloned them runs them."""
+"""Build and run the projects in `examples/` from a fresh copy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small rules on their own: ids, environment, layers flattened, endings of several processes, arguments."""
+"""Unit tests of logic that needs no container, such as environment precedence."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A project, `.vagga/` included, may come from a stranger: no link in it leads anywhere else."""
+"""An untrusted project, including its `.vagga`, cannot reach files outside of itself."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def test_no_step_of_vagga_itself_writes_to_the_project(tiny: Tiny, step: str) ->
     """Commands work there, too, and could exchange a directory for a link meanwhile."""
     project = tiny(containers=f"top: {{ setup: [!Container tiny, {step}] }}")
     result = project.run("_build", "top")
-    assert result.returncode == 121 and b"lies in the project" in result.stderr, result.stderr.decode()
+    assert result.returncode == 121 and b"is in the project" in result.stderr, result.stderr.decode()
     assert (project.root / "tiny").exists() and not (project.root / "out").exists()
 
 
@@ -202,11 +202,11 @@ def test_a_mirror_cannot_bring_a_source_of_its_own(tiny: Tiny) -> None:
         containers='deb: { setup: [!Debian { codename: sid, mirror: "http://a\\ndeb [trusted=yes] http://b" }] }'
     )
     result = project.run("_list")
-    assert result.returncode == 126 and b"is no address" in result.stderr
+    assert result.returncode == 126 and b"is not a valid address" in result.stderr
     tiny()
     project.write(".vagga.settings.yaml", 'debian-mirror: "http://a sid main\\ndeb [trusted=yes] http://b"')
     result = project.run("_list")
-    assert result.returncode == 126 and b"is no address" in result.stderr
+    assert result.returncode == 126 and b"is not a valid address" in result.stderr
 
 
 def test_a_planted_layout_names_no_files_outside(tmp_path: Path) -> None:
@@ -214,7 +214,7 @@ def test_a_planted_layout_names_no_files_outside(tmp_path: Path) -> None:
     layout = tmp_path / "layout"
     (layout / "blobs/sha256").mkdir(parents=True)
     (layout / "blobs/sha256" / ("0" * 64)).symlink_to(tmp_path / "secret")
-    for name, said in (("../../../secret", "is no digest"), ("0" * 64, "is a link")):
+    for name, said in (("../../../secret", "is not a digest"), ("0" * 64, "is a link")):
         (layout / "index.json").write_text(json.dumps({"manifests": [{"digest": f"sha256:{name}"}]}))
         with pytest.raises(PreparationError, match=said):
             read_layout(layout)

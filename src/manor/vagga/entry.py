@@ -1,9 +1,7 @@
-"""`vagga`: the first file that runs. Start reading here.
+"""The entry point of `vagga`.
 
-A command that was run before is carried out from its kept plan, if nothing that the plan stands on has changed; that
-takes as long as two reads of a book's cover, since nothing else is imported. Otherwise `cli/main.py` takes over. When
-it has made a plan, it replaces itself by `warm_start/runner.py`: whatever came before, who waits for a command is
-small.
+A command that has run before starts from its cached plan, with almost no imports, if the plan's inputs are unchanged.
+Otherwise `cli/main.py` makes a plan and executes `warm_start/runner.py`, so the waiting process is always small.
 """
 
 from __future__ import annotations
@@ -19,18 +17,18 @@ from manor.container.launch import LaunchFailed
 
 
 def main() -> int:
-    """The exit statuses are a table in the reference."""
+    """Run vagga and return its exit status."""
     if _signal.getsignal(_signal.SIGINT) == _signal.default_int_handler:
-        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)  # ends us without a trace; see `errors.cleanup_on_signal`
+        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)  # exit without a traceback; see `errors.cleanup_on_signal`
     words = sys.argv[1:]
     found = plan_cache.find(words)
     if found is not None:
         plans, inner, files = found
         try:
             os._exit(runner.run_all(plans, words[1:], inner, lambda: plan_cache.unchanged(files)))  # saves 2 ms
-        except (LaunchFailed, OSError):  # something has gone that the plan does not know of
+        except (LaunchFailed, OSError):  # the cached plan is stale
             runner.unblock_signals()
-    if sys.flags.no_site:  # see packaging/vagga.in
+    if sys.flags.no_site:  # the installed script starts Python with -S
         import site
 
         site.main()

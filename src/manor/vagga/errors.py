@@ -1,16 +1,15 @@
-"""How vagga fails, and with which exit status.
+"""vagga's errors with their exit statuses, and warnings.
 
-    ManorError
-        VaggaError
-            ConfigurationError    126   vagga.yaml, settings, no project
-            UsageError            122   the command line; the owner check
-            PreparationError      121   a build, a download, id maps, locks, an unknown command
-                StepFailed              a program of a build step
-            NeedsBuild             29   an image is wanted and may not be built
-            UnknownVersion         29   a version depends on something that is not there yet
-            SetupError            124   the container could not be set up, or its program not be started
+    VaggaError
+        ConfigurationError    126   vagga.yaml, settings, no project
+        UsageError            122   the command line; the owner check
+        PreparationError      121   a build, a download, id maps, locks, an unknown command
+            StepFailed              a program of a build step
+        NeedsBuild             29   an image is missing and building is not allowed
+        UnknownVersion         29   an input file does not exist yet
+        SetupError            124   the container or its program could not be started
 
-`cli/main.py` prints the message behind `vagga: `. Warnings are printed by `warn`, each once in a run.
+`cli/main.py` prints the message after `vagga: `.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.vagga.redaction import redact_urls
 
-FREE_SPACE_HINT: Final = "make room, for instance with `vagga _clean --unused`"
-FULL_BYTES: Final = 1 << 20  # a disk with less room than this is the reason when a program fails
+FREE_SPACE_HINT: Final = "free some, for example with `vagga _clean --unused`"
+FULL_BYTES: Final = 1 << 20  # with less free space, a failed step is blamed on the disk
 
 
 class VaggaError(ManorError):
-    """Any failure that a user of vagga can cause and mend."""
+    """An error that the user can fix."""
 
 
 class ConfigurationError(VaggaError):
@@ -41,13 +40,13 @@ class ConfigurationError(VaggaError):
 
 
 class UsageError(VaggaError):
-    """The command line makes no sense."""
+    """The command line is invalid."""
 
     exit_status = 122
 
 
 class PreparationError(VaggaError):
-    """What is needed before the command could not be made."""
+    """A build or another preparation for the command failed."""
 
     exit_status = 121
 
@@ -59,17 +58,13 @@ class StepFailed(PreparationError):
 
 
 class NeedsBuild(VaggaError):
-    """An image is needed and may not be built."""
+    """An image is missing or outdated, and building is not allowed."""
 
     exit_status = 29
 
 
 class UnknownVersion(VaggaError):
-    """A version depends on a file that is not there yet.
-
-    Attributes:
-        missing: its path in the project.
-    """
+    """A version cannot be computed, because the input file `missing` does not exist yet."""
 
     exit_status = 29
 
@@ -79,13 +74,13 @@ class UnknownVersion(VaggaError):
 
 
 class SetupError(VaggaError):
-    """The container could not be set up, or its program not be started."""
+    """The container or its program could not be started."""
 
     exit_status = 124
 
 
 class WorkerFailed(VaggaError):
-    """What failed in another process of ours, with its message and exit status."""
+    """An error from a child process of vagga, with its message and exit status."""
 
     def __init__(self, message: str, exit_status: int) -> None:
         super().__init__(message)
@@ -93,14 +88,14 @@ class WorkerFailed(VaggaError):
 
 
 class Terminated(BaseException):
-    """SIGTERM, as KeyboardInterrupt is SIGINT."""
+    """Raised for SIGTERM, as KeyboardInterrupt is for SIGINT."""
 
 
 @contextlib.contextmanager
 def cleanup_on_signal() -> Iterator[None]:
-    """In here INT and TERM raise, so that what is unfinished is removed; elsewhere they just end vagga.
+    """Turn SIGINT and SIGTERM into exceptions, so that temporary files are removed. Elsewhere they kill vagga.
 
-    Only around waiting: while msgspec learns a type an exception out of nowhere crashes it.
+    Use it only around waiting: an asynchronous exception crashes msgspec while it compiles a type.
     """
 
     def terminate(number: int, frame: object) -> None:
@@ -123,7 +118,7 @@ _quiet = False
 
 
 def be_quiet() -> None:
-    """From now on nothing but errors is told."""
+    """Suppress all output except errors."""
     global _quiet
     _quiet = True
 
@@ -133,14 +128,14 @@ def is_quiet() -> bool:
 
 
 def warn(text: str) -> None:
-    """Tell a user something that stops nobody; the same text once in a run."""
+    """Print a warning, once per run."""
     if text not in _warned and not _quiet:
         _warned.add(text)
         print(f"vagga: warning: {redact_urls(text)}", file=sys.stderr, flush=True)
 
 
 def full_disk(place: Path) -> str:
-    """What to do if there is no room left; else nothing."""
+    """Return a message with the remedy if the disk is full, else an empty string."""
     status = os.statvfs(place)
     free = status.f_bavail * status.f_frsize
     if free >= FULL_BYTES:
@@ -149,7 +144,7 @@ def full_disk(place: Path) -> str:
 
 
 def describe_os_error(error: OSError) -> str:
-    """A failure of the system in one line: path, the kernel's word, and what helps."""
+    """Format an OSError as one line: path, cause and, where known, remedy."""
     names = " -> ".join(str(name) for name in (error.filename, error.filename2) if name)
     text = f"{names}: {error.strerror or error}" if names else str(error.strerror or error)
     advice = {28: FREE_SPACE_HINT, 30: "the file system is mounted read-only"}

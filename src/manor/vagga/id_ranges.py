@@ -1,7 +1,6 @@
-"""Which ids of the host stand behind the ids of a container (user_namespaces(7)).
+"""Map a container's user and group ids to the host's, for rootless containers (user_namespaces(7)).
 
-Inside id 0 is the calling user; the other ids come from /etc/subuid and /etc/subgid. Root has all ids at hand that its
-own namespace maps, each under the number it has: so vagga works as real root and in a container.
+Id 0 is the calling user, and the others come from /etc/subuid and /etc/subgid. For root, every id maps to itself.
 """
 
 from __future__ import annotations
@@ -39,10 +38,10 @@ def parse_ranges(texts: Sequence[str]) -> list[tuple[int, int]]:
     for text in texts:
         first, dash, last = text.partition("-")
         if not (first.isascii() and first.isdigit() and (not dash or (last.isascii() and last.isdigit()))):
-            raise ValueError(f"`{text}` is no id; write `N` or `N-M`")
+            raise ValueError(f"`{text}` is not an id; write `N` or `N-M`")
         low, high = int(first), int(last) if dash else int(first)
         if low > high or high > ID_MAX:
-            raise ValueError(f"`{text}` is no range of ids; write the lower number first, at most {ID_MAX}")
+            raise ValueError(f"`{text}` is not an id range; write the lower number first, at most {ID_MAX}")
         ranges.append((low, high - low + 1))
     return ranges
 
@@ -52,7 +51,7 @@ def _text(ranges: IdMap) -> str:
 
 
 def maps_for(uids: Sequence[str], gids: Sequence[str]) -> Maps:
-    """The maps of a container that asks for these ids, made for the calling user. PreparationError says what lacks."""
+    """Map the requested ranges for the calling user. Raises PreparationError if there are too few subordinate ids."""
     users = _one_map(parse_ranges(uids), os.getuid(), id_map.SUBUID, "uid")
     groups = _one_map(parse_ranges(gids), os.getgid(), id_map.SUBGID, "gid")
     return Maps(users, groups)
@@ -76,21 +75,21 @@ def _without_zero(wanted: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _identity(wanted: list[tuple[int, int]], kind: str) -> IdMap:
-    """Every id under its own number, as far as the present namespace maps it."""
+    """Map every id to itself. The current namespace must have all of them."""
     users, groups = id_map.read_maps()
     present = users if kind == "uid" else groups
     covered = [(0, 1), *_without_zero(wanted)]
     for first, count in covered:
         if not any(r.inside <= first and first + count <= r.inside + r.count for r in present):
             raise PreparationError(
-                f"{kind}s {first}-{first + count - 1} are wanted, but this user namespace does not map them;"
+                f"{kind}s {first}-{first + count - 1} are needed, but this user namespace does not map them;"
                 f" ask for fewer with `{kind}s` of the container"
             )
     return tuple(id_map.IdRange(first, first, count) for first, count in _joined(covered))
 
 
 def _joined(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Ranges that touch become one: a map that is not cut needlessly."""
+    """Merge adjacent ranges."""
     result: list[tuple[int, int]] = []
     for first, count in ranges:
         if result and sum(result[-1]) == first:
@@ -101,7 +100,7 @@ def _joined(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _caller_names() -> list[str]:
-    """What the first field of a line may be: the login name, else the number itself."""
+    """Return the names under which /etc/subuid may list the user: login name and uid."""
     import pwd
 
     try:
@@ -130,6 +129,6 @@ def _too_few(file: Path, user: str, error: id_map.TooFewIds) -> str:
     if error.available == 0:
         return f"{file} has no line for {user}; add `{user}:{SUGGESTED}` to it, {remedy}"
     return (
-        f"too few ids in {kind}: {error.wanted} are wanted, {error.available} are available;"
+        f"too few ids in {kind}: {error.wanted} are needed, {error.available} are available;"
         f" add another line for {user} to {file}, {remedy}"
     )

@@ -1,4 +1,4 @@
-"""One call of vagga: the flags before the command's name, the project, its images."""
+"""One invocation of vagga: its global flags, project and images."""
 
 from __future__ import annotations
 
@@ -38,25 +38,26 @@ HELP: Final = """
 
 flags:
   -V, --version             print the version
-  -h, --help                print this text
-  -E, --environ NAME=VALUE  set a variable; `-E NAME` takes one away
-  -e, --use-env NAME        pass on a variable of the caller
+  -h, --help                print this help
+  -E, --environ NAME=VALUE  set an environment variable; `-E NAME` unsets it
+  -e, --use-env NAME        pass one of your environment variables to the command
   -m, --run-multi           run several commands one after the other
   --no-prerequisites        do not run the prerequisites
   --isolate-network, --no-net
-                            run with nothing but a loopback device
-  --no-build                end with 29 if something would have to be built
-  --no-version-check        take the images that are there, whatever the configuration says
-  --ignore-owner-check      let root run commands of a project that belongs to somebody else
-  -q, -v                    say less, say more
+                            run without network access, with only a loopback device
+  --no-build                exit with status 29 instead of building an image
+  --no-version-check        use the existing images even if they are outdated
+  --ignore-owner-check      let root run commands of a project that another user owns
+  -q                        print only errors
+  -v                        print the container's mounts before running
 
-built-in commands (`vagga _NAME --help` tells more):
+built-in commands (`vagga _NAME --help` shows the options):
 """
 
 
 @dataclass(slots=True)
 class Flags:
-    """What was given before the command's name."""
+    """The flags before the command's name."""
 
     switches: set[str] = field(default_factory=set)
     assignments: list[str] = field(default_factory=list)
@@ -67,7 +68,7 @@ class Flags:
 
 
 def parse_flags(words: Sequence[str]) -> tuple[Flags, list[str]]:
-    """The flags, and the words from the command's name on. UsageError for an unknown flag or a missing value."""
+    """Split arguments into global flags and the rest. Raises UsageError."""
     flags, rest = Flags(), list(words)
     while rest and rest[0].startswith("-") and rest[0] != "-":
         word = rest.pop(0)
@@ -91,7 +92,7 @@ def parse_flags(words: Sequence[str]) -> tuple[Flags, list[str]]:
 
 
 class Session:
-    """The parts are read when they are first asked for."""
+    """Loads the project and its images on first use."""
 
     def __init__(self, flags: Flags) -> None:
         self.flags = flags
@@ -105,7 +106,7 @@ class Session:
         if owner != os.getuid() and "ignore_owner_check" not in self.flags:
             if os.getuid() == 0:
                 raise UsageError(
-                    f"{root} belongs to user {owner}, and files made by root would be out of their reach;"
+                    f"{root} belongs to user {owner}, who could not change files created by root;"
                     " run vagga as that user, or with --ignore-owner-check"
                 )
             warn(f"{root} belongs to user {owner}, not to you")
@@ -119,7 +120,7 @@ class Session:
 
     @property
     def check(self) -> BuildPolicy:
-        """What may be done to have an image."""
+        """The build policy that the flags select."""
         from manor.vagga.build.build_order import BuildPolicy
 
         if "no_version_check" in self.flags:

@@ -1,7 +1,7 @@
-"""Settings: what is about a person or a machine and not about the content of an image. Never part of a version.
+"""User and machine settings, such as storage, mirrors and build secrets. They are never part of a cache key.
 
-Read from the user's file, VAGGA_SETTINGS, the project's file; what comes later overrides option by option. A project's
-file can come with a cloned repository, so it may hold only options that reach nothing on this machine.
+They come from the user's file, VAGGA_SETTINGS and the project's file, in rising precedence. A project may be untrusted,
+so its file can set only mirrors.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ def _home_or_absolute(value: str) -> str | None:
 
 
 def mirror_problem(value: str) -> str | None:
-    """What is wrong with an address that becomes a word in a package manager's list of sources."""
+    """Validate a mirror URL, which becomes one word in a package manager's sources."""
     if re.fullmatch(r"https?://[^\s\[\]]+", value):
         return None
-    return f"`{shortened(redact_urls(value))}` is no address; begin with https://, and take blanks and brackets out"
+    return f"`{shortened(redact_urls(value))}` is not a valid URL; start with https:// and remove spaces and brackets"
 
 
 HostPath: TypeAlias = Annotated[str, Check(_home_or_absolute)]
@@ -42,7 +42,7 @@ Url: TypeAlias = Annotated[str, Check(mirror_problem)]
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """One source's settings, or all merged; None is "not said"."""
+    """Settings from one source, or merged. None means unset."""
 
     storage_dir: HostPath | None = None
     cache_dir: HostPath | None = None
@@ -69,13 +69,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         if not path.is_dir():
             name = option.replace("_", "-")
             raise ConfigurationError(
-                f"{name} `{path}` of the settings is no directory; create it or change the setting"
+                f"{name} `{path}` of the settings is not a directory; create it or change the setting"
             )
         return path
 
     @property
     def certificates(self) -> str | None:
-        """The file with those that builds and downloads believe."""
+        """The path of the CA bundle for builds and downloads."""
         path = expanded(self.ca_bundle) if self.ca_bundle else os.environ.get("SSL_CERT_FILE")
         return os.path.realpath(path) if path and os.path.isfile(path) else None
 
@@ -89,7 +89,7 @@ IN_PROJECTS: Final = frozenset(
 
 
 class ProjectSettings(Settings, frozen=True, kw_only=True):
-    """A project's own file."""
+    """The settings that a project may make."""
 
     def __problems__(self) -> Iterator[tuple[tuple[str | int, ...], str]]:
         for name in given_options(self):
@@ -106,7 +106,7 @@ def given_options(settings: Settings) -> dict[str, Any]:
 
 
 def merged(sources: Iterable[Settings]) -> Settings:
-    """All sources as one, later ones over earlier ones; mappings key by key, all else as a whole."""
+    """Merge settings; later ones win. Mappings are merged by key."""
     total: dict[str, Any] = {}
     for source in sources:
         for name, value in given_options(source).items():
@@ -115,7 +115,7 @@ def merged(sources: Iterable[Settings]) -> Settings:
 
 
 def user_file() -> Path:
-    """Where a person's settings are, if there are any."""
+    """Return the path of the user's settings file."""
     home = os.environ.get("XDG_CONFIG_HOME") or os.path.join(os.environ.get("HOME") or "/", ".config")
     return Path(home, "vagga/settings.yaml")
 

@@ -1,4 +1,4 @@
-"""Building: layers that are used again, what steps see and leave, locks, failures."""
+"""Building images: steps, the build cache, parallel builds, export and garbage collection."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_failed_step_is_named_and_the_next_build_begins_there(tiny: Tiny) -> N
     result = project.run("_build", "tiny")
     told = result.stderr.decode()
     assert result.returncode == 121
-    assert "container `tiny`, step 4/5 Sh exit 3: " in told and "ended with status 3" in told
+    assert "container `tiny`, step 4/5 Sh exit 3: " in told and "exited with status 3" in told
     assert "vagga _run --step 3 tiny sh" in told
     assert not project.roots
     assert "before" in project.out("_run", "--step", "3", "tiny", "ls", "/")
@@ -405,7 +405,7 @@ def test_without_leave_to_build_the_status_is_29(tiny: Tiny) -> None:
     assert project.out("show") == "one"
     project.write("vagga.yaml", (project.root / "vagga.yaml").read_text().replace("/v: one", "/v: two"))
     result = project.run("--no-build", "show")
-    assert result.returncode == 29 and " is wanted" in result.stderr.decode()
+    assert result.returncode == 29 and " is needed" in result.stderr.decode()
     assert project.out("--no-version-check", "show") == "one"
     assert project.out("show") == "two"
 
@@ -428,7 +428,7 @@ def test_explaining_names_what_has_changed_and_builds_nothing(tiny: Tiny) -> Non
     told = result.stdout.decode()
     assert result.returncode == 29
     assert "step 4 of 5, Copy /work/src to /src: new added" in told and "Copy /work/src to /src: kept changed" in told
-    assert "steps 1-3 are taken from layers, steps 4-5 will run" in told and "base tiny is rebuilt first" in told
+    assert "steps 1-3 are cached, steps 4-5 will run" in told and "base tiny is rebuilt first" in told
     assert json.loads(project.run("_build", "--explain", "--json", "top").stdout)[1]["rebuild"] is True
     ran = project.run("_build", "tiny").stderr.decode()
     assert "3/5" not in ran and "4/5" in ran and "5/5" in ran
@@ -570,7 +570,7 @@ def test_a_full_file_system_is_told_and_heals(project: ProjectFolder) -> None:
     try:
         result = project.run("_build", "tiny")
         assert result.returncode == 121
-        assert "KiB are free); make room, for instance with `vagga _clean --unused`" in result.stderr.decode()
+        assert "KiB are free); free some, for example with `vagga _clean --unused`" in result.stderr.decode()
         subprocess.run(["mount", "-o", "remount,size=200m", project.root / ".vagga"], check=True)
         project.out("_build", "tiny")
         assert leftovers(project) == []
@@ -607,7 +607,7 @@ def test_links_planted_in_the_base_directory_are_refused(tiny: Tiny) -> None:
     (project.root / ".vagga/.cache").symlink_to(outside)
     project.settings = "{}"
     result = project.run("_build", "tiny")
-    assert result.returncode == 121 and b"no directory of its own" in result.stderr
+    assert result.returncode == 121 and b"is a symlink, not a directory" in result.stderr
     assert os.listdir(outside) == []
 
 

@@ -1,4 +1,4 @@
-"""Versions: what changes them and what does not; digests that are remembered."""
+"""Build cache keys: what changes a container's version and what does not; the digest cache."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Builds and commands disturbed at random: all that is there stays whole, nothing is left, the next run is right.
-
-A failure tells its seed and what has happened so far. A seed gives the same disturbances again, though not to the
-microsecond.
-"""
+"""Builds that are killed or run out of resources leave a consistent store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What helps around: completion, `_doctor`, `_new`, a shell where a step has failed; two namespaces at one project."""
+"""Shell completion, `_doctor`, `_new`, `--shell-on-failure`, and one project used from two PID namespaces."""
 
 from __future__ import annotations
 

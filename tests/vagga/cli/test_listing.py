@@ -1,4 +1,4 @@
-"""The overview of `vagga` alone, `_list`, and the command line around them."""
+"""The command line: command lists, help and usage errors."""
 
 from __future__ import annotations
 
@@ -125,11 +125,11 @@ def test_an_alias_of_two_commands_is_refused_only_when_used(project: ProjectFold
     [
         (["--nonsense"], "unknown flag `--nonsense`"),
         (["-E"], "`-E` needs a value"),
-        (["-m", "zeta", "-x"], "cannot stand behind `-m`"),
-        (["-m", "_build"], "cannot stand behind `-m`"),
+        (["-m", "zeta", "-x"], "cannot follow `-m`"),
+        (["-m", "_build"], "cannot follow `-m`"),
         (["-e", "A=b", "zeta", "x"], "`-E A=b`"),
         (["_build", "--nonsense", "c"], "--nonsense"),
-        (["_build", "-j", "-1", "c"], "`-1` is no number from 1 on"),
+        (["_build", "-j", "-1", "c"], "`-1` is not a positive integer"),
         (["_run", "c"], "a program is missing"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Which files a step takes: every row of the reference's table."""
+"""Selecting files by glob rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A registry and mirrors of one's own: images go to a real registry and come back; a build reaches nothing else."""
+"""Pushing to and pulling from a real registry, and building with only mirrors reachable."""
 
 from __future__ import annotations
 

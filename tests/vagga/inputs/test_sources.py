@@ -1,4 +1,4 @@
-"""Files from elsewhere: archives, downloads, git, images; from servers and archives that the tests make."""
+"""Archives, downloads, git and images, from servers and files that the tests create."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finding and reading vagga.yaml: errors with their places, mixins, the local file, settings."""
+"""Loading and validating vagga.yaml, mixins and settings."""
 
 from __future__ import annotations
 

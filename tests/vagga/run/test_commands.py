@@ -1,4 +1,4 @@
-"""Commands as they run: words, environment, streams, signals, volumes, users, network, and what is left afterwards."""
+"""Running commands: arguments, environment variables, volumes, signals and exit statuses."""
 
 from __future__ import annotations
 

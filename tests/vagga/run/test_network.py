@@ -1,4 +1,4 @@
-"""The private network of a `!Supervise`: who reaches whom, and how that is changed while it runs."""
+"""The private network of a `!Supervise`, and network partitions."""
 
 from __future__ import annotations
 

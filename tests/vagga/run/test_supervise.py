@@ -1,4 +1,4 @@
-"""Several processes that run together; volumes that a command has to fill first."""
+"""`!Supervise`: modes, child selection, signals and output."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_first_to_end_takes_the_others_along(tiny: Tiny) -> None:
     result = project.run("all")
     told = result.stderr.decode()
     assert result.returncode == 3
-    assert "`one` ended with 3" in told and "still running after 5 s, killed: two\n" in told
+    assert "`one` exited with status 3" in told and "still running after 5 s, killed: two\n" in told
     assert not processes_in(project.root)
 
 
@@ -136,7 +136,7 @@ def test_a_volume_is_filled_once_before_it_is_used(tiny: Tiny) -> None:
         """,
     )
     result = project.run("use")
-    assert result.returncode == 121 and b"`fill` ended with 4" in result.stderr
+    assert result.returncode == 121 and b"`fill` exited with status 4" in result.stderr
     assert not [name for name in (project.root / ".vagga/.volumes").iterdir() if not name.name.endswith(".lock")]
     result = project.run("--no-prerequisites", "use")
     assert result.returncode == 124 and b"`db`" in result.stderr and b"fill" in result.stderr

@@ -1,4 +1,4 @@
-"""Terminals: an interactive shell inside, told step by step; and jobs of the shell outside."""
+"""Commands on a terminal: job control, Ctrl-C and terminal state."""
 
 from __future__ import annotations
 
@@ -189,7 +189,7 @@ def test_of_several_builds_each_has_one_line(tiny: Tiny) -> None:
             seen += typist.wait_for(b"\x1b[?7h").decode()
         assert sorted(line.partition(" 2/2 Sh ")[0] for line in shown(seen)) == ["", "bad", "good"]
         project.write("go", "")
-        seen += typist.wait_for(b"ended with status 3").decode()
+        seen += typist.wait_for(b"exited with status 3").decode()
         assert typist.process.wait(timeout=WITHIN_S) == 121
     lines = shown(seen)
     assert [line for line in lines if line.startswith("[")][-2:] == ["[bad] busy", "[bad] over"]

@@ -1,4 +1,4 @@
-"""Debian images, as root and as an ordinary user; the base comes from the cache, packages from there too."""
+"""Debian images and packages, built as root and rootless."""
 
 from __future__ import annotations
 
@@ -256,7 +256,7 @@ def test_without_subordinate_ids_one_id_is_enough_and_more_are_explained(
     assert (project.image("one") / "a").read_text() == "made"
     for text, said in (
         ("", f"/etc/subuid has no line for {USER}; add `{USER}:100000:65536`"),
-        (f"{USER}:100000:10\n", "too few ids in subuid: 65535 are wanted, 10 are available"),
+        (f"{USER}:100000:10\n", "too few ids in subuid: 65535 are needed, 10 are available"),
         (f"{USER}:100000\n", "/etc/subuid:1:1: malformed line"),
         (f"# comment\n{USER}:{pwd.getpwnam(USER).pw_uid}:65536\n", "/etc/subuid:2:1: the range holds"),
     ):

@@ -1,4 +1,4 @@
-"""Commands that were run before: when their kept plan holds, when it does not, and what a killed start leaves."""
+"""The warm start: when a cached plan is used, and what invalidates it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Having images: those that are there are used, the others are built, what is needed first. `builder.py` does one."""
+"""Build missing images in dependency order. `builder.py` builds each one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ JOBS_MAX: Final = 4
 
 
 class BuildPolicy(enum.Enum):
-    """What may be done to have an image."""
+    """Whether a missing or outdated image may be built."""
 
     BUILD = "build it if needed"
     NO_BUILD = "the version is checked, nothing is built"
@@ -35,13 +35,13 @@ class BuildPolicy(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuildOptions:
-    """Options of a build.
+    """Options of `vagga _build`.
 
     Attributes:
-        force: run all steps, whatever is there.
-        refresh_before: fetch again what was fetched before this moment.
-        jobs: containers at a time; 0: by the machine.
-        shell: open one where a step has failed.
+        force: run all steps, ignoring the build cache.
+        refresh_before: fetch again whatever was downloaded before this time.
+        jobs: containers to build in parallel; 0 chooses by the number of CPUs.
+        shell: open a shell when a step fails.
     """
 
     force: bool = False
@@ -55,7 +55,7 @@ class BuildOptions:
 
 
 def require(images: Images, names: Iterable[str], check: BuildPolicy) -> dict[str, Image]:
-    """The images of containers, built first if that is needed and allowed."""
+    """Return the containers' images, building them first if that is needed and allowed."""
     wanted = list(dict.fromkeys(names))
     for name in wanted:
         images.check_name(name)
@@ -75,7 +75,7 @@ def require(images: Images, names: Iterable[str], check: BuildPolicy) -> dict[st
 
 
 def build(images: Images, names: Sequence[str], how: BuildOptions | None = None) -> dict[str, Image]:
-    """Build containers and all they are built from, each once, several at a time where that is possible."""
+    """Build containers and their dependencies, each once, in parallel where possible."""
     how, store, containers = how or BuildOptions(), images.store, images.project.containers
     store.create()
     remove_paths(images, store.leftovers())
@@ -122,7 +122,7 @@ def _warn_if_inputs_changed(images: Images, name: str, built: str) -> None:
 
 
 def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
-    """One container whose others are there; the version that came out, None if somebody else was faster."""
+    """Build a container whose dependencies are built. Returns its version, or None if another process built it."""
     images.look_again()  # others were built meanwhile
     maps, store = images.maps(name), images.store
     with exclusive_lock(store.versions / f".{name}.lock", f"builds container `{name}`"):
@@ -144,7 +144,7 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
 
 
 def root_after(images: Images, name: str, step: int) -> list[Path]:
-    """The root as it was after a step, from the uppermost layer down."""
+    """Return the layers of the root after a step, topmost first."""
     images.store.create()
     return Builder(_order(images, name, BuildOptions(), images.maps(name)), lambda _: None).root_after(step)
 

@@ -1,7 +1,7 @@
-"""Building one container on the stage: walking its steps, taking layers that are there, making the others, committing.
+"""Build one container: reuse cached layers, run the remaining steps, commit the image.
 
-Each step works on an overlay of the layers so far. What counts of a step is taken right before it, and steps that copy
-check that they have copied just that: an image is known by what was read, never by what a file became meanwhile.
+Each step runs on an overlay of the layers so far. Its cache key is computed just before it runs, and steps that copy
+files verify that they copied exactly that content, so an edit during the build cannot poison the cache.
 """
 
 from __future__ import annotations
@@ -50,22 +50,20 @@ from manor.vagga.steps.python import installed_packages
 from manor.vagga.steps.step import Step
 
 FORMAT: Final = "vagga layer 2"
-INHERITED_MAX: Final = 60  # layers of a base; more of them are replaced by its image
-ATTEMPTS: Final = 5  # when files are changed while they are copied
-LISTS: Final = "lists"  # of packages: in the layer of the end of a build, from where they come beside the image
+INHERITED_MAX: Final = 60  # a base with more layers is used as one flattened layer
+ATTEMPTS: Final = 5  # per step, when its input files change while it runs
+LISTS: Final = "lists"  # package lists, stored with the final layer and copied beside the image
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuildRequest:
-    """What is to be built, and how.
+    """What to build, and how.
 
     Attributes:
-        ids: the maps, in the kernel's form.
-        image_of: the finished image of another container.
-        key_of: the name under which the image is found again, from its version and the images it was made from.
-        force: all steps run, whatever is there.
-        refresh_before: remote things that were fetched before this moment are fetched again.
-        shell: open one where a step has failed.
+        ids: the uid and gid maps, in the kernel's format.
+        image_of: returns the finished image of another container.
+        key_of: computes the image's lookup key from its version and the images it was built from.
+        force, refresh_before, shell: see `BuildOptions`.
     """
 
     name: str
@@ -83,10 +81,7 @@ class BuildRequest:
 
 @dataclass(slots=True)
 class Progress:
-    """Where the walk stands.
-
-    below: identity of what the next layer is made upon.
-    """
+    """The state of a build between two steps. `below` is the identity of the topmost layer."""
 
     below: str = ""
     layers: list[Layer] = field(default_factory=list)
@@ -99,7 +94,7 @@ class Progress:
 
 
 class Builder:
-    """One build; `build` gives the name of the image's directory."""
+    """Builds one container. `build` returns the name of the image's directory."""
 
     def __init__(self, order: BuildRequest, ask: CallParent) -> None:
         self._order = order
@@ -120,10 +115,10 @@ class Builder:
             return self._commit(version, place)
 
     def root_after(self, last: int) -> list[Path]:
-        """The root as it was after a step, from the uppermost layer down. Needs no stage, and makes nothing."""
+        """Return the cached layers up to a step, topmost first. Builds nothing and needs no user namespace."""
         setup, done = self._order.container.setup, self._done
         if not 1 <= last <= len(setup):
-            raise PreparationError(f"container `{self._order.name}` has {len(setup)} steps; give a number from 1 on")
+            raise PreparationError(f"container `{self._order.name}` has {len(setup)} steps; give one of their numbers")
         version = self._versions.begin(self._order.name)
         with open(os.devnull, "wb") as log:
             for number, step in enumerate(setup[:last], start=1):
@@ -146,13 +141,13 @@ class Builder:
         return [layer.diff for layer in reversed(done.layers)]
 
     def _do(self, number: int, step: Step, version: str, log: BinaryIO) -> str:
-        """One step, whatever it takes; the version of the setup up to it."""
+        """Run one step, retrying if its inputs change. Returns the version up to and including it."""
         for attempt in range(ATTEMPTS):
             try:
                 counted = self._versions.count(version, step)
             except UnknownVersion as error:
                 raise PreparationError(
-                    f"`{error.missing}` is missing, and no step before makes it; create it"
+                    f"`{error.missing}` is missing, and no earlier step creates it; create it"
                 ) from None
             try:
                 self._perform(number, step, counted, log)
@@ -182,7 +177,7 @@ class Builder:
         done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
 
     def _take(self, name: str) -> str:
-        """The image of another container is used: its identity. With `!Container`, go on from its layers."""
+        """Record a dependency on another image and return its identity. `!Container` also inherits its layers."""
         image = self._order.image_of(name)
         meta = image.meta()
         self._done.made_from[name] = meta.identity
@@ -195,7 +190,7 @@ class Builder:
         return meta.identity
 
     def _key(self, name: str, counts: Any, other: str | None) -> str:
-        """All that a layer depends on."""
+        """Compute a layer's cache key."""
         done, ids = self._done, self._order.ids
         state = msgspec.to_builtins(done.state)
         return digest([FORMAT, platform.machine(), ids, done.below, state, name, counts, other])[:32]
@@ -210,7 +205,7 @@ class Builder:
         number: int,
         counted: RecipeStep | None,
     ) -> str:
-        """A layer: taken if it is there, else made by `work`, which also gets a directory beside it."""
+        """Add a layer from the cache, or create it with `work`, which also gets the layer's directory."""
         done, store = self._done, self._order.store
         with exclusive_lock(store.steps / f".{key}.lock", f"does the same step: {header}"):
             found = None if force else find_layer(store, key)
@@ -271,7 +266,7 @@ class Builder:
             )  # fmt: skip
 
     def _end(self, log: BinaryIO) -> None:
-        """A layer of its own: what was needed only for building goes, what was promised is there."""
+        """Add the final layer, which removes build dependencies and temporary files."""
         began = time.time()
         how = self._layer(
             self._key("end", None, None), f"{self._order.name} end of build", log, self._order.force, finish, 0, None
@@ -305,7 +300,7 @@ class Builder:
         mark_synced(layer for layer in done.layers if layer.directory.parent == order.store.layers)
         if not is_quiet():
             seconds = time.time() - self._began
-            counts = f"{done.reused} steps from layers, {done.made} run"
+            counts = f"{done.reused} steps cached, {done.made} run"
             print(f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}", file=sys.stderr, flush=True)
         return image.directory.name
 
@@ -334,7 +329,7 @@ class Builder:
 
     @contextlib.contextmanager
     def _error_context(self, number: int | None, step: Step | None) -> Any:
-        """A failure tells which step of which container it was, and how to look inside."""
+        """Prefix errors with the container and step, and say how to inspect the root."""
         name, total = self._order.name, len(self._order.container.setup)
         where = f"container `{name}`, " + (f"step {number}/{total} {step.title}" if step else "end of the build")
         try:
@@ -350,7 +345,7 @@ def _layer_kind(step: Step) -> str:
 
 
 def finish(guest: BuildRoot, beside: Path) -> None:
-    """Bring the root into its final state; lists of packages go beside the layer."""
+    """Clean up the root at the end of a build, and write the package lists beside the layer."""
     lists = beside / LISTS
     lists.mkdir()
     finish_packages(guest, lists)

@@ -1,6 +1,6 @@
-"""Versions: what was asked for, as a chain of digests over the steps, so that every beginning of a setup has its own.
+"""Build cache keys. A container's version is a hash chain over its steps, so every prefix has its own.
 
-h0 = H(format, uids, gids)      hi = H(h(i-1), name of step i, what counts of it, version of the container it takes)
+h0 = H(format, uids, gids)      hi = H(h(i-1), name of step i, its inputs, version of the container it uses)
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FORMAT: Final = "vagga image 2"  # changes when the meaning of a step changes
 
 
 class RecipeStep(msgspec.Struct, frozen=True):
-    """One step of a recipe, as recipe.json beside an image keeps it."""
+    """One step with its cache inputs, as stored in an image's recipe.json."""
 
     step: str
     title: str
@@ -30,7 +30,7 @@ class RecipeStep(msgspec.Struct, frozen=True):
 
 
 class Versions:
-    """The versions of a project's containers, each computed once: one object sees the project as it was at one time."""
+    """Computes and memoizes the versions of a project's containers, for one snapshot of its files."""
 
     def __init__(self, containers: Mapping[str, Container], files: ProjectFiles) -> None:
         self.files = files
@@ -38,16 +38,16 @@ class Versions:
         self._known: dict[str, list[RecipeStep] | UnknownVersion] = {}
 
     def again(self) -> Versions:
-        """The same containers, with the project as it is now."""
+        """Return a new instance that reads the project's files again."""
         return Versions(self._containers, ProjectFiles(self.files.root))
 
     def version(self, name: str) -> str:
-        """64 hex digits. UnknownVersion when a file it depends on does not exist (yet)."""
+        """Return 64 hex digits. Raises UnknownVersion if an input file does not exist yet."""
         recipe = self.recipe(name)
         return recipe[-1].version if recipe else self.begin(name)
 
     def recipe(self, name: str) -> list[RecipeStep]:
-        """The steps with what counts of them."""
+        """Return the container's steps with their cache inputs."""
         known = self._known.get(name)
         if known is None:
             steps: list[RecipeStep] = []
@@ -63,12 +63,12 @@ class Versions:
         return known
 
     def begin(self, name: str) -> str:
-        """Before the first step: ranges as asked for, not as mapped."""
+        """Return the start of the chain. It covers the requested id ranges, not the user's actual maps."""
         container = self._containers[name]
         return digest([FORMAT, parse_ranges(container.uids), parse_ranges(container.gids)])
 
     def count(self, before: str, step: Step) -> RecipeStep:
-        """One step after what came before."""
+        """Extend the chain by one step."""
         counts = step.counts(self.files)
         other = step.needs_container
         version = digest([before, step.name, counts, other and self.version(other)])
@@ -76,5 +76,5 @@ class Versions:
 
 
 def digest(value: Any) -> str:
-    """SHA-256 over plain data, in a form where every part tells its kind and length."""
+    """Return the SHA-256 of plain data in a canonical encoding."""
     return hashlib.sha256(msgspec.msgpack.encode(value, order="deterministic")).hexdigest()

@@ -1,7 +1,7 @@
-"""Is an image fit to be run by lithos? Warnings for containers called `deploy` or `deploy-…`, each one line.
+"""Warn about problems that lithos would have with a deployment image (a container named `deploy` or `deploy-*`).
 
-What lithos would say is asked of lithos' own reader of container configs; the rest are the conventions of deployment
-images: nothing in /work, mount points there, nothing that delivery would open to everybody.
+Container configs are validated by lithos' own reader. The other checks: /work is empty, mount points exist, and no
+private file would become world-readable in delivery.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from manor.vagga.image_store.layers import Entry, get_layer, read_entries
 from manor.vagga.image_store.store import Image, Store
 from manor.vagga.steps.image_config import IMAGE_CONFIG
 
-NAMED_MAX: Final = 3  # files named in one warning; the number of all is told
+NAMED_MAX: Final = 3  # files named in one warning
 PYC_CHECKED_BY_HASH: Final = 1  # PEP 552: the lowest bit of the flags behind the magic number
-SYSTEM_PYTHON: Final = ("usr/lib/", "usr/share/")  # byte code of the distribution's packages is its own affair
+SYSTEM_PYTHON: Final = ("usr/lib/", "usr/share/")  # the distribution manages this bytecode
 OPEN_DIRECTORIES: Final = ("tmp/", "var/tmp/", "dev/", "run/")
 
 
 def is_deployment(name: str) -> bool:
-    """By its name."""
+    """Whether a container's name marks it as a deployment image."""
     return name == "deploy" or name.startswith("deploy-")
 
 
 def find_warnings(store: Store, image: Image) -> Iterator[str]:
-    """What an administrator would stumble over later."""
+    """Yield one line for each problem."""
     root = image.root
     configs = sorted((root / "config").glob("*.yaml"))
     if not configs:
-        yield "no /config/*.yaml in the image; lithos reads there how to run it"
+        yield "no /config/*.yaml in the image; lithos needs one to run it"
     names = [f"/config/{path.name}" for path in configs]
     imported = "image" in image.meta().state.tools
     for name in names:
@@ -77,9 +77,9 @@ def _is(root: Path, path: str, kind: Callable[[int], bool]) -> bool:
 def _file_warnings(root: Path, entries: dict[str, Entry], base: dict[str, Entry]) -> Iterator[str]:
     files = {p: entry for p, entry in entries.items() if entry.kind == "f" and not p.startswith(OPEN_DIRECTORIES)}
     if writable := [path for path, entry in files.items() if entry.mode & 0o002]:
-        yield f"files that everybody may write: {_named(writable)}; take the permission away"
+        yield f"world-writable files: {_named(writable)}; remove the permission"
     if unreadable := [path for path, e in files.items() if not e.mode & 0o004 and e.size and path not in base]:
-        yield f"files that others may not read: {_named(unreadable)}; delivery opens them, so keep secrets elsewhere"
+        yield f"files that others may not read: {_named(unreadable)}; delivery makes them readable, so keep secrets out"
     own = [path for path in files if path.endswith(".pyc") and not path.startswith(SYSTEM_PYTHON)]
     if by_time := [path for path in own if _checked_by_time(root / path)]:
         yield f"byte code that is checked by time stamp and so not used after delivery: {_named(by_time)}"

@@ -1,4 +1,4 @@
-"""`_build --explain`: why an image does not fit any more, by its recipe and the one that is wanted now."""
+"""`vagga _build --explain`: compare an image's recipe with the current one to explain a cache miss."""
 
 from __future__ import annotations
 
@@ -19,10 +19,7 @@ PATHS_MAX: Final = 10
 
 
 class Explanation(msgspec.Struct, frozen=True):
-    """What would happen to one container.
-
-    reasons: empty when it is up to date.
-    """
+    """Whether one container needs a rebuild, and why."""
 
     container: str
     rebuild: bool
@@ -35,7 +32,7 @@ class Explanation(msgspec.Struct, frozen=True):
 
 
 def explain(images: Images, names: Sequence[str]) -> list[Explanation]:
-    """For containers and all they are built from, what is needed first."""
+    """Explain containers and their dependencies, in build order."""
     result: list[Explanation] = []
     stale: set[str] = set()
     for name in build_order(list(names), images.project.containers):
@@ -50,7 +47,7 @@ def explain(images: Images, names: Sequence[str]) -> list[Explanation]:
 
 
 def changes_of(images: Images, name: str) -> list[str]:
-    """What differs between the image that is there and the one that is wanted."""
+    """List the differences between the current image and the configuration."""
     current = images.store.current(name)
     if current is None:
         link = images.store.links / name
@@ -81,12 +78,12 @@ def changes_of(images: Images, name: str) -> list[str]:
         else:
             found = list(_differences(redact_data(old_step.counts), redact_data(plain)))
             has_source = images.project.containers[name].setup[same].needs_container is not None
-            unseen = "the container it takes has another version" if has_source else "credentials or id ranges changed"
+            unseen = "the container it uses has changed" if has_source else "credentials or id ranges changed"
             reasons += [head + text for text in found or [unseen]]
     else:
         reasons.append(f"steps {total + 1}-{len(there)} are gone")
     ran = f"steps {same + 1}-{total} will run" if same + 1 < total else f"step {total} will run" if same < total else ""
-    kept = f"steps 1-{same} are taken from layers" if same > 1 else "step 1 is taken from a layer" if same else ""
+    kept = f"steps 1-{same} are cached" if same > 1 else "step 1 is cached" if same else ""
     reasons.append(", ".join(filter(None, (kept, ran))) or "the end of the build will run")
     return reasons
 

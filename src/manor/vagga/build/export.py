@@ -1,6 +1,6 @@
-"""Images as archives, the same bytes each time: as a tar, or in OCI form for registries.
+"""Export images reproducibly: as a tar archive, in OCI format, or to a registry.
 
-Owners are those seen inside, entries are sorted, times are whole seconds; so the work is done on the stage.
+Entries are sorted and times are whole seconds. Packing runs in the user namespace, to record the container's owners.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ ZSTD_LEVEL: Final = 12
 
 @cleanup_on_signal()
 def pack_image(images: Images, image: Image, form: str, compression: str, to: str | None) -> None:
-    """Write to a file, by a temporary name, or to standard output. form: tar, oci (a directory), oci-archive."""
+    """Write an image atomically to a file, or to stdout. `form` is tar, oci (a directory) or oci-archive."""
     with locked(image.last_use, shared=True), _destination(to, is_directory=form == "oci") as place:
         os.utime(image.last_use)
         if form == "tar":
@@ -62,7 +62,7 @@ def pack_image(images: Images, image: Image, form: str, compression: str, to: st
 
 @cleanup_on_signal()
 def push_image(images: Images, image: Image, reference: str) -> None:
-    """By skopeo, with the user's credentials."""
+    """Push an image with skopeo and the user's registry logins."""
     with locked(image.last_use, shared=True), tempfile.TemporaryDirectory(prefix="vagga-") as directory:
         _write_layout(images, image, Path(directory, "layout"), "gzip")
         run_host("skopeo", ["copy", "--quiet", f"oci:{directory}/layout", reference])
@@ -75,7 +75,7 @@ def _destination(to: str | None, *, is_directory: bool) -> Iterator[Path]:
         return
     final = Path(to).absolute()
     if is_directory and final.is_dir() and not {*os.listdir(final)} <= {*LAYOUT}:
-        raise UsageError(f"{final} is to be replaced, and holds more than an image; name a new directory")
+        raise UsageError(f"{final} would be replaced, but holds more than an image; name a new directory")
     place = final.with_name(f".tmp.{final.name}.{os.getpid()}")
     try:
         yield place
@@ -92,7 +92,7 @@ def _write_tar(root: Path, place: Path, compression: str) -> None:
 
 
 def _write_layout(images: Images, image: Image, layout: Path, compression: str) -> None:
-    """One layer, and what tells of it. Source: OCI image specification 1.0, image-layout.md and config.md."""
+    """Write a single-layer OCI layout. Source: OCI image specification 1.0, image-layout.md and config.md."""
     (layout / BLOBS).mkdir(parents=True)
     meta, container = image.meta(), images.project.containers[image.name]
     layer = layout / BLOBS / "layer"
@@ -131,7 +131,7 @@ def _blob(layout: Path, content: dict[str, Any], media_type: str) -> dict[str, A
 
 
 class _HashingWriter:
-    """A stream that knows the digest of what went through."""
+    """A stream that hashes what is written to it."""
 
     def __init__(self, to: IO[bytes]) -> None:
         self._to = to
@@ -199,7 +199,7 @@ def _attribute(place: Path, name: str) -> str:
 
 
 def _compressor(name: str) -> Callable[[IO[bytes]], AbstractContextManager[IO[bytes]]]:
-    """Fixed parameters, and no time in a header."""
+    """Return a compressor with fixed parameters and no timestamp."""
     if name == "gzip":
         import gzip
 

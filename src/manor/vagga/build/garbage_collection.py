@@ -1,4 +1,7 @@
-"""Removing images, layers and leftovers. Files may belong to subordinate ids, so the work is done on the stage."""
+"""Garbage collection of images, layers, volumes and caches (`vagga _clean`).
+
+Deletion runs in the user namespace, because files may belong to subordinate ids.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,11 @@ if TYPE_CHECKING:
 
 ALL_IDS: Final = ("0-65535",)
 DOWNLOADS_KEPT_S: Final = 30 * 86400.0
-TOOL_CACHES: Final = ("npm", "pip", "uv")  # who keeps them needs them whole
+TOOL_CACHES: Final = ("npm", "pip", "uv")  # managed by these tools, so removed only as a whole
 
 
 def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
-    """Delete files and trees; what could not be removed, and why. Links are never followed."""
+    """Delete files and trees without following symlinks. Returns a message for each failure."""
     if not paths:
         return []
 
@@ -41,7 +44,7 @@ def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
             try:
                 remove_tree(rename_for_deletion(path))
             except (FileNotFoundError, BlockingIOError):
-                continue  # somebody else removes it, or has just begun to use it
+                continue  # another process is removing it, or has just started to use it
             except OSError as error:
                 failures.append(f"{path}: {error.strerror}")
         return failures
@@ -51,7 +54,7 @@ def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
 
 
 def remove_images(images: Images, doomed: Iterable[Image]) -> list[Image]:
-    """Delete images with the layers that no other is made from; those in use are kept and given back."""
+    """Delete images and the layers that only they use. Returns the images that are in use and were kept."""
     kept, paths = [], []
     for image in doomed:
         if is_in_use(image.directory):
@@ -66,17 +69,17 @@ def remove_images(images: Images, doomed: Iterable[Image]) -> list[Image]:
 
 
 def unused_layers(images: Images, without: set[Path]) -> list[Path]:
-    """Layers that no image is made from, but for those in `without`, and that no build holds."""
+    """List the layers that no running build and no image uses, ignoring the images in `without`."""
     layers = images.store.layers
     names = os.listdir(layers) if layers.is_dir() else []
     free = [name for name in sorted(names) if name[0] != "." and not is_in_use(layers / name)]
-    # Asked afterwards: a build lets its layers go when its image is there.
+    # In this order, because a build releases its layers only after it has committed its image.
     needed = {layer for image in images.store.images() if image.directory not in without for layer in _layers(image)}
     return [layers / name for name in free if name not in needed]
 
 
 def evict_layers(images: Images) -> None:
-    """After a build: those unused the longest go until the rest fits."""
+    """Evict the least recently used layers until the build cache fits `layers-max-size`."""
     most = images.project.settings.layers_max_size
     most = LAYERS_MAX_BYTES if most is None else most
     layers = images.store.layers
@@ -95,7 +98,7 @@ def evict_layers(images: Images) -> None:
 
 
 def remove_dangling_links(images: Images) -> None:
-    """Links to images and layers that are gone, and locks of what has no link."""
+    """Remove symlinks to deleted images and layers, and their lock files."""
     store = images.store
     for directory in (store.versions, store.steps):
         for path in directory.iterdir() if directory.is_dir() else ():
@@ -107,7 +110,7 @@ def remove_dangling_links(images: Images) -> None:
 
 
 def widest_maps(images: Images) -> Maps:
-    """All ids if the caller has them; else those of the container that asks for most."""
+    """Return maps of all 65,536 ids if the user has them, else the largest maps of any container."""
     try:
         return maps_for(ALL_IDS, ALL_IDS)
     except PreparationError:
@@ -122,7 +125,7 @@ def widest_maps(images: Images) -> Maps:
 
 
 class Removal(msgspec.Struct, frozen=True):
-    """Something to be removed."""
+    """A path that `_clean` removes."""
 
     path: str
     size: int
@@ -130,13 +133,13 @@ class Removal(msgspec.Struct, frozen=True):
 
 
 def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run: bool, as_json: bool) -> int:
-    """`_clean`: its exit status."""
+    """Run `vagga _clean` and return its exit status."""
     store = images.store
     store.refuse_links()
     if not store.base.is_dir():
         print("nothing to remove")
         return 0
-    before = time.time() - at_least_s  # what others make or use from now on is not looked at
+    before = time.time() - at_least_s  # also protects what other processes create from now on
     wanted = [pair for action in actions for pair in _CHOICES[action](images)]
     reasons = {path: reason for path, reason in wanted if _used_at(path) < before}
     images.look_again()
@@ -182,9 +185,9 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
     wanted = set()
     for name in images.project.containers:
         found = None
-        with contextlib.suppress(ManorError):  # such as a file that it copies and that is not there
+        with contextlib.suppress(ManorError):  # for example, a missing input file
             found = images.find(name)
-        if kept := found or images.store.current(name):  # what cannot be known is not thrown away
+        if kept := found or images.store.current(name):  # in doubt, keep the current image
             wanted.add(kept.directory)
     for image in images.store.images():
         if image.directory not in wanted:
@@ -202,7 +205,7 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
 def _unused_volumes(images: Images) -> Iterator[tuple[Path, str]]:
     project = images.project
     if project.left_out:
-        raise PreparationError(f"nobody knows which volumes the mixin `{project.left_out[0]}` names; mend it first")
+        raise PreparationError(f"the mixin `{project.left_out[0]}` cannot be loaded and may use volumes; fix it first")
     users = [*project.containers.values()]
     commands = [
         c
@@ -229,12 +232,12 @@ _CHOICES: Final = {"old": _old, "unused": _unused, "unused_volumes": _unused_vol
 
 
 def _below(directory: Path) -> list[Path]:
-    """Nothing if it is a link: that may have come with a cloned project, and lead to what is dear to somebody."""
+    """List a directory, but not through a symlink: one in an untrusted project could point anywhere."""
     return sorted(directory.iterdir()) if directory.is_dir() and not directory.is_symlink() else []
 
 
 def _changed_at(path: Path) -> float:
-    """The newest time of anything in it."""
+    """Return the newest modification time in a tree."""
     times = [path.lstat().st_mtime]
     for directory, names, files in os.walk(path):
         for name in (*names, *files):

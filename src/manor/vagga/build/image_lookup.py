@@ -1,4 +1,4 @@
-"""Which images are wanted, and which of them are there. Building the others is the matter of `build_order.py`."""
+"""Look up the image that matches a container's current configuration."""
 
 from __future__ import annotations
 
@@ -18,39 +18,39 @@ class Images:
 
     def __init__(self, project: Project) -> None:
         self.project = project
-        self.filled_now: set[str] = set()  # volumes that an initial command of ours works on
-        self._held: list[int] = []  # locks of what was found, so that nobody removes it
+        self.filled_now: set[str] = set()  # volumes whose init-command this process is running
+        self._held: list[int] = []  # locks that protect found images from garbage collection
         settings = project.settings
         self.store = Store(project.root / ".vagga", settings.directory("storage_dir"), settings.directory("cache_dir"))
         self.look_again()
 
     def look_again(self) -> None:
-        """Forget what the files of the project were like."""
+        """Discard what is memoized about the project's files and images."""
         self.versions = Versions(self.project.containers, ProjectFiles(self.project.root))
         self._found: dict[str, Image | None] = {}
         while self._held:
             os.close(self._held.pop())
 
     def maps(self, name: str) -> Maps:
-        """The id maps of a container, made for the caller."""
+        """Return a container's id maps for the calling user."""
         container = self.project.containers[name]
         return maps_for(container.uids, container.gids)
 
     def check_name(self, name: str) -> None:
-        """PreparationError for a container that does not exist."""
+        """Raise PreparationError if there is no such container."""
         if name not in self.project.containers:
             known = ", ".join(sorted(self.project.containers)) or "none"
             raise PreparationError(f"container `{name}` does not exist in vagga.yaml; known: {known}")
 
     def current(self, name: str) -> Image:
-        """What `.vagga/NAME` points to; NeedsBuild when there is nothing."""
+        """Return the image that `.vagga/NAME` points to, or raise NeedsBuild."""
         image = self.store.current(name)
         if image is None:
             raise NeedsBuild(f"container `{name}` was never built; build it with `vagga _build {name}`")
         return image
 
     def find(self, name: str) -> Image | None:
-        """The image of the wanted version, made from the images that are there now; None if there is none."""
+        """Return the up-to-date image, if there is one. Its dependencies must be up to date too."""
         if name not in self._found:
             self._found[name] = self._find(name)
         return self._found[name]
@@ -71,7 +71,7 @@ class Images:
             return None
 
     def why(self, name: str) -> str:
-        """Why there is no image, in a few words."""
+        """Say briefly why `find` has no result."""
         current = self.store.current(name)
         if current is None:
             return "it was never built"
@@ -81,17 +81,17 @@ class Images:
             return str(error)
         meta = current.meta()
         if meta.version != version:
-            return f"version {meta.version[:SHORT]} is there, {version[:SHORT]} is wanted"
-        return "the id map has changed" if meta.ids != self.maps(name).texts else "what it is built from was rebuilt"
+            return f"version {meta.version[:SHORT]} is built, {version[:SHORT]} is needed"
+        return "the id map has changed" if meta.ids != self.maps(name).texts else "a dependency was rebuilt"
 
     def must_find(self, name: str) -> Image:
-        """After a build."""
+        """Return the image after a build."""
         image = self.find(name)
-        if image is None:  # something was changed during the build, so the version is another one by now
+        if image is None:  # an input changed during the build
             image = self.current(name)
         return image
 
 
 def image_key(maps: Maps, version: str, made_from: dict[str, str]) -> str:
-    """Under this name `.versions/` leads to the image that fits."""
+    """Compute the key under which `.versions/` links to an image."""
     return digest([version, made_from, maps.texts])[:32]

@@ -1,4 +1,4 @@
-"""What builders say while they work: with their names before the lines; on a terminal one redrawn line for each."""
+"""Show the output of parallel builds: prefixed lines, or on a terminal one status line per container."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-LAST_LINES: Final = 50  # of what a builder has said; shown if it fails
+LAST_LINES: Final = 50  # shown when a build fails
 SHOWN_CHARACTERS: Final = 400
-NOTICE: Final = "vagga: "  # how lines begin that stay
+NOTICE: Final = "vagga: "  # lines with this prefix stay on the screen
 
 # Source: ECMA-48 (CPL, ED); xterm's private mode 7, without which a long line would take two.
 _BACK_OVER: Final = "\x1b[{}F"
@@ -19,7 +19,7 @@ _NO_WRAPPING, _WRAPPING = "\x1b[?7l", "\x1b[?7h"
 
 
 class Progress:
-    """Args: are there several builders, whose lines have to be told apart?"""
+    """The progress display. With `several` builds, lines are labelled with the container's name."""
 
     def __init__(self, *, several: bool) -> None:
         self._several = several
@@ -29,7 +29,7 @@ class Progress:
         self._drawn = 0
 
     def say(self, name: str, lines: Sequence[bytes]) -> None:
-        """Whole lines without their ends."""
+        """Show complete lines, given without their line endings."""
         if not self._redraws:
             prefix = f"[{name}] ".encode() if self._several else b""
             sys.stderr.buffer.write(b"".join(prefix + line + b"\n" for line in lines))
@@ -47,7 +47,7 @@ class Progress:
         self._draw([text for text in texts if text.startswith(NOTICE)])
 
     def end(self, name: str, *, failed: bool) -> None:
-        """A builder has ended: its line goes, and what it has said last comes if it has failed."""
+        """Remove a finished build's status line; after a failure, show its last output."""
         if self._redraws:
             self._busy.pop(name, None)
             said = self._said.pop(name, ())
@@ -63,5 +63,5 @@ class Progress:
 
 
 def _printable(text: str) -> str:
-    """Nothing that moves the cursor or changes colours."""
+    """Replace control characters."""
     return "".join(character if character.isprintable() else " " for character in text[:SHOWN_CHARACTERS]).rstrip()

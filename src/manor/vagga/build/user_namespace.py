@@ -1,8 +1,7 @@
-"""The stage: a process of ours in a user namespace with a container's ids, and with mounts of its own.
+"""Rootless execution: run a function in a forked process that is root in its own user and mount namespace.
 
-There overlays are mounted, files of all ids are written and deleted, and programs of images are started, each in
-namespaces of its own. It is a fork of vagga, so it knows all that vagga knows; it dies with it, and its mounts with it.
-What must happen outside, such as a download with the user's credentials, it asks for.
+There it can mount overlays, write files with any of the container's ids and start the image's programs. The process
+dies with vagga, and its mounts with it. It calls back to its parent for work that needs the user's own credentials.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ CallParent = Callable[[Any], Any]
 
 
 class _Message(msgspec.Struct, omit_defaults=True):
-    """One word of the conversation: a question or its answer, or the end."""
+    """A request to the parent, its response, or the child's result."""
 
     value: Any = None
     failure: str | None = None
@@ -45,10 +44,9 @@ _MESSAGES: Final = msgspec.json.Decoder(_Message)
 def run_in_user_namespace(
     maps: Maps, work: Callable[[CallParent], Any], answer: CallParent = lambda question: None
 ) -> Any:
-    """Call `work` on a stage; what it returns (plain data), or raises.
+    """Call `work` in a new user namespace, and return its result (plain data) or raise its error.
 
-    Args:
-        answer: answers the stage's questions, out here.
+    `work` is given a function that calls `answer` in this process.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -84,7 +82,7 @@ def run_in_user_namespace(
 
 
 def in_child(work: Callable[[], int]) -> None:
-    """In a forked process: `work`, and then its end; the caller's code never goes on there."""
+    """Run `work` in a forked child and exit with its status. Never returns."""
     status = DEFECT
     try:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
@@ -109,11 +107,11 @@ def _perform(line: socket.socket, caller: int, work: Callable[[CallParent], Any]
     _send(line, _Message())
     if _receive(line) is None:
         return 0
-    with contextlib.suppress(PermissionError):  # denied with a map of one group, where there is nothing to give up
+    with contextlib.suppress(PermissionError):  # denied when only one group is mapped
         os.setgroups([])
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
-    process.set_parent_death_signal(signal.SIGKILL)  # not before setresuid, which takes it back
+    process.set_parent_death_signal(signal.SIGKILL)  # after setresuid, which resets it
     if os.getppid() != caller:
         return 0
     os.umask(0o022)
@@ -122,7 +120,7 @@ def _perform(line: socket.socket, caller: int, work: Callable[[CallParent], Any]
         _send(line, _Message(value=question, is_question=True))
         answer = _receive(line)
         if answer is None:
-            raise PreparationError("vagga is gone")
+            raise PreparationError("the parent vagga process has exited")
         if answer.failure is not None:
             raise WorkerFailed(answer.failure, answer.exit_status)
         return answer.value
@@ -151,7 +149,7 @@ def _send(line: socket.socket, message: _Message) -> None:
 
 
 def _receive(line: socket.socket) -> _Message | None:
-    """None when the other side is gone."""
+    """Receive a message; None if the other process has exited."""
     try:
         text = line.recv(MESSAGE_BYTES_MAX)
     except ConnectionError:
@@ -160,7 +158,7 @@ def _receive(line: socket.socket) -> _Message | None:
 
 
 def why_no_namespaces(error: OSError) -> str:
-    """Which switch of the kernel forbids user namespaces."""
+    """Name the sysctl or AppArmor policy that forbids user namespaces, and the remedy."""
     switches = {
         "kernel.unprivileged_userns_clone": ("/proc/sys/kernel/unprivileged_userns_clone", "0", "1"),
         "user.max_user_namespaces": ("/proc/sys/user/max_user_namespaces", "0", "15000"),
@@ -176,4 +174,4 @@ def why_no_namespaces(error: OSError) -> str:
                 " `manor package --apparmor-profile | sudo tee /etc/apparmor.d/manor"
                 " && sudo apparmor_parser -r /etc/apparmor.d/manor`"
             )
-    return f"user namespaces cannot be made here: {error.strerror}; the host or the container around forbids them"
+    return f"user namespaces cannot be created: {error.strerror}; the host or an outer container forbids them"

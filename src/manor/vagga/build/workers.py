@@ -1,4 +1,4 @@
-"""Pieces of work that need each other, several at a time, each in a process whose output comes through us."""
+"""Run jobs in dependency order in parallel worker processes, and relay their output."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BLOCK_BYTES: Final = 65536
 
 
 class _Result(msgspec.Struct, omit_defaults=True):
-    """The last word of a worker."""
+    """A worker's result or error."""
 
     value: str | None = None
     failure: str | None = None
@@ -44,9 +44,9 @@ class _Worker:
 
 @cleanup_on_signal()
 def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jobs: int) -> dict[str, str | None]:
-    """Call `work` for each name, after those that it needs.
+    """Call `work` for each name, after the names it depends on.
 
-    When one fails, those under way are finished and no other is begun; then all failures are raised as one.
+    After a failure, running jobs finish and no new ones start; then all failures are raised together.
     """
     waiting, done = list(needs), dict[str, str | None]()
     workers: list[_Worker] = []
@@ -111,7 +111,7 @@ def _outcome(name: str, work: Callable[[str], str | None]) -> _Result:
 
 
 def _relay(workers: Sequence[_Worker], progress: Progress) -> _Worker:
-    """Pass on what workers say, line by line, until one of them has ended."""
+    """Relay output line by line until a worker exits, and return that worker."""
     poll = select.poll()
     for worker in workers:
         poll.register(worker.output, select.POLLIN)
@@ -135,5 +135,5 @@ def _collect(worker: _Worker) -> _Result:
     os.close(worker.output)
     os.waitpid(worker.pid, 0)
     if not text:
-        return _Result(failure=f"the work on `{worker.name}` was killed")
+        return _Result(failure=f"the build of `{worker.name}` was killed")
     return _RESULTS.decode(text)

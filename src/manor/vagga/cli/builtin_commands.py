@@ -1,4 +1,4 @@
-"""The built-in commands. To add one: write it here, a large one in a file of its own, and name it in `BUILT_IN`."""
+"""The built-in commands (`vagga _NAME`). To add one, write its function and list it in `BUILT_IN`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Options(argparse.ArgumentParser):
-    """Raises UsageError where argparse would end the program with 2."""
+    """An argument parser that raises UsageError instead of exiting."""
 
     def __init__(self, name: str, description: str) -> None:
         super().__init__(prog=f"vagga {name}", description=description, allow_abbrev=False)
@@ -30,15 +30,15 @@ class Options(argparse.ArgumentParser):
 
 @dataclass(frozen=True, slots=True)
 class BuiltIn:
-    """One command: what it does in a few words, its options, and how it is done."""
+    """A built-in command: its help line, implementation and options."""
 
     help: str
     run: Callable[[Session, argparse.Namespace], int]
-    options: Callable[[Options], object] | None = lambda options: None  # None: all words as they are
+    options: Callable[[Options], object] | None = lambda options: None  # None: arguments are not parsed
 
 
 def run_built_in(session: Session, name: str, words: Sequence[str]) -> int:
-    """Exit status of `vagga _NAME …`."""
+    """Run `vagga _NAME ...` and return its exit status."""
     command = BUILT_IN[name]
     if command.options is None:
         return command.run(session, argparse.Namespace(words=list(words)))
@@ -49,20 +49,29 @@ def run_built_in(session: Session, name: str, words: Sequence[str]) -> int:
 
 def _count(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"`{text}` is no number from 1 on")
+        raise argparse.ArgumentTypeError(f"`{text}` is not a positive integer")
     return int(text)
 
 
 def _build_options(options: Options) -> None:
-    options.add_argument("--force", action="store_true", help="run all steps, whatever layers are there")
+    options.add_argument("--force", action="store_true", help="run all steps, ignoring the build cache")
     options.add_argument("--refresh", action="store_true", help="fetch downloads, bases, revisions and tags again")
-    options.add_argument("--explain", action="store_true", help="say what would be built and why; 29 if anything would")
-    options.add_argument("--json", action="store_true", help="with --explain: for scripts")
-    options.add_argument("-j", dest="jobs", type=_count, default=0, metavar="N", help="containers at a time")
+    options.add_argument(
+        "--explain", action="store_true", help="only show what would be rebuilt and why; exit with 29 if anything"
+    )
+    options.add_argument("--json", action="store_true", help="with --explain, print JSON")
+    options.add_argument(
+        "-j",
+        dest="jobs",
+        type=_count,
+        default=0,
+        metavar="N",
+        help="build N containers in parallel (default: one per CPU, at most 4)",
+    )
     options.add_argument(
         "--shell-on-failure", action="store_true", help="on a terminal, open a shell where a step failed"
     )
-    options.add_argument("names", nargs="+", metavar="NAME")
+    options.add_argument("names", nargs="+", metavar="NAME", help="the containers to build")
 
 
 def _build(session: Session, chosen: argparse.Namespace) -> int:
@@ -96,11 +105,13 @@ def _build(session: Session, chosen: argparse.Namespace) -> int:
 
 def _run_options(options: Options) -> None:
     options.add_argument(
-        "-W", dest="writable", action="store_true", help="writable root, whose changes are thrown away"
+        "-W", dest="writable", action="store_true", help="make the root writable, and discard the changes afterwards"
     )
-    options.add_argument("--step", type=int, metavar="N", help="the root as it was after step N, writable likewise")
-    options.add_argument("name", metavar="NAME")
-    options.add_argument("words", nargs=argparse.REMAINDER, metavar="PROG [ARG...]")
+    options.add_argument("--step", type=int, metavar="N", help="use the root as it was after build step N; implies -W")
+    options.add_argument("name", metavar="NAME", help="the container")
+    options.add_argument(
+        "words", nargs=argparse.REMAINDER, metavar="PROG [ARG...]", help="the program and its arguments"
+    )
 
 
 def _run(session: Session, chosen: argparse.Namespace) -> int:
@@ -141,20 +152,24 @@ def _version_hash(session: Session, chosen: argparse.Namespace) -> int:
 
 
 def _version_hash_options(options: Options) -> None:
-    options.add_argument("-s", "--short", action="store_true", help="the first 8 digits")
-    options.add_argument("name", metavar="NAME")
+    options.add_argument("-s", "--short", action="store_true", help="print only the first 8 digits")
+    options.add_argument("name", metavar="NAME", help="the container")
 
 
 def _clean_options(options: Options) -> None:
-    options.add_argument("--old", action="store_true", help="images that no link `.vagga/NAME` points to")
+    options.add_argument("--old", action="store_true", help="remove images that no link `.vagga/NAME` points to")
     options.add_argument(
-        "--unused", action="store_true", help="images the configuration does not want, and old downloads"
+        "--unused", action="store_true", help="remove outdated images, unused layers and old downloads"
     )
-    options.add_argument("--unused-volumes", action="store_true", help="persistent volumes that nothing names")
-    options.add_argument("--everything", action="store_true", help="the whole base directory")
-    options.add_argument("--at-least", metavar="DURATION", help="keep what was used more recently")
-    options.add_argument("-n", "--dry-run", action="store_true", help="say what would be removed")
-    options.add_argument("--json", action="store_true", help="a list of path, size and reason")
+    options.add_argument(
+        "--unused-volumes", action="store_true", help="remove persistent volumes that vagga.yaml does not mention"
+    )
+    options.add_argument(
+        "--everything", action="store_true", help="remove all of the project's images, layers and volumes"
+    )
+    options.add_argument("--at-least", metavar="DURATION", help="keep anything used within DURATION, such as 10days")
+    options.add_argument("-n", "--dry-run", action="store_true", help="only list what would be removed")
+    options.add_argument("--json", action="store_true", help="print each path, size and reason as JSON")
 
 
 def _clean(session: Session, chosen: argparse.Namespace) -> int:
@@ -172,9 +187,9 @@ def _clean(session: Session, chosen: argparse.Namespace) -> int:
 
 
 def _list_options(options: Options) -> None:
-    options.add_argument("-A", "--all", action="store_true", help="also hidden and built-in ones")
-    options.add_argument("-v", "--verbose", action="store_true", help="with the file each comes from")
-    options.add_argument("--json", action="store_true", help="everything there is to say, containers too")
+    options.add_argument("-A", "--all", action="store_true", help="include hidden and built-in commands")
+    options.add_argument("-v", "--verbose", action="store_true", help="show the file that defines each command")
+    options.add_argument("--json", action="store_true", help="print commands and containers as JSON")
 
 
 def _list(session: Session, chosen: argparse.Namespace) -> int:
@@ -216,26 +231,35 @@ def _relative_work_dir(session: Session, chosen: argparse.Namespace) -> int:
 
 def _pack_options(options: Options) -> None:
     options.add_argument("-f", "--file", metavar="FILE", help="write to this file, not to standard output")
-    options.add_argument("--format", default="tar", choices=("tar", "oci", "oci-archive"))
+    options.add_argument(
+        "--format",
+        default="tar",
+        choices=("tar", "oci", "oci-archive"),
+        help="a tar of the files (default), an OCI layout directory, or a tar of one",
+    )
     compression = options.add_mutually_exclusive_group()
     for flags, name in ((("-z", "--gzip"), "gzip"), (("-J", "--xz"), "xz"), (("--zstd",), "zstd")):
-        compression.add_argument(*flags, dest="compression", action="store_const", const=name, default="none")
-    options.add_argument("name", metavar="NAME")
+        compression.add_argument(
+            *flags, dest="compression", action="store_const", const=name, default="none", help=f"compress with {name}"
+        )
+    options.add_argument("name", metavar="NAME", help="the container")
 
 
 def _pack_image(session: Session, chosen: argparse.Namespace) -> int:
     from manor.vagga.build.export import pack_image
 
     if chosen.file is None and (chosen.format == "oci" or os.isatty(1)):
-        raise UsageError("this is not written to a terminal or as a stream; redirect the output or use `-f FILE`")
+        raise UsageError("cannot write this to a terminal or stream; redirect the output or use `-f FILE`")
     image = _required(session, chosen.name)
     pack_image(session.images, image, chosen.format, chosen.compression, chosen.file)
     return 0
 
 
 def _push_options(options: Options) -> None:
-    options.add_argument("--to", required=True, metavar="REF", help="`docker://…`, or any other place skopeo writes to")
-    options.add_argument("name", metavar="NAME")
+    options.add_argument(
+        "--to", required=True, metavar="REF", help="the destination: docker://NAME:TAG, or another skopeo transport"
+    )
+    options.add_argument("name", metavar="NAME", help="the container")
 
 
 def _push_image(session: Session, chosen: argparse.Namespace) -> int:
@@ -264,7 +288,7 @@ def _new(session: Session, chosen: argparse.Namespace) -> int:
     if path.exists() and not chosen.force:
         from manor.vagga.errors import ConfigurationError
 
-        raise ConfigurationError(f"{path} exists already; with --force it is replaced")
+        raise ConfigurationError(f"{path} already exists; use --force to replace it")
     text, what = propose(Path.cwd())
     path.write_text(text)
     print(f"vagga: wrote {what}; `vagga` lists the commands", file=sys.stderr)
@@ -284,27 +308,27 @@ def _network(session: Session, chosen: argparse.Namespace) -> int:
     raise PreparationError("`_network` works in bridge commands only; run it from a `!BridgeCommand`")
 
 
-_JSON: Final = lambda options: options.add_argument("--json", action="store_true", help="for scripts")  # noqa: E731
+_JSON: Final = lambda options: options.add_argument("--json", action="store_true", help="print JSON")  # noqa: E731
 
 BUILT_IN: Final[dict[str, BuiltIn]] = {
-    "_build": BuiltIn("build containers and all they are built from", _build, _build_options),
+    "_build": BuiltIn("build containers and their dependencies", _build, _build_options),
     "_run": BuiltIn("run a program in a container", _run, _run_options),
     "_list": BuiltIn("list the commands", _list, _list_options),
     "_clean": BuiltIn("remove images, layers and volumes", _clean, _clean_options),
     "_new": BuiltIn(
-        "propose a vagga.yaml for the project in this directory",
+        "generate a vagga.yaml for the project in this directory",
         _new,
-        lambda options: options.add_argument("--force", action="store_true", help="replace one that is there"),
+        lambda options: options.add_argument("--force", action="store_true", help="replace an existing vagga.yaml"),
     ),
-    "_doctor": BuiltIn("try everything that vagga needs of this machine", _doctor, _JSON),
+    "_doctor": BuiltIn("check that this machine can run vagga", _doctor, _JSON),
     "_pack_image": BuiltIn("write an image as an archive", _pack_image, _pack_options),
     "_push_image": BuiltIn("copy an image to a registry", _push_image, _push_options),
     "_version_hash": BuiltIn(
-        "print the version of a container; 29 if it is not known", _version_hash, _version_hash_options
+        "print a container's cache key; exit with 29 if an input is missing", _version_hash, _version_hash_options
     ),
     "_dump_config": BuiltIn("print the merged configuration as JSON", _dump_config),
     "_base_dir": BuiltIn("print the project's directory", _base_dir),
-    "_relative_work_dir": BuiltIn("print the current directory relative to it", _relative_work_dir),
-    "_compgen": BuiltIn("print what may come next on a command line", _compgen, None),
-    "_network": BuiltIn("cut and mend the network, in a bridge command", _network, None),
+    "_relative_work_dir": BuiltIn("print the current directory relative to the project", _relative_work_dir),
+    "_compgen": BuiltIn("print shell completions", _compgen, None),
+    "_network": BuiltIn("partition or heal the network, from a bridge command", _network, None),
 }

@@ -1,4 +1,4 @@
-"""What may come next on a command line. Never fails, never builds."""
+"""Shell completion. It never fails and never builds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OF_CONTAINERS: Final = ("_build", "_run", "_version_hash", "_pack_image", "_push
 
 
 def candidates(session: Session, words: Sequence[str], current: str, built_in: Mapping[str, Any]) -> list[str]:
-    """Commands first, hidden ones once `_` is typed, flags once `-` is; then what the command takes. None twice."""
+    """List completions of the current word. Hidden commands appear after `_`, and flags after `-`."""
     try:
         found = list(_candidates(session, words, current, built_in))
     except (ManorError, OSError):

@@ -1,7 +1,6 @@
-"""The project's own commands: from words to plans, in the order in which they run.
+"""Run the project's own commands.
 
-Arguments are parsed for all commands, then images are built, sockets bound, processes run. Nothing runs if an earlier
-part fails.
+The phases are: parse all arguments, build images, bind sockets, start processes. A failure stops the later phases.
 """
 
 from __future__ import annotations
@@ -30,21 +29,18 @@ if TYPE_CHECKING:
 
 
 def run_commands(session: Session, words: Sequence[str], began_ns: int, built_in: Collection[str]) -> int:
-    """`COMMAND ARGUMENT…`, or with `-m` several commands without arguments.
-
-    built_in: names that somebody may have meant.
-    """
+    """Run `COMMAND ARGUMENT...`, or several commands with `-m`. `built_in` is used for spelling suggestions."""
     several = "run_multi" in session.flags
     if several and not words:
         raise UsageError("`-m` needs the names of commands")
     named: dict[str, Call] = {}
     for word in words if several else words[:1]:
         if word.startswith(("-", "_")) and several:
-            raise UsageError(f"`{word}` cannot stand behind `-m`; name commands of the project, flags come before it")
+            raise UsageError(f"`{word}` cannot follow `-m`; name commands of the project, flags come before it")
         name = find_command(session, word, built_in)
         call = _parsed(name, session.project.commands[name], () if several else words[1:])
         if call is None:
-            return 0  # it was asked for help
+            return 0  # --help
         named[name] = call
     calls = _in_order(session, named)
     _prepare(session, calls)
@@ -57,7 +53,7 @@ def run_commands(session: Session, words: Sequence[str], began_ns: int, built_in
 
 
 def _run_here(session: Session, calls: Sequence[Call]) -> int:
-    """With a `!Supervise` among them; vagga itself waits for its children."""
+    """Run commands from this process, which a `!Supervise` needs."""
     status = 0
     for call in calls:
         if isinstance(call.command, Supervise):
@@ -70,13 +66,15 @@ def _run_here(session: Session, calls: Sequence[Call]) -> int:
 
 
 def find_command(session: Session, word: str, built_in: Collection[str]) -> str:
-    """The command of that name or alias."""
+    """Resolve a command's name or alias."""
     commands = session.project.commands
     if word in commands:
         return word
     owners = [name for name, command in commands.items() if word in command.also_called]
     if len(owners) > 1:
-        raise ConfigurationError(f"the alias `{word}` belongs to `{owners[0]}` and to `{owners[1]}`; take it from one")
+        raise ConfigurationError(
+            f"the alias `{word}` belongs to `{owners[0]}` and to `{owners[1]}`; remove it from one"
+        )
     if owners:
         return owners[0]
     known = [*commands, *(alias for command in commands.values() for alias in command.also_called), *built_in]
@@ -86,19 +84,21 @@ def find_command(session: Session, word: str, built_in: Collection[str]) -> str:
 
 
 def _parsed(name: str, command: AnyCommand, words: Sequence[str]) -> Call | None:
-    """The command with its arguments; None when it was asked for help, which is printed."""
+    """Parse a command's arguments. Returns None after printing help."""
     if command.options is not None or isinstance(command, Supervise):
         return parse_arguments(Call(name, command), words)
     if not command.takes_arguments and "--help" in words:
         print(f"{command.description.strip()}\n\n".lstrip() + f"usage: vagga {name}")
         return None
     if words and not command.takes_arguments:
-        raise UsageError(f"unexpected argument `{words[0]}`; `{name}` takes none (`accepts-arguments: true` lets it)")
+        raise UsageError(
+            f"unexpected argument `{words[0]}`; `{name}` takes none (`accepts-arguments: true` allows them)"
+        )
     return Call(name, command, words)
 
 
 def _in_order(session: Session, named: dict[str, Call]) -> list[Call]:
-    """Prerequisites depth first, each once; what was named keeps its order and is never inserted before it."""
+    """Insert prerequisites depth first, each once. Commands named by the user keep their order."""
     commands = session.project.commands
     if "no_prerequisites" in session.flags:
         return list(named.values())
@@ -108,7 +108,7 @@ def _in_order(session: Session, named: dict[str, Call]) -> list[Call]:
     def visit(name: str, needed_by: str) -> None:
         if name not in commands:
             raise PreparationError(
-                f"`{needed_by}` has the prerequisite `{name}`, which is no command; correct the name"
+                f"`{needed_by}` has the prerequisite `{name}`, which is not a command; correct the name"
             )
         if name in visited:
             return
@@ -127,7 +127,7 @@ def _in_order(session: Session, named: dict[str, Call]) -> list[Call]:
 
 
 def _prepare(session: Session, calls: Sequence[Call]) -> None:
-    """All images, then volumes that have to be initialised."""
+    """Build all images, then initialise new volumes."""
     project = session.project
     parts = [(call.name, part) for call in calls for part in (call.chosen.values() or [call.command])]
     needed: list[str] = []
@@ -156,7 +156,7 @@ def _prepare(session: Session, calls: Sequence[Call]) -> None:
 
 
 def _initialise(session: Session, name: str, volumes: dict[str, Persistent]) -> None:
-    """Run an initial command on unfinished volumes, which get their names only if it succeeds."""
+    """Run an init-command on temporary volumes, which are renamed into place only if it succeeds."""
     store, command = session.images.store, session.project.commands[name]
     assert isinstance(command, Command)
     with contextlib.ExitStack() as turns:
@@ -174,7 +174,7 @@ def _initialise(session: Session, name: str, volumes: dict[str, Persistent]) -> 
         session.images.filled_now = set()
         if status != 0:
             remove_paths(session.images, unfinished)
-            raise PreparationError(f"the init-command `{name}` ended with {status}, so there is no volume yet; mend it")
+            raise PreparationError(f"the init-command `{name}` exited with status {status}; the volume was not created")
         for volume, place in zip(left, unfinished, strict=True):
             os.rename(place, store.volumes / volume.name)
 
@@ -182,7 +182,7 @@ def _initialise(session: Session, name: str, volumes: dict[str, Persistent]) -> 
 def _cache_plans(
     session: Session, words: Sequence[str], plans: list[CommandPlan], calls: Sequence[Call], began_ns: int
 ) -> None:
-    """For the next call of the same."""
+    """Cache the plans for a warm start."""
     flags, project = session.flags, session.project
     if flags.switches or flags.assignments or flags.use_env or any(plan["socket"] is not None for plan in plans):
         return

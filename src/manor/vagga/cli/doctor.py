@@ -1,4 +1,4 @@
-"""`_doctor`: tries what vagga needs of this machine, a line each with the remedy."""
+"""`vagga _doctor`: check that this machine can build and run containers, and name the remedy for each problem."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BUILDAH: Final = "buildah, for `!Dockerfile`"  # optional: it does not affect th
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that was tried; `remedy` is empty when it works."""
+    """The result of one check. `remedy` is empty if it passed."""
 
     what: str
     works: bool
@@ -39,7 +39,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 @cleanup_on_signal()
 def run_checks(*, as_json: bool) -> int:
-    """Print what was found; 0, or 121 if something is missing."""
+    """Print the findings. Returns 0, or 121 if something required is missing."""
     findings = [_run_check(what, check) for what, check in CHECKS.items()]
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(findings)).decode())
@@ -94,7 +94,7 @@ def _id_helpers() -> None:
 
 
 def _overlays() -> None:
-    """An overlay here, with a removed file: the whiteout is what needs the kernel's leave."""
+    """Mount an overlay and delete a file in it, since not every file system allows whiteouts."""
 
     def work(_: object) -> None:
         for name in ("lower", "diff", "work", "root"):
@@ -119,7 +119,7 @@ def _locks() -> None:
 
 
 def _container() -> None:
-    """A container with its own /proc, from the host's own files."""
+    """Start a container on the host's own root file system."""
     plan = Plan(mounts=(("read-only", ("/", ""), "/", 0, 0),), argv=["/bin/true"], environment=(), user=(0, 0))
     try:
         ids = maps_for(ALL_IDS, ALL_IDS).texts
@@ -131,7 +131,7 @@ def _container() -> None:
 
 
 def _here() -> str:
-    """Where projects are: the current directory, if it is ours."""
+    """Return the directory to test: `storage-dir` if set, else the current one if it is writable."""
     with contextlib.suppress(ManorError):
         if storage := read_project().settings.directory("storage_dir"):
             return str(storage)

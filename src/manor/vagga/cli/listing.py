@@ -1,4 +1,4 @@
-"""The texts of `vagga` alone and of `vagga _list`. Pure: entries in, text out."""
+"""Format the command lists of `vagga` and `vagga _list`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FIRST_HEADING: Final = "Available commands"
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One thing a user can call, or a container."""
+    """A command, alias or container in a list."""
 
     name: str
     description: str = ""
@@ -44,7 +44,7 @@ def entries_of(project: Project) -> list[Entry]:
 
 
 def overview(entries: Iterable[Entry]) -> str:
-    """What `vagga` without a command prints: headings with their commands, hidden ones left out."""
+    """Format the visible commands by group, for `vagga` without arguments."""
     shown = sorted((e for e in entries if not e.hidden), key=lambda e: e.name)
     names = {e.name for e in shown}
     groups: dict[str, list[Entry]] = {"": []}

@@ -1,6 +1,6 @@
-"""The whole of vagga, for whatever is not a command with a kept plan. Words in, exit status out.
+"""The full command line, used when there is no cached plan.
 
-Parse the flags, find the command, run it, and turn errors into one line and a status: nothing else, and nowhere else.
+It parses flags, dispatches the command, and is the only place that turns errors into a message and an exit status.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def main(words: Sequence[str]) -> int:
     except Terminated:
         print("vagga: interrupted", file=sys.stderr)
         return 143
-    except BrokenPipeError:  # nobody reads our output any more: end as a program without a handler would
+    except BrokenPipeError:  # exit as if killed by SIGPIPE
         _drop_output()
         return 128 + signal.SIGPIPE
     except OSError as error:
@@ -61,7 +61,7 @@ def _print_error(text: str) -> None:
 
 
 def _drop_output() -> None:
-    """What cannot be written is not tried once more at the end, which would tell of it by a trace."""
+    """Discard unwritable output, so that the flush at exit prints no traceback."""
     try:
         sys.stdout.flush()
     except OSError:

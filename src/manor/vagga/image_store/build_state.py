@@ -1,4 +1,4 @@
-"""What steps hand on to later steps besides files; kept beside every layer, so that a reused one brings it back."""
+"""The state that build steps pass on besides files. It is stored with each layer and restored on a cache hit."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from manor.vagga.image_store.runtime_config import RuntimeConfig
 
 
 class Distribution(msgspec.Struct, frozen=True, kw_only=True):
-    """Which system the root is."""
+    """The Linux distribution of a root."""
 
     name: str  # debian, ubuntu, alpine
     release: str  # bookworm, 22.04, v3.19
 
 
 class BuildState(msgspec.Struct, kw_only=True):
-    """Mutable while a step works; `copy` before it is kept.
+    """Mutable while a step runs. All fields are part of layer cache keys, so a new one invalidates every cache.
 
     Attributes:
-        epoch: files with a later time get this one; None before a base has said.
-        requested, build_dependencies: packages that stay; those that go in the end if nothing else needs them.
-        tools: options of `!PipConfig` and `!NpmConfig`, by these names.
+        epoch: later modification times are clamped to this; None until a base sets it.
+        requested, build_dependencies: packages that stay, and packages removed at the end.
+        tools: state of individual steps, such as the options of `!PipConfig`.
         pythons: interpreters that packages were installed for.
         removed, emptied, ensured: paths of `!Remove`, `!EmptyDir`, `!EnsureDir`.
-        caches: path -> directory of the cache.
+        caches: mount point -> cache directory.
     """
 
     distribution: Distribution | None = None

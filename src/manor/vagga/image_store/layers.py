@@ -1,10 +1,10 @@
-"""Layers: the files that one step added, changed or removed, caught in the upper directory of an overlay.
+"""The build cache: one layer per step, holding the files that it changed (an overlay's upper directory).
 
-A layer is named by its identity, which covers its content and the layer below; `.steps/KEY` leads from what a step was
-to the layer that came out. So a layer is used again only upon the very content that it was made upon, wherever that is.
+A layer's identity covers its content and the layer below. `.steps/KEY` links a step's cache key to its layer, so a
+layer is reused only on top of exactly the content that it was built on.
 
-Making a layer does not wait for the disk. One sync when the image is committed covers all layers of a build, which are
-marked then; an unmarked layer is believed only within the boot that made it, since a power cut may have torn it.
+Layers are not synced one by one. Committing an image syncs once and marks its layers. An unmarked layer is trusted
+only until the next boot, since a power loss may have corrupted it.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ _ESCAPED: Final = re.compile(r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class Entry(NamedTuple):
-    """One line of `files`. Times are in ns; `content` is a file's SHA-256 or a link's target.
+    """One line of a `files` index. Times are in ns; `content` is a file's SHA-256 or a symlink's target.
 
-    kind: f file, d directory, o directory that hides what is below, l link, p pipe, w: removed here.
+    kind: f file, d directory, o opaque directory, l symlink, p FIFO, w whiteout.
     """
 
     kind: str
@@ -71,12 +71,7 @@ class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """A finished layer; or a whole image that stands for all of its layers.
-
-    Attributes:
-        diff: the files themselves.
-        identity: covers the layers below, too.
-    """
+    """A finished layer, or a whole image used as one. `diff` holds its files; `identity` covers lower layers too."""
 
     directory: Path
     diff: Path
@@ -85,18 +80,18 @@ class Layer:
     size: int = 0
 
     def entries(self) -> dict[str, Entry]:
-        """Path -> what is there, in the byte order of the paths."""
+        """Read the layer's index, sorted by path."""
         return read_entries(self.directory / "files")
 
 
 def image_as_layer(image: Image) -> Layer:
-    """For a container built on it whose layers are gone or too many."""
+    """Use an image as a single layer, when its own layers are evicted or too many."""
     meta = image.meta()
     return Layer(image.directory, image.root, meta.identity, meta.state)
 
 
 def find_layer(store: Store, key: str) -> Layer | None:
-    """What a step made when it was the same, upon the same."""
+    """Look up a layer by its step's cache key."""
     try:
         return get_layer(store, os.path.basename(os.readlink(store.steps / key)), use=True)
     except OSError:
@@ -104,7 +99,7 @@ def find_layer(store: Store, key: str) -> Layer | None:
 
 
 def get_layer(store: Store, name: str, *, use: bool = False) -> Layer | None:
-    """By the name of its directory. use: nobody removes it as long as this process lives."""
+    """Look up a layer by directory name. `use` protects it from garbage collection until this process exits."""
     directory = store.own(store.layers / name)
     try:
         if use:
@@ -121,12 +116,12 @@ def commit_layer(
     store: Store, unfinished: Path, *, key: str, below: str, ids: tuple[str, str], step: str, seconds: float,
     state: BuildState,
 ) -> Layer:  # fmt: skip
-    """Digest what a step has left in `unfinished/diff` and give the layer its name; an equal one that is there wins."""
+    """Hash `unfinished/diff` and store it as a layer. An identical existing layer is reused."""
     remove_tree(unfinished / "work")
     entries = normalize_layer(unfinished / "diff", state.epoch_or_default)
     text = "".join(entry.line(path) for path, entry in entries.items())
     identity = hashlib.sha256(f"{below}\n{text}".encode()).hexdigest()
-    # Equal files in the same place are one identity; but ids outside, and what the step hands on, may still differ.
+    # Layers with the same identity can still differ in their id maps and build state.
     handed_on = msgspec.json.encode(state, order="deterministic").decode()
     name = hashlib.sha256("\n".join((identity, *ids, handed_on)).encode()).hexdigest()[:NAME_DIGITS]
     size = sum(stored_size(os.lstat(f"{unfinished}/diff/{path}")) for path, entry in entries.items() if entry.size)
@@ -137,8 +132,8 @@ def commit_layer(
     write_whole(unfinished / "meta.json", msgspec.json.encode(meta))
     layer = get_layer(store, name, use=True)
     if layer is None:
-        remove_tree(store.layers / name)  # torn by a power cut
-        with contextlib.suppress(OSError):  # somebody was faster
+        remove_tree(store.layers / name)  # possibly corrupted by a power loss
+        with contextlib.suppress(OSError):  # another build committed it first
             os.rename(unfinished, store.layers / name)
         layer = get_layer(store, name)
         assert layer is not None
@@ -153,7 +148,7 @@ def mark_synced(layers: Iterable[Layer]) -> None:
 
 
 def normalize_layer(top: Path, epoch: int) -> dict[str, Entry]:
-    """Take off what overlayfs notes for itself (but not what hides things), and times later than the epoch."""
+    """Clamp times to the epoch, drop overlayfs attributes other than the opaque flag, and return the index."""
     found: dict[str, Entry] = {}
     for directory, names, files in os.walk(top, topdown=False):
         inner = os.path.relpath(directory, top)
@@ -169,9 +164,9 @@ def normalize_layer(top: Path, epoch: int) -> dict[str, Entry]:
 def _normalize_entry(path: str, epoch: int) -> Entry | None:
     status = os.lstat(path)
     kind = _KINDS.get(stat.S_IFMT(status.st_mode))
-    if kind == "w":  # what the overlay put there for a removed file
+    if kind == "w":  # an overlayfs whiteout
         return Entry("w", 0, "0:0", 0, 0, "", "")
-    if kind is None:  # a socket, or a device that somebody managed to make: an image has none
+    if kind is None:  # images have no sockets or devices
         os.unlink(path)
         return None
     time = min(status.st_mtime_ns, epoch * 10**9)
@@ -200,13 +195,13 @@ _KINDS: Final = {stat.S_IFREG: "f", stat.S_IFDIR: "d", stat.S_IFLNK: "l", stat.S
 
 
 def read_entries(file: Path) -> dict[str, Entry]:
-    """What `files` beside a layer or an image says."""
+    """Read the `files` index of a layer or image."""
     entries = {}
     with open(file, encoding="utf-8") as lines:
         for line in lines:
             kind, mode, *rest = line.split()
             owner, size, time, content, attributes, path = map(_unescaped, rest)
-            if path != "." and not {"", ".", ".."}.isdisjoint(path.split("/")):  # it would get round links above it
+            if path != "." and not {"", ".", ".."}.isdisjoint(path.split("/")):  # path traversal
                 raise PreparationError(f"{file} names `{path}`, which vagga never writes; remove it and build again")
             entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)
     return entries
@@ -233,7 +228,7 @@ def _unescaped(field: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """Every path of an image: what is there, and in which layer's directory."""
+    """The merged view of layers: each path's entry, and the layer directory that holds it."""
 
     entries: Mapping[str, tuple[Entry, Path]]
 
@@ -242,12 +237,12 @@ class Merged:
         return sum(entry.size for entry, _ in self.entries.values())
 
     def text(self) -> str:
-        """`files` of the image."""
+        """Format the image's `files` index."""
         return "".join(entry.line(path) for path, (entry, _) in self.entries.items())
 
 
 def merge(layers: Sequence[Layer]) -> Merged:
-    """The view that an overlay of the layers gives, the lowest first."""
+    """Merge layers, lowest first, as overlayfs would."""
     result: dict[str, tuple[Entry, Path]] = {}
     for layer in layers:
         entries = layer.entries()
@@ -273,9 +268,9 @@ def _is_below(path: str, hidden: set[str]) -> bool:
 
 
 def flatten(merged: Merged, into: Path) -> None:
-    """Make the view real: new directories; files are reflinks, else hard links to those of the layers, else copies."""
+    """Write the merged view as a plain directory. Files are reflinked, else hard-linked, else copied."""
     directories = []
-    copied: dict[tuple[int, int], str] = {}  # links between files of one layer are kept, also among copies
+    copied: dict[tuple[int, int], str] = {}  # preserves hard links among copies
     can_clone = _can_clone(merged, into.parent)
     with contextlib.closing(_Sources()) as sources:
         for path, (entry, diff) in merged.entries.items():
@@ -291,14 +286,14 @@ def flatten(merged: Merged, into: Path) -> None:
 
 
 class _Sources:
-    """Finds files of layers. A layer may lie, if it came with a project: no link on the way to a file is followed."""
+    """Opens files in layers without following symlinks, since a layer may come from an untrusted project."""
 
     def __init__(self) -> None:
         self._parent: tuple[Path, str] | None = None
         self._fd = -1
 
     def find(self, diff: Path, path: str) -> str:
-        """A path that holds until the next call."""
+        """Return a path that is valid until the next call."""
         parent, _, name = path.rpartition("/")
         if self._parent != (diff, parent):
             self.close()
@@ -347,7 +342,7 @@ def _copy(source: str, target: str, copied: dict[tuple[int, int], str]) -> None:
 
 
 def copy_one(source: str, target: str, status: os.stat_result) -> None:
-    """One file, link or pipe with owner, mode, time and attributes."""
+    """Copy a file, symlink or FIFO with its owner, mode, time and extended attributes."""
     if stat.S_ISLNK(status.st_mode):
         os.symlink(os.readlink(source), target)
     elif stat.S_ISFIFO(status.st_mode):

@@ -1,4 +1,4 @@
-"""Images in the form of the OCI image layout: a directory of blobs named by their digests, and an index."""
+"""Read and write images on disk, in the OCI image layout and in skopeo's `dir:` format."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import refuse_link
 
 BLOBS: Final = "blobs/sha256"
-LAYOUT: Final = ("blobs", "index.json", "oci-layout")  # all that lies at the top
+LAYOUT: Final = ("blobs", "index.json", "oci-layout")  # the top-level entries
 MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 INDEX: Final = "application/vnd.oci.image.index.v1+json"
 PLAIN: Final = "application/vnd.oci.image.layer.v1.tar"
@@ -90,7 +90,7 @@ def _read_manifest(place: Path, wanted: str) -> dict[str, Any]:
 
 
 def add_blob(layout: Path, file: Path, media_type: str) -> dict[str, Any]:
-    """Give a file in `blobs/` the name that it must have; its description."""
+    """Rename a file in `blobs/` to its digest, and return its descriptor."""
     with open(file, "rb") as content:
         digest = hashlib.file_digest(content, "sha256").hexdigest()
     size = file.stat().st_size
@@ -104,10 +104,10 @@ def _read(place: Path, described: dict[str, Any]) -> dict[str, Any]:
 
 
 def _blob(place: Path, described: dict[str, Any]) -> Path:
-    """A layout in the cache may have come with a cloned project, and then it may name anything."""
+    """Return a blob's path. It is validated, because the cache may come from an untrusted project."""
     name = described["digest"].removeprefix("sha256:")
     if not re.fullmatch("[0-9a-f]{64}", name):
-        raise PreparationError(f"`{name}` in {place} is no digest; remove that layout, vagga fetches it again")
+        raise PreparationError(f"`{name}` in {place} is not a digest; remove that layout, vagga fetches it again")
     directory = place / BLOBS if _is_oci_layout(place) else place
     for path in (place / "blobs", directory, directory / name):
         refuse_link(path)

@@ -41,7 +41,7 @@ def stored_size(status: os.stat_result) -> int:
 
 
 def size_of(path: Path) -> int:
-    """Bytes of the regular files below a path; of one with several names its share. What cannot be read is 0."""
+    """Sum the sizes of the readable files in a tree. A hard-linked file counts in proportion."""
     total = 0
     for directory, _, names in os.walk(path):
         for name in names:

@@ -1,9 +1,9 @@
-"""The base directory: where images, layers and volumes lie, how something gets there whole, and who is using it.
+"""The layout of `.vagga`: images, layers and volumes, with atomic commits and locking.
 
     NAME -> .roots/NAME.ID/root    .versions/NAME.KEY -> ../.roots/NAME.ID    .layers/ID    .steps/KEY -> ../.layers/ID
 
-Everything unfinished has a name that begins with `.tmp.`, and a lock that its maker holds. Locks alone say who is
-alive: a container and its host may share a project, and see different process ids.
+Unfinished directories are named `.tmp.*` and locked by their creator. Liveness is tracked with file locks, because a
+container and its host may share a project and see different PIDs.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from manor.vagga.warm_start.plan_cache import cache_directory
 if TYPE_CHECKING:
     from manor.container.plan import Mount, Source
 
-SHORT: Final = 8  # digits of a version or identity that people see
+SHORT: Final = 8  # digits of a version or identity shown to users
 LAST_USE: Final = "last_use"
-STAGE: Final = "stage"  # an empty directory: namespaces of our own mount their views there
-LEFT_BEHIND_S: Final = 60.0  # what is younger may be between its making and its lock
+STAGE: Final = "stage"  # an empty directory that private mount namespaces use as a mount point
+LEFT_BEHIND_S: Final = 60.0  # a younger temporary directory may not be locked yet
 
 
 class ImageMeta(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,7 +74,7 @@ class Image:
 
 
 class Store:
-    """Args: the directory `.vagga` of a project; `storage` and `cache` of the settings, if they are there."""
+    """A project's image store. `links` is its `.vagga`; `storage` and `cache` come from the settings."""
 
     def __init__(self, links: Path, storage: Path | None = None, cache: Path | None = None) -> None:
         self.links = links
@@ -86,7 +86,7 @@ class Store:
         self.layers, self.steps = self.base / ".layers", self.base / ".steps"
         self.volumes, self.transient = self.base / ".volumes", self.base / ".transient"
         self.cache = cache or self.base / ".cache"
-        out_of_reach = cache_directory()  # a project's own processes could exchange a directory of `.vagga` meanwhile
+        out_of_reach = cache_directory()  # unlike `.vagga`, the project's processes cannot replace it
         self.stage = Path(out_of_reach, STAGE) if out_of_reach else self.transient / STAGE
 
     @property
@@ -95,21 +95,25 @@ class Store:
         return (self.links, self.base, *parts, self.cache)
 
     def refuse_links(self) -> None:
-        """A link in the place of a directory may lead anywhere: the whole may have come with a cloned project."""
+        """Refuse symlinks in place of the store's directories: `.vagga` may come from an untrusted project."""
         for directory in self._directories:
             if directory.is_symlink() and directory.parent in (self.links.parent, self.base, self.transient):
-                raise PreparationError(f"{directory} is no directory of its own; move it away, vagga makes a new one")
+                raise PreparationError(
+                    f"{directory} is a symlink, not a directory; move it away, vagga creates a new one"
+                )
 
     def source(self, path: Path) -> Source:
-        """For a mount: looked up without links from a directory on that no project can lead elsewhere."""
+        """Return a mount source that is resolved from a trusted directory without following symlinks."""
         for above in (self.base.parent, self.cache):
             if path.is_relative_to(above):
                 return str(above), os.path.relpath(path, above)
         return str(path), ""
 
     def guarded(self, mounts: list[Mount]) -> list[Mount]:
-        """Where programs get the project, `.vagga` is read-only: else they could exchange directories in it while vagga
-        works there, and lead it anywhere."""
+        """Add a read-only mount of `.vagga` to a writable mount of the project.
+
+        Otherwise a program could replace a directory by a symlink while vagga works in it.
+        """
         root, name = str(self.links.parent), self.links.name
         for kind, source, place, _, _ in mounts:
             if kind == "writable" and isinstance(source, tuple) and os.path.normpath(os.path.join(*source)) == root:
@@ -117,13 +121,15 @@ class Store:
         return mounts
 
     def create(self) -> None:
-        """Make what is missing."""
+        """Create the store's directories."""
         self.refuse_links()
         for directory in self._directories:
             try:
                 directory.mkdir(exist_ok=True)
             except FileExistsError:
-                raise PreparationError(f"{directory} is no directory; move it away, vagga makes a new one") from None
+                raise PreparationError(
+                    f"{directory} is not a directory; move it away, vagga creates a new one"
+                ) from None
             except OSError as error:
                 raise PreparationError(_cannot_write(directory, error)) from error
         if not (self.base / ".gitignore").exists():
@@ -135,7 +141,7 @@ class Store:
     # Images
 
     def find(self, name: str, key: str) -> Image | None:
-        """The image that was made for a version, from certain other images."""
+        """Look up an image by its key."""
         return self._image(name, self.versions / f"{name}.{key}")
 
     def current(self, name: str) -> Image | None:
@@ -153,18 +159,18 @@ class Store:
 
     @staticmethod
     def own(directory: Path) -> Path:
-        """The directory of an image or a layer, if it is one and its files are below it."""
+        """Check that an image's or layer's directory and its parts are not symlinks, and return it."""
         for name in ("", "root", "diff", "lists"):
             refuse_link(directory / name)
         return directory
 
     def images(self) -> list[Image]:
-        """All that are there."""
+        """List all stored images."""
         names = sorted(os.listdir(self.roots)) if self.roots.is_dir() else []
         return [Image(name.rpartition(".")[0], self.roots / name) for name in names if not name.startswith(".")]
 
     def commit(self, unfinished: Path, meta: ImageMeta, key: str) -> Image:
-        """Give a finished image its name, or drop it if its equal is there already; then let the version lead to it."""
+        """Store a finished image, or reuse an identical one, and link `key` to it."""
         sync_file_system(unfinished)
         # Equal files can still differ in their id maps, or in the state that derived containers inherit.
         variant = hashlib.sha256(msgspec.json.encode(_essence(meta), order="deterministic")).hexdigest()
@@ -185,18 +191,18 @@ class Store:
         return image
 
     def point(self, image: Image) -> None:
-        """Let `.vagga/NAME` be this image."""
+        """Point `.vagga/NAME` to this image."""
         root = str(image.root) if self.base != self.links else os.path.relpath(image.root, self.links)
         replace_link(self.links / image.name, root)
 
-    # What is unfinished, or in use
+    # Temporary directories
 
     @staticmethod
     @contextlib.contextmanager
     def unfinished(parent: Path) -> Iterator[Path]:
-        """A new directory that is removed afterwards if it still has its temporary name.
+        """Create a locked temporary directory, and remove it afterwards.
 
-        Else it is something finished by now, and in use as long as this process lives.
+        If it was renamed meanwhile, it stays locked as in use until this process exits.
         """
         place = parent / f"{UNFINISHED}{secrets.token_hex(6)}"
         place.mkdir(0o755)
@@ -212,7 +218,7 @@ class Store:
                 fcntl.flock(lock, fcntl.LOCK_SH)
 
     def leftovers(self, *, recent: bool = False) -> list[Path]:
-        """What killed processes have left."""
+        """List temporary files of killed processes. `recent` includes those of the last minute where that is safe."""
         found = []
         caches = (
             [path for path in self.cache.iterdir() if path.is_dir() and not path.is_symlink()]
@@ -244,7 +250,7 @@ def _essence(meta: ImageMeta) -> tuple[object, ...]:
 
 
 def _meta(image: Image) -> ImageMeta | None:
-    """None: there is no such image, or it was damaged."""
+    """Read an image's metadata; None if it is missing or corrupt."""
     try:
         return image.meta()
     except (OSError, msgspec.MsgspecError):
@@ -252,13 +258,13 @@ def _meta(image: Image) -> ImageMeta | None:
 
 
 def refuse_link(path: Path) -> None:
-    """Where vagga makes none, one has come with a cloned project, or was planted by a command."""
+    """Refuse a symlink where vagga never creates one, since it comes from an untrusted project."""
     if path.is_symlink():
         raise PreparationError(f"{path} is a link, which vagga never makes there; remove it and build again")
 
 
 def in_cache(cache: Path, name: str) -> Path:
-    """A directory of the cache, made if missing."""
+    """Return a cache directory, creating it if needed."""
     place = cache
     for part in name.split("/"):
         place /= part
@@ -267,13 +273,13 @@ def in_cache(cache: Path, name: str) -> Path:
             if place.parent.name == "shared":  # a volume, which other users of the container read
                 place.chmod(place.stat().st_mode | 0o755)
         refuse_link(place)
-    with contextlib.suppress(OSError):  # of a read-only file system
-        os.utime(place)  # says `_clean` that it is used
+    with contextlib.suppress(OSError):  # the cache may be read-only
+        os.utime(place)  # marks it as recently used for `_clean`
     return place
 
 
 def replace_link(link: Path, target: str) -> None:
-    """In one moment; nothing is done if it leads there already."""
+    """Create or replace a symlink atomically."""
     with contextlib.suppress(OSError):
         if os.readlink(link) == target:
             return
@@ -284,7 +290,7 @@ def replace_link(link: Path, target: str) -> None:
 
 @contextlib.contextmanager
 def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[int]:
-    """Hold an flock on a file, made if missing. BlockingIOError when somebody else has it and `wait` is false."""
+    """Hold an flock on a file, creating it if needed. Without `wait`, raises BlockingIOError if it is taken."""
     fd = _lock(path, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
     try:
         yield fd
@@ -293,7 +299,7 @@ def locked(path: Path, *, shared: bool = False, wait: bool = True) -> Iterator[i
 
 
 def _lock(path: Path, operation: int) -> int:
-    """The file must still be the one at its path when we have it: somebody may have removed it before he let go."""
+    """Lock a file, and retry if the previous holder deleted it."""
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
         try:
@@ -312,7 +318,7 @@ def _lock(path: Path, operation: int) -> int:
 
 
 def is_in_use(directory: Path) -> bool:
-    """Does anybody hold the lock of an image, layer, view or unfinished directory?"""
+    """Whether a process holds the lock of an image, layer or temporary directory."""
     if not (directory / LAST_USE).exists():
         return False
     try:
@@ -323,10 +329,7 @@ def is_in_use(directory: Path) -> bool:
 
 
 def rename_for_deletion(path: Path) -> Path:
-    """Where to delete an image, layer or view: under a name that nobody looks for, so that it is whole or gone.
-
-    BlockingIOError: somebody uses it.
-    """
+    """Rename an image or layer so that it is never found half deleted. Raises BlockingIOError if it is in use."""
     if not (path / LAST_USE).exists():
         return path
     with locked(path / LAST_USE, wait=False):
@@ -337,7 +340,7 @@ def rename_for_deletion(path: Path) -> Path:
 
 @contextlib.contextmanager
 def exclusive_lock(path: Path, what: str) -> Iterator[None]:
-    """An exclusive lock; says once what it waits for."""
+    """Hold an exclusive lock, and tell the user if that means waiting."""
     import sys
 
     with contextlib.ExitStack() as stack:
@@ -350,7 +353,7 @@ def exclusive_lock(path: Path, what: str) -> Iterator[None]:
 
 
 def write_json(path: Path, value: object) -> None:
-    """For people and programs."""
+    """Write indented JSON atomically."""
     write_whole(path, msgspec.json.format(msgspec.json.encode(value)) + b"\n")
 
 

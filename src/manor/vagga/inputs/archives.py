@@ -1,7 +1,7 @@
-"""Archives into a root: tar by any compression, zip, and the layers of OCI images. Nothing gets out of the root.
+"""Extract tar and zip archives and OCI image layers into a root, safely.
 
-Every parent is looked up inside the root by the kernel. Beyond that, an archive may not use a link that it has brought
-itself as a directory: nobody needs this but attackers.
+The kernel resolves every parent directory inside the root. A plain archive also may not write through a symlink that
+it has created. Layers follow layer.md of the OCI image specification.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.sparse import write_sparse
 
 ATTRIBUTE: Final = "SCHILY.xattr."
-WHITEOUT: Final = ".wh."  # of OCI layers: `.wh.NAME` removes NAME, `.wh..wh..opq` all that was in the directory before
+WHITEOUT: Final = ".wh."  # in OCI layers `.wh.NAME` hides NAME, and `.wh..wh..opq` a directory's lower content
 OPAQUE: Final = ".wh..wh..opq"
 ZIP_UNIX: Final = 3  # "version made by" in a zip entry
 Member = tuple[tarfile.TarInfo, IO[bytes] | None]
@@ -45,12 +45,12 @@ class CorruptArchive(PreparationError):
 def unpack(
     archive: Path, root: Path, path: str = "/", *, subdir: str = "", keep_owners: bool = False, whiteouts: bool = False
 ) -> int:
-    """Unpack below a path of the root; the time of the newest file, in seconds since 1970.
+    """Extract an archive to `path` in the root, and return its newest modification time.
 
     Args:
-        subdir: only what is below this directory of the archive, which is stripped.
-        keep_owners: else all belongs to root.
-        whiteouts: it is a layer of an OCI image.
+        subdir: extract only this directory of the archive, without the prefix.
+        keep_owners: otherwise everything belongs to root.
+        whiteouts: the archive is an OCI layer.
     """
     unpacking = _Extractor(root, path, subdir=subdir, keep_owners=keep_owners, whiteouts=whiteouts)
     with open(archive, "rb") as file:
@@ -63,10 +63,10 @@ def unpack(
             raise PreparationError(f"{archive.name}: {error}; repack it with ordinary deflate") from error
         except _corruption_errors() as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise  # of the file system
+                raise  # a file system error, not corruption
             raise CorruptArchive(archive.name, error) from error
     if subdir and not unpacking.count:
-        raise PreparationError(f"nothing in the archive lies below `{subdir}`; correct `subdir`")
+        raise PreparationError(f"nothing in the archive is below `{subdir}`; correct `subdir`")
     unpacking.finish()
     return unpacking.newest
 
@@ -98,7 +98,7 @@ class _Extractor:
         self._parent: tuple[str, int] = ("", os.dup(self._top))
 
     def put(self, member: tarfile.TarInfo, name: str, content: IO[bytes] | None) -> None:
-        """One entry; `name` is relative to the destination, empty for that itself."""
+        """Extract one member. `name` is relative to the destination, and empty for the destination itself."""
         self.count += 1
         if not name:
             self._set_metadata(member, ".", self._top)
@@ -106,7 +106,7 @@ class _Extractor:
         above, _, last = name.rpartition("/")
         if not self._whiteouts and not self._links.isdisjoint(_lineage(above)):
             raise PreparationError(
-                f"the archive's `{name}` lies behind a link that it has brought itself; do not use it"
+                f"the archive's `{name}` is below one of its own symlinks, which is unsafe; repack it"
             )
         if self._whiteouts and f"/{WHITEOUT}" in f"/{name}":
             if f"/{WHITEOUT}" not in f"/{above}":  # else AUFS bookkeeping, such as .wh..wh.plnk/
@@ -137,10 +137,10 @@ class _Extractor:
             os.mkfifo(last, 0o600, dir_fd=parent)
             self._set_metadata(member, last, parent)
         elif name.partition("/")[0] != "dev":
-            warn(f"the device `{name}` of an archive is left out")
+            warn(f"the device `{name}` in an archive is skipped")
 
     def finish(self) -> None:
-        """Directories get their times when nothing comes into them any more."""
+        """Set the directories' times, now that nothing more is written to them."""
         for name, seconds in reversed(self._directories):
             with contextlib.suppress(OSError):
                 fd = rooted_paths.open_inside(self._root, f"{self._path}/{name}", os.O_PATH)
@@ -220,7 +220,7 @@ class _Extractor:
                 os.close(fd)
 
     def _set_metadata(self, member: tarfile.TarInfo, name: str, parent: int) -> None:
-        """Owner, mode, attributes, time."""
+        """Set owner, mode, extended attributes and modification time."""
         owner = (member.uid, member.gid) if self._keep_owners else (0, 0)
         try:
             os.chown(name, *owner, dir_fd=parent, follow_symlinks=False)
@@ -231,7 +231,7 @@ class _Extractor:
             os.chmod(name, member.mode & 0o7777, dir_fd=parent)
             for key, value in member.pax_headers.items():
                 if key.startswith(ATTRIBUTE):
-                    with contextlib.suppress(OSError):  # those of other security modules are not for here
+                    with contextlib.suppress(OSError):  # such as SELinux labels
                         content = value.encode("utf-8", "surrogateescape")
                         os.setxattr(f"/proc/self/fd/{parent}/{name}", key.removeprefix(ATTRIBUTE), content)
         seconds = int(member.mtime)
@@ -249,14 +249,14 @@ def _lineage(path: str) -> Iterator[str]:
 
 
 def _corruption_errors() -> tuple[type[Exception], ...]:
-    """What the ways of packing raise: each has its own."""
+    """Return the exceptions that the decompressors raise for corrupt input."""
     known = (tarfile.TarError, zipfile.BadZipFile, EOFError, lzma.LZMAError, zlib.error, RuntimeError, OSError)
     zstandard = sys.modules.get("zstandard")
     return (*known, zstandard.ZstdError) if zstandard else known
 
 
 def _inner_name(name: str, subdir: str) -> str | None:
-    """Relative to what is unpacked; None if it is not below `subdir`."""
+    """Return a member's path relative to `subdir`, or None if it is outside."""
     if name.startswith("/") or ".." in name.split("/"):
         raise PreparationError(f"the archive's `{name}` leads out of it; do not use this archive")
     words = [word for word in name.split("/") if word not in ("", ".")]
@@ -265,7 +265,7 @@ def _inner_name(name: str, subdir: str) -> str | None:
 
 
 def _members(file: IO[bytes]) -> Iterator[Member]:
-    """By what the content begins with, whatever the name says."""
+    """Iterate over an archive, detecting its format by content."""
     magic = file.read(6)
     file.seek(0)
     if magic.startswith((b"PK\x03\x04", b"PK\x05\x06", b"PK\x07\x08")):
@@ -285,7 +285,7 @@ def _members(file: IO[bytes]) -> Iterator[Member]:
     with tarfile.open(fileobj=stream, mode="r|", tarinfo=_StrictHeader) as archive:
         for member in archive:
             yield member, archive.extractfile(member) if member.isreg() else None
-    while stream.read(1 << 20):  # sums stand at the very end
+    while stream.read(1 << 20):  # the checksum is at the very end
         pass
 
 

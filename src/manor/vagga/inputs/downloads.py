@@ -1,7 +1,7 @@
-"""What builds need from outside, fetched with the user's rights into the cache: files, git revisions, images.
+"""The download cache: files, git revisions and images, fetched with the user's credentials.
 
-Everything is written beside its place and renamed under a lock: two processes never fetch one thing twice, and nobody
-uses half of it. What was fetched stays as it is until a build is told to refresh.
+Entries are created under a lock and renamed into place, so none is fetched twice or used while incomplete. They are
+reused until `vagga _build --refresh`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def url_problem(url: str) -> str | None:
 
 
 def url_cache_input(url: str, sha256: str | None, files: ProjectFiles) -> str:
-    """What of a source makes a difference: its sum; the content of a file of the project; else where it is."""
+    """Identify a source for the build cache: by its checksum, by content if it is local, else by URL."""
     if sha256 is not None:
         return f"sha256 {sha256}"
     if url.startswith("./"):
@@ -73,7 +73,7 @@ def image_cache_inputs(reference: str, files: ProjectFiles) -> dict[str, str]:
 
 
 class Fetcher:
-    """Args: the cache directory; what was fetched before this moment has to be fetched again."""
+    """Fetches into `cache`. Entries older than `refresh_before` are fetched again."""
 
     def __init__(self, files: ProjectFiles, settings: Settings, cache: Path, *, refresh_before: float = 0.0) -> None:
         self.settings = settings
@@ -82,7 +82,7 @@ class Fetcher:
         self._cache = cache
 
     def file(self, url: str, sha256: str | None = None) -> Path:
-        """A file, and where it is now. PreparationError: it cannot be had, or has another sum."""
+        """Return the local path of a file. Raises PreparationError if it is unavailable or its checksum differs."""
         if url.startswith(SCHEMES):
             name = sha256 or hashlib.sha256(url.encode()).hexdigest()
             return self.kept(f"downloads/{name}", lambda to: self._download(url, sha256, to), fixed=sha256 is not None)
@@ -96,17 +96,14 @@ class Fetcher:
         return path
 
     def text(self, url: str) -> str:
-        """A small file, such as a list of sums."""
+        """Fetch a small text file, such as a list of checksums."""
         return self.file(url).read_text(errors="replace")
 
     def kept(self, name: str, make: Callable[[Path], None], *, fixed: bool = False) -> Path:
-        """What `make` puts at the path that it is given, in the cache; made once.
-
-        fixed: its name says its content, so it never changes.
-        """
+        """Return a cache entry, calling `make` to create it if needed. A `fixed` entry is never refreshed."""
         final = in_cache(self._cache, os.path.dirname(name)) / os.path.basename(name)
         refuse_link(final)
-        lock = final.with_name(f".{final.name}.lock")  # its time is that of fetching
+        lock = final.with_name(f".{final.name}.lock")  # its mtime records the last fetch
         with exclusive_lock(lock, f"fetches {final.name[:12]}"):
             if not final.exists() or (lock.stat().st_mtime < self.refresh_before and not fixed):
                 with Store.unfinished(final.parent) as place:
@@ -129,7 +126,7 @@ class Fetcher:
                 _check_sum(url, hashlib.file_digest(file, "sha256").hexdigest(), sha256)
 
     def git(self, url: str, revision: str | None, *, submodules: bool) -> Path:
-        """A work tree without `.git`."""
+        """Check out a revision, without `.git`."""
         name = hashlib.sha256(f"{url}\n{revision}\n{submodules}".encode()).hexdigest()
 
         def clone(to: Path) -> None:
@@ -140,7 +137,7 @@ class Fetcher:
             try:
                 run_host("git", [*git, "fetch", "--quiet", "--depth=1", "origin", wanted])
                 wanted = "FETCH_HEAD"
-            except PreparationError:  # most servers give single commits only with their branches
+            except PreparationError:  # not every server serves a commit by its hash
                 if not re.fullmatch("[0-9a-f]{7,64}", wanted):
                     raise
                 run_host("git", [*git, "fetch", "--quiet", "--tags", "origin", "+refs/heads/*:refs/remotes/origin/*"])
@@ -179,7 +176,7 @@ class Fetcher:
 
 
 def external_path(url: str, settings: Settings) -> Path:
-    """What `/volumes/NAME/…` means to this user."""
+    """Resolve `/volumes/NAME/...` by the user's settings."""
     _, _, name, *rest = url.split("/")
     if name not in settings.external_volumes:
         raise PreparationError(f"the settings name no volume `{name}`; add it to `external-volumes`")
@@ -187,7 +184,7 @@ def external_path(url: str, settings: Settings) -> Path:
 
 
 def run_host(program: str, words: Sequence[str], more: Mapping[str, str] = {}) -> str:
-    """A program of the user's own, which must not ask anything; its output."""
+    """Run a host program non-interactively, as the user, and return its output."""
     path = shutil.which(program)
     if path is None:
         raise PreparationError(f"`{program}` is not installed; install the package `{program}`")
@@ -223,16 +220,16 @@ def ssh_command() -> str:
 
 
 def _plain(line: str) -> str:
-    """What a line of skopeo's log says, such as the answer of a registry."""
+    """Extract the message from a line of skopeo's log."""
     found = re.fullmatch(r'time="[^"]*" level=\w+ msg="(.*)"', line)
     return found[1].replace('\\"', '"') if found else line
 
 
 def shown(url: str) -> str:
-    """Without a password."""
+    """Return a URL without its credentials."""
     return redact_urls(url).replace("://***@", "://")
 
 
 def _check_sum(url: str, real: str, wanted: str) -> None:
     if not real.startswith(wanted):
-        raise PreparationError(f"Hashsum mismatch: {shown(url)} has sha256 {real}, and {wanted} is wanted; check both")
+        raise PreparationError(f"Hashsum mismatch: {shown(url)} has sha256 {real}, expected {wanted}; check both")

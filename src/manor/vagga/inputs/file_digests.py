@@ -1,6 +1,6 @@
-"""The files of the project that images are made of: which a step selects, and what is in them.
+"""Select and hash the project files that build steps read.
 
-Whatever was looked at is remembered, so that a kept plan can say later whether anything has changed.
+Every path that is examined is recorded, so that a cached plan can be invalidated when one changes.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ TEXT_BYTES_MAX: Final = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class SelectedFile:
-    """One selected file, link or directory.
+    """A selected file, symlink or directory.
 
     Attributes:
-        path: relative to what was selected from; empty for that itself.
-        place: relative to the project, without links.
+        path: relative to the top of the selection; empty for the top itself.
+        place: relative to the project, with symlinks in its parents resolved.
     """
 
     path: str
@@ -51,7 +51,7 @@ class SelectedFile:
 
 
 class ProjectFiles:
-    """The project as its images see it. `watched`: every file and directory that was looked at, and how it was."""
+    """Read access to the project's files. `watched` holds the state of every path that was examined."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -60,9 +60,9 @@ class ProjectFiles:
         self._texts: dict[str, str] = {}
 
     def select(self, path: str, selection: FileFilter) -> list[SelectedFile]:
-        """What is selected below a path of the project, in the byte order of the paths; the path itself first.
+        """List a path and the selected entries below it, sorted.
 
-        Raises UnknownVersion when it does not exist (yet), ConfigurationError when a link leads out of the project.
+        Raises UnknownVersion if it does not exist, and ConfigurationError if a symlink leads out of the project.
         """
         place = self._real(path)
         top = SelectedFile("", place, self._watched_stat(place))
@@ -95,19 +95,19 @@ class ProjectFiles:
             try:
                 text.encode()
             except UnicodeEncodeError:
-                raise PreparationError(f"the {what} of {os.fsencode(shown)!r} is not UTF-8; give it another") from None
+                raise PreparationError(f"the {what} of {os.fsencode(shown)!r} is not UTF-8; rename it") from None
         if found.kind == stat.S_IFLNK:
             return target
         if found.kind == stat.S_IFREG:
             return self._digests.digest(found.stat, lambda: self.open(found.place))
-        raise PreparationError(f"{shown} is neither file, link nor directory; leave it out by a rule")
+        raise PreparationError(f"{shown} is not a file, symlink or directory; exclude it with a rule")
 
     def open(self, place: str) -> int:
-        """A descriptor of a file that `select` has found; a link put there meanwhile is refused."""
+        """Open a selected file, refusing a symlink that has replaced it since."""
         return rooted_paths.open_beneath_no_symlinks(self.root, place, os.O_RDONLY | os.O_NONBLOCK)
 
     def text(self, path: str) -> str:
-        """A small text file; read once, so that what counts is what is used. Raises UnknownVersion."""
+        """Read a text file, once, so that the cache key and the step see the same text. Raises UnknownVersion."""
         if path not in self._texts:
             content = rooted_paths.read_inside(self.root, self.behind_links(path).place, TEXT_BYTES_MAX)
             self._texts[path] = decode_text(content)
@@ -132,18 +132,18 @@ class ProjectFiles:
         return [os.path.dirname(one.path) for one in found if one.path.endswith(f"/{name}")]
 
     def save(self) -> None:
-        """Keep what was learnt about contents for the next call."""
+        """Save the digest cache."""
         self._digests.save()
 
     def behind_links(self, path: str) -> SelectedFile:
-        """A single file or directory; a link stands for what it leads to. Raises as `select`."""
+        """Look up one file or directory, following symlinks inside the project. Raises as `select` does."""
         path = os.path.normpath(path)
-        self._watched_stat(self._real(path))  # the link may lead elsewhere one day
+        self._watched_stat(self._real(path))  # watch the symlink itself too
         place = self._real(path, follow=True)
         return SelectedFile("", place, self._watched_stat(place))
 
     def _real(self, path: str, *, follow: bool = False) -> str:
-        """The path without the links on its way; follow: and at its end."""
+        """Resolve symlinks in a path's parents, and with `follow` in its last component."""
         last = "" if follow else os.path.basename(path)
         try:
             descriptor = rooted_paths.open_beneath(self.root, path[: len(path) - len(last)] or ".", os.O_PATH)
@@ -188,10 +188,10 @@ class _CachedDigest(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DigestCache:
-    """Digests of files, kept in the user's cache by device and inode.
+    """File digests by device and inode, stored in the user's cache. A corrupt cache is ignored.
 
-    One is believed only while size and times agree, and if both times lay two seconds back when it was taken: a file
-    changed later within the same tick of the clock would look the same. A damaged cache is ignored.
+    An entry is valid while size and times match. Files changed in the last two seconds are not cached, because another
+    change within the same clock tick would be invisible.
     """
 
     def __init__(self) -> None:
@@ -201,7 +201,7 @@ class DigestCache:
         self._added: dict[str, _CachedDigest] = {}
 
     def digest(self, status: os.stat_result, opened: Callable[[], int]) -> str:
-        """SHA-256 of a regular file's content. Args: its lstat; what opens it."""
+        """Return a regular file's SHA-256, given its lstat and a function that opens it."""
         if self._known is None:
             self._known = self._read()
         name = f"{status.st_dev:x}:{status.st_ino:x}"

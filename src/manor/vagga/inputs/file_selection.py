@@ -1,9 +1,8 @@
-"""Which files of a directory a step takes, by glob rules. Pure: paths in, verdicts out.
+"""Select files by the glob `rules` of `!Copy`, `!Depends` and `!Build`. No I/O.
 
-Rules are weighed like this. A rule matches a path *exactly* or, by naming a directory above it, *by inheritance*.
-Exact beats inherited; of two exact ones a rule that begins at the source (`/a/*.py`) beats one that holds at any depth
-(`*.py`), being the more precise; among equals the later rule wins. A directory that is excluded is not entered, unless
-a later including rule names a way through it, and one that no including rule can reach is not entered either.
+A rule matches a path exactly, or by inheritance if it names a parent. An exact match beats an inherited one, an
+anchored rule (`/a/*.py`) beats an unanchored one (`*.py`), and otherwise the later rule wins. An excluded directory is
+not searched unless a later rule includes a path through it.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from manor.config.globs import name_expression
 
 DEFAULT_RULES: Final = ("!.git", "!.hg/", "!.svn/", "!.vagga/", "!*.bak", "!*.orig", "!*~", "!#*#", "!.#*")
 
-RULES_MAX: Final = 1_000  # every path is held against every rule
+RULES_MAX: Final = 1_000  # every path is matched against every rule
 
 
 class _Match(enum.IntEnum):
@@ -76,7 +75,7 @@ class FileFilter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Some paths, relative to a source, their parts separated by `/`. No rules at all: everything."""
+    """A list of rules, applied to `/`-separated paths relative to the source."""
 
     rules: tuple[Rule, ...]
 
@@ -107,7 +106,7 @@ class Selection:
 
 @lru_cache(maxsize=64)
 def parse_rules(texts: tuple[str, ...], *, with_defaults: bool) -> Selection:
-    """Rules as written in vagga.yaml; ValueError says which one is wrong and what would be right."""
+    """Parse rules as written in vagga.yaml; no rules select everything. Raises ValueError."""
     if len(texts) > RULES_MAX:
         raise ValueError(f"{len(texts)} rules are more than {RULES_MAX}")
     written = tuple(map(parse_rule, texts)) or (parse_rule("/"),)
@@ -126,7 +125,7 @@ def parse_rule(text: str) -> Rule:
     if not words and not anchored:
         raise ValueError(f"the rule `{text}` is empty; name a file or a pattern")
     if ".." in words or "." in words:
-        raise ValueError(f"the rule `{text}` has a part `.` or `..`; name files as they lie below the source")
+        raise ValueError(f"the rule `{text}` has a part `.` or `..`; write paths relative to the source")
     patterns = [None if word == "**" else name_expression(word) for word in words]
     named = ("" if anchored else "(?:.*/)?") + _joined(patterns)
     return Rule(

@@ -1,4 +1,4 @@
-"""Rules for paths in vagga.yaml."""
+"""Validate and normalise the paths in vagga.yaml."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ def _inside(value: str) -> str | None:
     if not value.startswith("/"):
         return f"the path `{value}` is relative; write it from the root of the container, beginning with `/`"
     if ".." in value.split("/"):
-        return f"the path `{value}` holds `..`; write where it leads"
+        return f"the path `{value}` contains `..`; write the resolved path"
     if "\0" in value:
-        return "the path holds a NUL character; take it out"
+        return "the path contains a NUL character; remove it"
     return None
 
 
@@ -24,7 +24,7 @@ def _in_project(value: str) -> str | None:
     if value.startswith("/"):
         return f"the path `{value}` is absolute; write it relative to the project"
     if ".." in value.split("/"):
-        return f"the path `{value}` holds `..`; name a file of the project"
+        return f"the path `{value}` contains `..`; name a file of the project"
     if not value or "\0" in value:
         return "the path is empty; name a file of the project"
     return None

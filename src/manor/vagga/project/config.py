@@ -1,4 +1,4 @@
-"""vagga.yaml as structs, and the checks that need the whole of it."""
+"""The schema of vagga.yaml, and validation of references between containers and commands."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
             if step.name == "Container" and any(earlier.layer for earlier in self.setup[:number]):
                 yield (
                     ("setup", number),
-                    "`!Container` goes on from another image, so it comes first; `!Build` adds files of one",
+                    "`!Container` replaces the root, so it comes first; use `!Build` to copy files from an image",
                 )
 
     def built_from(self) -> Iterator[tuple[int, str]]:
@@ -71,7 +71,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Network(msgspec.Struct, frozen=True, kw_only=True):
-    """A child's place in the private network of a `!Supervise`."""
+    """A child's address in the private network of a `!Supervise`."""
 
     ip: str
     hostname: Annotated[str, Pattern("[A-Za-z0-9][A-Za-z0-9.-]*", "write letters, digits, `.` and `-`")] | None = None
@@ -81,14 +81,14 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
         try:
             address = ipaddress.IPv4Address(self.ip)
         except ValueError:
-            yield ("ip",), f"`{self.ip}` is no address; write one of {NETWORK}"
+            yield ("ip",), f"`{self.ip}` is not a valid address; write one of {NETWORK}"
             return
         if address not in NETWORK or address in (NETWORK[0], NETWORK[-1], BRIDGE):
             yield ("ip",), f"`{self.ip}` cannot be a node; take one from {NETWORK[1]} to {NETWORK[-3]}"
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, tag="Command"):
-    """What a user can call: a program in a container."""
+    """A program to run in a container."""
 
     container: str
     run: Annotated[str | tuple[str, ...], Length(1)]
@@ -115,14 +115,14 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, tag="Command"):
 
     @property
     def takes_arguments(self) -> bool:
-        """Are further words passed to the program?"""
+        """Whether command-line arguments are passed to the program."""
         if self.options is not None:
             return False
         return self.accepts_arguments if self.accepts_arguments is not None else not isinstance(self.run, str)
 
 
 class BridgeCommand(msgspec.Struct, frozen=True, kw_only=True, tag="BridgeCommand"):
-    """A child that runs beside the network of the others, and can cut it by `vagga _network`."""
+    """A child that can reach all nodes, and partition their network with `vagga _network`."""
 
     container: str
     run: Annotated[str | tuple[str, ...], Length(1)]
@@ -174,7 +174,7 @@ AnyCommand: TypeAlias = Command | Supervise
 def reference_problems(
     containers: Mapping[str, Container], commands: Mapping[str, AnyCommand]
 ) -> Iterator[tuple[Path, str]]:
-    """What names something that does not exist, and circles; for the whole, after mixins were added."""
+    """Find undefined references and dependency cycles in the merged configuration."""
     for name, container in containers.items():
         for number, other in container.built_from():
             if other not in containers:
@@ -196,7 +196,7 @@ def reference_problems(
         if circle and not reported & set(circle):
             reported |= set(circle)
             way = " -> ".join([*circle, circle[0]])
-            yield ("containers", circle[0], "setup"), f"cyclic dependency: {way}; take one of these steps out"
+            yield ("containers", circle[0], "setup"), f"cyclic dependency: {way}; remove one of these steps"
 
 
 def _init_problems(
@@ -204,7 +204,7 @@ def _init_problems(
 ) -> Iterator[tuple[Path, str]]:
     command = commands.get(volume.init_command or "")
     if not isinstance(command, Command):
-        yield at, f"the init-command `{volume.init_command}` is no `!Command`; name one"
+        yield at, f"the init-command `{volume.init_command}` is not a `!Command`; name one"
         return
     inherited = containers[command.container].volumes if command.container in containers else {}
     used = {**inherited, **command.volumes}.values()
@@ -216,7 +216,7 @@ def _init_problems(
 
 
 def _find_cycle(start: str, containers: Mapping[str, Container]) -> list[str] | None:
-    """The first circle that leads back to `start`, beginning with it."""
+    """Return a dependency cycle through `start`, if there is one."""
     trail: list[str] = []
     done: set[str] = set()
 
@@ -237,7 +237,7 @@ def _find_cycle(start: str, containers: Mapping[str, Container]) -> list[str] | 
 
 
 def build_order(wanted: list[str], containers: Mapping[str, Container]) -> list[str]:
-    """The wanted containers and all they are built from, each once, what is needed first."""
+    """Sort containers and their dependencies topologically."""
     order: list[str] = []
 
     def visit(name: str) -> None:

@@ -1,4 +1,4 @@
-"""The project and its configuration: main file, mixins, local file, settings; read, merged and checked as a whole."""
+"""Find the project, then load, merge and validate vagga.yaml, its mixins, vagga.local.yaml and the settings."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass
 class Project:
-    """A project as it is configured.
+    """A project's merged configuration.
 
     Attributes:
-        root: without symbolic links in it; /work inside of every container.
-        inner: where the caller stands, relative to the root; empty in the root itself.
-        origins: `containers.NAME`, `commands.NAME` -> the file it comes from.
-        watched: every file that was read or looked for, and how it was.
-        left_out: mixins that could not be read; what they name is not known.
+        root: its real path; /work in containers.
+        inner: the current directory relative to the root; empty at the root.
+        origins: `containers.NAME` or `commands.NAME` -> the file that defines it.
+        watched: the state of every file that was read or looked for.
+        left_out: mixins that could not be loaded.
     """
 
     root: Path
@@ -61,7 +61,7 @@ class Project:
 
 
 def find_project() -> tuple[Path, str]:
-    """Root and the caller's place in it. ConfigurationError when there is none up to `/`."""
+    """Return the project's root and the current directory relative to it, or raise ConfigurationError."""
     try:
         here = os.getcwd()
     except FileNotFoundError:
@@ -73,12 +73,12 @@ def find_project() -> tuple[Path, str]:
         if str(directory) == root:
             return directory, "" if str(directory) == here else os.path.relpath(here, directory)
     raise ConfigurationError(
-        f"no vagga.yaml in {here} or any directory above; change into a project, or begin one with `vagga _new`"
+        f"no vagga.yaml in {here} or any directory above; change into a project, or create one with `vagga _new`"
     )
 
 
 def read_project() -> Project:
-    """All there is to know. ConfigError or ConfigurationError if it cannot be used."""
+    """Load the current project. Raises ConfigError or ConfigurationError."""
     root, inner = find_project()
     files = _Files(Project(root, inner))
     documents: list[tuple[str, Document[Config]]] = []
@@ -105,7 +105,7 @@ def read_project() -> Project:
 
 
 class _Files:
-    """Reads files and remembers them."""
+    """Reads configuration files and records them for plan cache invalidation."""
 
     def __init__(self, project: Project) -> None:
         self.project = project
@@ -115,17 +115,17 @@ class _Files:
         return path.is_file()
 
     def _watch(self, path: Path) -> None:
-        """A link, and what it leads to."""
+        """Record a path and, for a symlink, its target."""
         for place in {str(path), os.path.realpath(path)}:
             self.project.watched.setdefault(place, state(place))
 
     def shown(self, path: Path) -> str:
-        """As the caller would write it: relative to where they stand if it lies below, else absolute."""
+        """Format a path for messages: relative if it is below the current directory."""
         here = self.project.root / self.project.inner
         return str(path.relative_to(here)) if path.is_relative_to(here) else str(path)
 
     def read(self, path: Path, into: type[T], *, in_project: bool = True) -> Document[T]:
-        """One file; what it includes is remembered as well, and may not lie outside of the project."""
+        """Load one file. Its includes are recorded too, and must be inside the project."""
         shown = self.shown(path)
         self._watch(path)
         if in_project:
@@ -151,7 +151,7 @@ class _Files:
             raise ConfigError([Problem(Position(shown, 1, 1), text)])
 
     def collect(self, path: Path, being_read: tuple[Path, ...] = ()) -> list[tuple[str, Document[Config]]]:
-        """A file and its mixins, the weakest first: its own things win, then those of later mixins."""
+        """Load a file and its mixins, lowest precedence first."""
         document = self.read(path, Config)
         found: list[tuple[str, Document[Config]]] = []
         for mixin in document.value.mixins:
@@ -161,12 +161,12 @@ class _Files:
             try:
                 found += self.collect(inner, (*being_read, path))
             except ConfigError as error:
-                warn(f"a mixin is left out: {error.problems[0]}")
+                warn(f"a mixin is skipped: {error.problems[0]}")
                 self.project.left_out.append(mixin)
         return [*found, (self.shown(path), document)]
 
     def settings(self) -> Settings:
-        """Of the user, of the environment, of the project; the later ones win."""
+        """Merge the settings of the user, the environment and the project, in rising precedence."""
         sources: list[Settings] = []
         user, here = settings_of.user_file(), self.project.root / settings_of.PROJECT_FILE
         if self.is_there(user):
@@ -183,7 +183,7 @@ def _warn(problem: Problem) -> None:
 
 
 def _too_old(minimum: tuple[str, Position] | None) -> list[Problem]:
-    """The first problem of a file that needs a newer vagga, whatever else is wrong in it."""
+    """Check `minimum-vagga`. This error comes first, since it may explain all others."""
     if minimum is None or _numbers(VERSION) >= _numbers(minimum[0]):
         return []
     return [Problem(minimum[1], f'upgrade vagga to at least "{minimum[0]}"; this one is {VERSION}')]

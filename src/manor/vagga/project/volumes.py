@@ -1,7 +1,4 @@
-"""The volume types: structs that say which mounts they are. To add one: write it here, and name it in `VOLUMES`.
-
-`Sources` finds what lies behind their options; a volume itself does nothing.
-"""
+"""The volume types. Each is a struct that describes its mounts; to add one, list it in `VOLUMES`."""
 
 from __future__ import annotations
 
@@ -22,10 +19,10 @@ Name = Annotated[str, Pattern("[A-Za-z0-9_][A-Za-z0-9._-]*", "write letters, dig
 
 
 class Sources(Protocol):
-    """What volumes can show. Each raises SetupError when it is not there."""
+    """Resolves volumes to host directories. Each method raises SetupError if the source is missing."""
 
     def bound(self, path: str) -> tuple[Literal["device", "writable", "read-only"], Source]:
-        """`/work/…` or `/volumes/NAME/…`: "device", "writable" or at most "read-only", and where it is."""
+        """Resolve `/work/...` or `/volumes/NAME/...` to the most permissive mount kind and its source."""
         ...
 
     def cache(self, name: str) -> Source:
@@ -45,7 +42,7 @@ class Sources(Protocol):
         ...
 
     def nothing(self) -> Source:
-        """An empty directory that nobody may enter."""
+        """An empty directory with mode 0."""
         ...
 
 
@@ -53,7 +50,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """One entry of `volumes:`."""
 
     def mounts(self, at: str, sources: Sources) -> list[Mount]:
-        """In order, the one at the mount point first."""
+        """Return the mounts in order, starting with the one at `at`."""
         raise NotImplementedError
 
 
@@ -64,7 +61,7 @@ class Subdirectory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tmpfs(Volume, frozen=True, kw_only=True):
-    """Memory, new for each process."""
+    """A new in-memory file system for each run."""
 
     size: Annotated[Size, Range(1)] = 100 << 20
     mode: Annotated[Mode, Range(0, 0o1777)] = 0o1777
@@ -86,7 +83,7 @@ class Tmpfs(Volume, frozen=True, kw_only=True):
 
 
 class BindRW(Volume, frozen=True, kw_only=True):
-    """A file, directory or device of the project, or one that the settings allow."""
+    """A bind mount of a project path, or of a file, directory or device in `external-volumes`."""
 
     content: ClassVar[str] = "path"
 
@@ -98,7 +95,7 @@ class BindRW(Volume, frozen=True, kw_only=True):
 
 
 class BindRO(BindRW, frozen=True, kw_only=True):
-    """The same, read-only."""
+    """A read-only bind mount."""
 
     def mounts(self, at: str, sources: Sources) -> list[Mount]:
         kind, source = sources.bound(self.path)
@@ -106,7 +103,7 @@ class BindRO(BindRW, frozen=True, kw_only=True):
 
 
 class CacheDir(Volume, frozen=True, kw_only=True):
-    """A directory of the cache, shared by all who name it."""
+    """A cache directory, shared by name."""
 
     content: ClassVar[str] = "name"
 
@@ -117,14 +114,14 @@ class CacheDir(Volume, frozen=True, kw_only=True):
 
 
 class Empty(Volume, frozen=True, kw_only=True):
-    """Covers what is there with nothing."""
+    """Hides a directory's content."""
 
     def mounts(self, at: str, sources: Sources) -> list[Mount]:
         return [("read-only", sources.nothing(), at, 0, 0)]
 
 
 class Snapshot(Volume, frozen=True, kw_only=True):
-    """A private writable view of what the image, or another container's, has at that path."""
+    """A writable, temporary copy of that directory in this or another container's image."""
 
     content: ClassVar[str] = "container"
     content_or_mapping: ClassVar[bool] = True
@@ -147,7 +144,7 @@ class OtherImage(Volume, frozen=True, kw_only=True, tag="Container"):
 
 
 class Persistent(Volume, frozen=True, kw_only=True):
-    """A directory kept between runs; one name is one volume for all who use it."""
+    """A directory that is kept between runs, shared by name."""
 
     content: ClassVar[str] = "name"
     content_or_mapping: ClassVar[bool] = True

@@ -1,7 +1,6 @@
-"""`options`: the arguments of a command as docopt describes them, given to the program as variables.
+"""Parse a command's arguments by its docopt `options` text, and pass them on as environment variables.
 
-docopt-ng refuses options that are written as repeatable, `-v, --verbose ...`. They are taken out of the list of options
-and put into the pattern, where it knows how to count them.
+docopt-ng rejects options declared as repeatable (`-v, --verbose ...`), so those are moved into the usage pattern.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ _REPEATED: Final = re.compile(r"^(\s*(?:-\w[ ,]+)?(-{1,2}[\w-]+)((?:[ =]<?[\w-]+
 
 @dataclass(slots=True)
 class Call:
-    """A command to be run.
+    """One invocation of a command.
 
     Attributes:
-        words: for the program.
-        given: variables from the command line.
-        chosen: with a `!Supervise`: the children that take part.
+        words: arguments for the program.
+        given: environment variables from the command line.
+        chosen: the selected children of a `!Supervise`.
     """
 
     name: str
@@ -51,7 +50,7 @@ class NothingChosen(VaggaError):
 
 
 def parse_arguments(call: Call, words: Sequence[str]) -> Call | None:
-    """The call with its variables, and the children of a `!Supervise`. None: help was wanted, and is printed."""
+    """Fill in the call's variables and selected children. Returns None after printing help."""
     command = call.command
     assert isinstance(command, Command | Supervise)
     ours = words[: list(words).index("--")] if "--" in words else words
@@ -69,7 +68,7 @@ def parse_arguments(call: Call, words: Sequence[str]) -> Call | None:
 
 
 def help_text(call: Call) -> str:
-    """Description, options, and what vagga itself understands."""
+    """Format a command's `--help`."""
     command = call.command
     parts = [command.description.strip(), (command.options or f"Usage: vagga {call.name} [options]").strip()]
     if isinstance(command, Supervise):
@@ -78,7 +77,7 @@ def help_text(call: Call) -> str:
 
 
 def variables(name: str, text: str, words: Sequence[str]) -> dict[str, str]:
-    """`VAGGAOPT_NAME` holds the value, `VAGGACLI_NAME` what would have to be written again, quoted for a shell."""
+    """Parse arguments into `VAGGAOPT_NAME` (the value) and `VAGGACLI_NAME` (the shell-quoted option)."""
     try:
         found = docopt.docopt(_countable(text), [name, *words], default_help=False)
     except docopt.DocoptExit as error:
@@ -88,7 +87,7 @@ def variables(name: str, text: str, words: Sequence[str]) -> dict[str, str]:
         raise PreparationError(f"{what}\n{error.usage.strip()}") from None
     except docopt.DocoptLanguageError as error:
         raise ConfigurationError(
-            f"the `options` of command `{name}` are no docopt text: {error}; correct them"
+            f"the `options` of command `{name}` are not valid docopt: {error}; correct them"
         ) from None
     result = {}
     for key, value in found.items():
@@ -118,7 +117,7 @@ def _countable(text: str) -> str:
 
 
 def choose_children(command: Supervise, words: Sequence[str]) -> tuple[dict[str, Command], list[str], list[str]]:
-    """By `--only NAME…` and `--exclude NAME…`, names or tags; then the words that are not ours, and those that are."""
+    """Apply `--only` and `--exclude`. Returns the children, the remaining arguments and vagga's other flags."""
     chosen: dict[str, list[str]] = {}
     rest: list[str] = []
     ours: list[str] = []
@@ -149,7 +148,7 @@ def choose_children(command: Supervise, words: Sequence[str]) -> tuple[dict[str,
 
 
 def as_command(child: Command | BridgeCommand) -> Command:
-    """A bridge command is one without a network of its own among the nodes."""
+    """Convert a bridge command to an ordinary one."""
     if isinstance(child, Command):
         return child
     return Command(**{name: getattr(child, name) for name in child.__struct_fields__})

@@ -1,4 +1,4 @@
-"""From a call to what runs: the plan of a command with what the command line says, its socket, its start."""
+"""Apply command-line flags to a launch plan, bind its listening socket and run it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def plan_for(session: Session, call: Call) -> CommandPlan:
-    """The plan of a command with what the command line says."""
+    """Plan a call, including its arguments and vagga's flags."""
     command = call.command
     assert isinstance(command, Command)
     plan = Planner(session.images, call.name, command).plan()
@@ -57,7 +57,7 @@ def listen(text: str) -> int:
     host = {"": "127.0.0.1", "*": "0.0.0.0"}.get(host, host.strip("[]"))
     if not port.isdigit() or not 0 < int(port) <= 65535:
         raise PreparationError(
-            f"pass-tcp-socket: `{text}` is no address; write `PORT`, `HOST:PORT`, `[V6]:PORT` or `*:PORT`"
+            f"pass-tcp-socket: `{text}` is not a valid address; write `PORT`, `HOST:PORT`, `[V6]:PORT` or `*:PORT`"
         )
     try:
         found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
@@ -73,7 +73,7 @@ def listen(text: str) -> int:
 
 
 def _described(plan: CommandPlan) -> str:
-    """What the container is made of; not its variables, which may be secret."""
+    """Describe the mounts for `-v`. Environment variables are left out, since they may be secret."""
     container = plan["container"]
     layers = {
         place: f"overlay of {', '.join(f'{base}/{beneath}' for base, beneath in sources)}"

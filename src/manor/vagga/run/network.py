@@ -1,9 +1,8 @@
-"""The private network of a `!Supervise`: a bridge, a namespace for each node, who reaches whom; without privilege.
+"""The rootless private network of a `!Supervise`, with simulated network partitions.
 
-A process of ours, the *holder*, has a user namespace where this is allowed, and a network namespace with the bridge.
-Containers join both before they lose their rights, so nobody inside can change anything. Who reaches whom is one table
-of nftables on the bridge, replaced as a whole: a cut holds for connections that exist, too. Bridge commands ask for it
-by a pipe in a directory that only they see; it needs no more of their image than a shell.
+A helper process owns a user namespace, a bridge and one network namespace per node. Containers join them before they
+drop privileges. Connectivity is one nftables table on the bridge, replaced atomically, so a partition also affects open
+connections. Bridge commands send requests through a FIFO that only they can see, which needs only a shell.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ def connections(nodes: Sequence[str], words: Sequence[str]) -> Pairs:
 
 
 def ruleset(ports: Mapping[str, str], allowed: Pairs) -> str:
-    """For nft: forget what holds, and let only these pass the bridge. ports: node -> its link on the bridge."""
+    """Return nftables rules that forward only between the allowed pairs. `ports` maps nodes to bridge ports."""
     pairs = ", ".join(f'"{ports[a]}" . "{ports[b]}"' for a, b in sorted(allowed))
     accept = f"meta iifname . meta oifname {{ {pairs} }} accept" if pairs else ""
     chain = f"chain forward {{\n type filter hook forward priority 0; policy drop;\n {accept}\n }}"
@@ -92,11 +91,11 @@ def ruleset(ports: Mapping[str, str], allowed: Pairs) -> str:
 
 @dataclass(slots=True)
 class Network:
-    """The network while it is there, as the supervising vagga sees it.
+    """A running network.
 
     Attributes:
-        user, bridge, nodes: descriptors of namespaces.
-        question: a pipe; readable when a bridge command wants something.
+        user, bridge, nodes: namespace descriptors.
+        question, answer: the FIFOs for requests from bridge commands and for responses.
     """
 
     user: int
@@ -109,7 +108,7 @@ class Network:
     _allowed: Pairs = field(default_factory=set)
 
     def open(self) -> None:
-        """The directory for bridge commands; at first all nodes reach each other."""
+        """Create the files for bridge commands, and connect all nodes."""
         (self.directory / "bin").mkdir()
         (self.directory / "hosts").write_text(self.hosts)
         (self.directory / "hosts").chmod(0o644)
@@ -121,7 +120,7 @@ class Network:
         self._apply(connections(list(self.nodes), ["fullmesh"]))
 
     def surroundings(self, name: str, plan: Plan, around: Surroundings, hostname: str) -> None:
-        """Let a container be a node, or stand beside the bridge. Others keep the network of the host."""
+        """Attach a container to its node's namespace, or to the bridge's."""
         around.ids, around.joins = None, self.user
         around.network = self.nodes.get(name, self.bridge)
         hosts = ("read-only", (str(self.directory), "hosts"), "/etc/hosts", 0, 0)
@@ -136,7 +135,7 @@ class Network:
             plan["environment"] = words
 
     def obey(self) -> None:
-        """Answer a bridge command."""
+        """Handle pending requests from bridge commands."""
         for line in os.read(self.question, BLOCK_BYTES).decode(errors="replace").splitlines():
             words, nodes = line.split(), list(self.nodes)
             try:
@@ -148,12 +147,12 @@ class Network:
                 status, said = 2, [f"vagga: {error}"]
             except LookupError as error:
                 status, said = 1, [f"vagga: {error.args[0]}"]
-            except (ManorError, OSError, subprocess.SubprocessError) as error:  # the others go on as they are
+            except (ManorError, OSError, subprocess.SubprocessError) as error:  # the children keep running
                 status, said = 1, f"vagga: {error}".splitlines()
             answer = "\n".join([f"{status} {len(said)}", *said, ""]).encode()
             try:
                 os.write(self.answer, answer)
-            except BlockingIOError:  # full of answers that nobody has waited for
+            except BlockingIOError:  # the FIFO is full of unread responses
                 os.read(self.answer, ANSWERS_BYTES)
                 os.write(self.answer, answer)
 
@@ -176,14 +175,14 @@ class Network:
 
 
 def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Network], int]) -> int:
-    """Make the network for the children that have an address, call `run`, and take all away again."""
+    """Create the network for the children that have an address, call `run`, and tear it down."""
     nodes = {name: child.network for name, child in children.items() if child.network is not None}
     ports = [(listen(str(out)), node.ip, inner) for node in nodes.values() for out, inner in node.ports.items()]
     hosts = OWN_HOST + "".join(f"{node.ip} {node.hostname or name}\n" for name, node in nodes.items())
     directory = Path(tempfile.mkdtemp(prefix="vagga-network-"))
 
     def hold(ask: CallParent) -> Any:
-        """On the stage: it holds the namespaces until the answer comes."""
+        """Create the namespaces, and keep them alive until the parent responds."""
         for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(ending, signal.SIG_IGN)
         namespaces.unshare(namespaces.NEWNET)
@@ -223,7 +222,7 @@ def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Net
 
 
 def _forward(listening: int, address: str, port: int) -> None:
-    """From a port of the host to one of a node: the socket listens there, and we are here."""
+    """Forward connections from a listening socket on the host to a node's port."""
     with socket.socket(fileno=os.dup(listening)) as server:
         while True:
             try:

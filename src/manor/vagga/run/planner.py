@@ -1,7 +1,7 @@
-"""From a command and an image to a plan for the launcher: plain data, made without running anything.
+"""Turn a command and its image into a launch plan: mounts, user, environment variables and seccomp filter.
 
-What a command needs on disk, such as a persistent volume or a mount point that the image lacks, is made on the way if
-it is missing. The image itself is never touched: missing mount points lie in a directory of their own, laid over it.
+Missing volumes and mount points are created here. The image is never modified: mount points that it lacks are stored
+in a separate layer, which is overlaid on it.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     from manor.vagga.warm_start.runner import CommandPlan
 
 TEXT_BYTES_MAX: Final = 1 << 20
-EMPTY: Final = "empty"  # beside the places where views are mounted
+EMPTY: Final = "empty"  # the source of `!Empty` volumes
 
 
 class Planner:
-    """Plans one command in one image, which is there. Also finds what its volumes show."""
+    """Plans one command in a built image, and resolves the sources of its volumes."""
 
     def __init__(self, images: Images, name: str, command: Command, lower: Sequence[Path] | None = None) -> None:
-        """lower: directories that make another root than the image's, from the uppermost down."""
+        """`lower` gives layers to use instead of the image, topmost first."""
         self._images = images
         self._store = images.store
         self._store.create()  # parts of it may have been deleted
@@ -78,7 +78,7 @@ class Planner:
         }
 
     def plan(self, words: Sequence[str] | None = None) -> CommandPlan:
-        """Args: what to run instead of the command's own `run`."""
+        """Make the plan. `words` replaces the command's `run`."""
         command = self._command
         self._check_ids()
         mounts = self._mounts()
@@ -129,14 +129,14 @@ class Planner:
         )
 
     def _words(self) -> list[str]:
-        """Program and arguments: a text is run by the container's shell."""
+        """Return the argv. A string is run by the container's shell."""
         run = self._command.run
         if isinstance(run, str):
             return [run if word == CMDLINE else word for word in self._container.default_shell]
         return list(run)
 
     def _check_ids(self) -> None:
-        """Ids that the container does not know cannot be used."""
+        """Check that the command's user and groups are mapped."""
         command, external = self._command, self._command.external_user_id
         users = [command.user_id if external is None else external]
         groups = [command.group_id, *command.supplementary_gids]
@@ -146,7 +146,7 @@ class Planner:
                     raise SetupError(f"the id {number} is not mapped in the container; add it to `{option}`")
 
     def _nested_id_maps(self) -> tuple[str, str] | None:
-        """`external-user-id`: one more user namespace, in which the same user has another number."""
+        """Return the maps of the nested user namespace that implements `external-user-id`."""
         if self._command.external_user_id is None:
             return None
         groups = "".join(f"{part.inside} {part.inside} {part.count}\n" for part in self._maps.gids)
@@ -154,11 +154,11 @@ class Planner:
 
     @staticmethod
     def _filter() -> str:
-        """Against typing into the terminal that is shared with the caller."""
+        """Return the seccomp filter that blocks injecting input into the caller's terminal."""
         place = cache_directory()
         return filter_file(NO_TYPING, Path(place, "filters") if place else Path(tempfile.mkdtemp(prefix="vagga-")))
 
-    # What the command sees
+    # Mounts
 
     def _mounts(self) -> list[Mount]:
         places: dict[str, list[Mount]] = {"/sys": [("read-only", ("/sys", ""), "/sys", 0, 0)]}
@@ -180,14 +180,14 @@ class Planner:
         return [root, *(mount for mounts in ordered.values() for mount in mounts)]
 
     def _provide_mount_points(self, places: dict[str, list[Mount]]) -> dict[str, bool]:
-        """Mount points that the image lacks -> are they directories? Those in other mounts are made here."""
+        """Create mount points inside other mounts. Returns those the image lacks, and whether each is a directory."""
         missing = {}
         for path, mounts in places.items():
             above = max((p for p in places if p != path and path.startswith(f"{p}/")), key=len, default=None)
             is_directory = self._is_directory(mounts[0])
             if above is None:
                 if path.startswith(("/dev/", "/proc/")):
-                    continue  # these are made anew for each container
+                    continue  # created for each container
                 there = self._is_directory_in_image(path)
                 if there is None:
                     missing[path] = is_directory
@@ -208,7 +208,7 @@ class Planner:
                     ("directory", None, f"{above}/{name}", 0o755, 0) for name in made if f"{above}/{name}" not in known
                 ]
             elif kind == "writable" and is_directory:
-                with contextlib.suppress(OSError):  # what cannot be made is told when it is mounted
+                with contextlib.suppress(OSError):  # mounting will report it
                     os.close(rooted_paths.make_directories_inside(outer, inner))
             elif kind == "read-only" and not os.path.lexists(f"{outer}/{inner}"):
                 text = f"the mount point `{path}` is missing in `{above}`, which is read-only"
@@ -222,14 +222,14 @@ class Planner:
         return any(place == source[0] for place, _, _ in self._overlays) or Path(*source).is_dir()
 
     def _is_directory_in_image(self, path: str) -> bool | None:
-        """Is it a directory in the root? None: it is not there."""
+        """Whether a path in the image is a directory; None if it does not exist."""
         for root in self._roots:
             with contextlib.suppress(OSError):
                 return stat.S_ISDIR(rooted_paths.stat_inside(root, path).st_mode)
         return None
 
     def _root_mount(self, missing: Mapping[str, bool]) -> Mount:
-        """The image, read-only; with an overlay where places are missing or it is to be writable."""
+        """Mount the image read-only, or as an overlay if it must be writable or lacks mount points."""
         lower = [self._mount_point_layer(missing), *self._roots] if missing else self._roots
         if not self._writable and len(lower) == 1:
             if os.statvfs(lower[0]).f_flag & os.ST_NOEXEC:
@@ -253,7 +253,7 @@ class Planner:
         return str(place), ""
 
     def _mount_point_layer(self, missing: Mapping[str, bool]) -> Path:
-        """A directory with these mount points, whose other directories look like those of the image."""
+        """Return a layer with these mount points. Their parents have the image's owners and modes."""
         name = f"points-{digest([list(map(str, self._roots)), self._maps.texts, dict(missing)])[:16]}"
         directory = self._store.layers / name
         if not directory.exists():
@@ -272,7 +272,7 @@ class Planner:
                     there = next((root / inner for root in self._roots if os.path.lexists(root / inner)), None)
                     if there is not None and there.is_symlink():
                         raise SetupError(
-                            f"the mount point `{path}` lies behind the link `/{inner}`; add `!EnsureDir {path}`"
+                            f"the mount point `{path}` is below the symlink `/{inner}`; add `!EnsureDir {path}`"
                         )
                     if not (place / "diff" / inner).exists():
                         (place / "diff" / inner).mkdir()
@@ -280,10 +280,10 @@ class Planner:
                             _copy_metadata(there, place / "diff" / inner)
                 if not is_directory:
                     (place / "diff" / path.strip("/")).touch()
-            with contextlib.suppress(OSError):  # somebody else has just made it
+            with contextlib.suppress(OSError):  # another process created it first
                 os.rename(place, directory)
 
-    # What volumes show
+    # Volume sources
 
     def bound(self, path: str) -> tuple[Literal["device", "writable", "read-only"], Source]:
         """`/work/…`: looked up without leaving the project; `/volumes/NAME/…`: what the settings allow."""
@@ -324,12 +324,12 @@ class Planner:
         return self._store.source(in_cache(self._store.cache, f"shared/{name}"))
 
     def persistent(self, volume: Persistent) -> Source:
-        """Made with its owner when it is first used; one with an initial command must have been initialised."""
+        """Create the volume on first use. One with an init-command must already be initialised."""
         final = self._store.volumes / volume.name
         if not final.exists():
             if volume.init_command is not None:
                 unfinished = self._store.volumes / f".init.{volume.name}"
-                if volume.name not in self._images.filled_now:  # it may be there all the same, left by a killed one
+                if volume.name not in self._images.filled_now:  # the directory may be left by a killed init-command
                     text = (
                         f"the volume `{volume.name}` is not initialised; run `vagga {volume.init_command}` by a command"
                     )
@@ -339,13 +339,13 @@ class Planner:
         return self._store.source(final)
 
     def image(self, container: str) -> Source:
-        """Another container's."""
+        """Return another container's image."""
         image = _current_image(self._images, container)
         self._in_use.append(str(image.last_use))
         return self._store.source(image.root)
 
     def snapshot(self, container: str | None, path: str) -> Source:
-        """A view of its own on a directory of an image."""
+        """Return a writable overlay of a directory in an image."""
         image = _current_image(self._images, container or self._command.container)
         self._in_use.append(str(image.last_use))
         try:
@@ -365,10 +365,10 @@ class Planner:
         directory.mkdir(mode=0, parents=True, exist_ok=True)
         return str(directory.parent), directory.name
 
-    # Texts of the image
+    # Environment variables
 
     def _home(self) -> str:
-        """What /etc/passwd gives the user, else `/`."""
+        """Return the user's home directory from /etc/passwd, or `/`."""
         with contextlib.suppress(OSError, StopIteration):
             root = next(root for root in self._roots if (root / "etc/passwd").exists())
             text = rooted_paths.read_inside(root, "/etc/passwd", TEXT_BYTES_MAX).decode(errors="replace")
@@ -379,7 +379,7 @@ class Planner:
         return "/"
 
     def _environ_file(self, mounts: Sequence[Mount]) -> dict[str, str]:
-        """`NAME=value` lines of a file of the image, of /work or of a volume."""
+        """Read the `environ-file` from the image, the project or a volume."""
         path = self._container.environ_file
         if path is None:
             return {}
@@ -402,7 +402,7 @@ class Planner:
 
 
 def make_volume(images: Images, final: Path, volume: Persistent, maps: Maps) -> None:
-    """An empty persistent volume with its owner."""
+    """Create an empty persistent volume with its owner."""
 
     def work(_: object) -> None:
         with images.store.unfinished(images.store.volumes) as place:
@@ -415,7 +415,7 @@ def make_volume(images: Images, final: Path, volume: Persistent, maps: Maps) -> 
                 raise SetupError(
                     f"the owner {ids} of volume `{volume.name}` is not mapped; add it to `uids`, `gids`"
                 ) from None
-            with contextlib.suppress(OSError):  # somebody else has just made it
+            with contextlib.suppress(OSError):  # another process created it first
                 os.rename(made, final)
 
     run_in_user_namespace(maps, work)
@@ -425,12 +425,12 @@ def _current_image(images: Images, name: str) -> Image:
     images.check_name(name)
     image = images.store.current(name)
     if image is None:
-        raise ConfigurationError(f"the image of `{name}` is gone; start again")
+        raise ConfigurationError(f"the image of `{name}` was removed; run the command again")
     return image
 
 
 def _copy_metadata(source: Path, target: Path) -> None:
-    """Owner and mode."""
+    """Copy owner and mode."""
     status = source.stat()
     os.chown(target, status.st_uid, status.st_gid)
     shutil.copymode(source, target)

@@ -1,7 +1,6 @@
-"""`!Supervise`: several processes that run together, and end together.
+"""`!Supervise`: run several commands together and stop them together.
 
-Every child is a container of its own. We wait for their ends, for signals and for output with one poll; the rules of
-the three modes are in `ExitPolicy`, which does nothing itself.
+Each child is a container. One poll loop waits for exits, signals and output; `ExitPolicy` implements the modes.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ NOT_STARTED: Final = 127
 
 @dataclass(slots=True)
 class ExitPolicy:
-    """When a group of processes ends, and with which status. Told of each end; `status` is set once all have to go."""
+    """Decides when the group stops. `status` is set once all remaining children must be stopped."""
 
     mode: str
     left: set[str]
@@ -44,7 +43,7 @@ class ExitPolicy:
     _first_failure: int = 0
 
     def ended(self, name: str, status: int) -> None:
-        """One has ended by itself, or because all had to go."""
+        """Record that a child has exited."""
         self.left.discard(name)
         self._first_failure = self._first_failure or status
         if self.status is not None:
@@ -65,7 +64,7 @@ class _Child:
 
 
 def supervise(session: Session, call: Call) -> int:
-    """Run the chosen children until they end by the rules of the mode; the status."""
+    """Run the selected children until the mode says to stop, and return the exit status."""
     command = call.command
     assert isinstance(command, Supervise)
     bridges = [name for name in call.chosen if isinstance(command.children[name], BridgeCommand)]
@@ -109,7 +108,7 @@ class _Group:
         self._held: list[int] = []
 
     def close(self) -> None:
-        """Whatever happened, nobody is left."""
+        """Kill any remaining children and release everything."""
         for child in list(self._children.values()):
             self._send(child, signal.SIGKILL)
             os.waitpid(child.started.pid, 0)
@@ -125,7 +124,7 @@ class _Group:
             os.close(fd)
 
     def run(self, names: Sequence[str], bridges: Sequence[str]) -> int:
-        """Bridge commands come last: the nodes that they cut off are there by then."""
+        """Start all children and wait. Bridge commands start last, once the nodes exist."""
         plans = {
             name: plan_for(self._session, Call(name, self._call.chosen[name], (), dict(self._call.given)))
             for name in (*names, *bridges)
@@ -175,7 +174,7 @@ class _Group:
         self._children[name] = _Child(name, started, ours, output)
 
     def _wait(self) -> None:
-        """For whatever comes next."""
+        """Wait for the next event and handle it."""
         poll = select.poll()
         poll.register(self._woken, select.POLLIN)
         outputs = {child.output: child for child in self._children.values() if child.output is not None}
@@ -230,7 +229,7 @@ class _Group:
             signal.pidfd_send_signal(child.started.pidfd, number)
 
     def _collect(self) -> None:
-        """Who has ended, and what follows."""
+        """Reap exited children and apply the exit policy."""
         for child in list(self._children.values()):
             ended, status = os.waitpid(child.started.pid, os.WNOHANG)
             if not ended:
@@ -245,7 +244,7 @@ class _Group:
             by_itself = self._ending.status is None
             self._ending.ended(child.name, code)
             if by_itself:
-                how = f"was ended by signal {code - 128}" if code > 128 else f"ended with {code}"
+                how = f"was killed by signal {code - 128}" if code > 128 else f"exited with status {code}"
                 self._report(f"`{child.name}` {how}")
                 if self._ending.status is not None and self._children:
                     self._end_all(signal.SIGTERM)
@@ -258,7 +257,7 @@ class _Group:
         del self._children[child.name]
 
     def _relay(self, child: _Child) -> None:
-        """Whole lines with the child's name before them."""
+        """Relay complete lines, prefixed with the child's name."""
         assert child.output is not None
         block = os.read(child.output, BLOCK_BYTES)
         *lines, child.rest = (child.rest + block).split(b"\n")

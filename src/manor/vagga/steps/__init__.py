@@ -1,1 +1,1 @@
-"""The build steps, in families: bases, packages, programs, files, sources, python, node. Start with `step.py`."""
+"""The build steps of `setup:`. `step.py` defines the interface, and `registry.py` lists them."""

@@ -1,4 +1,4 @@
-"""What an image begins with: `!Debian`, `!Ubuntu`, `!Alpine`, `!Image`, `!Container`; and parts of others: `!Build`."""
+"""Base systems (`!Debian`, `!Ubuntu`, `!Alpine`) and reuse of other containers (`!Container`, `!Build`)."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ ROLLING: Final = ("sid", "unstable", "experimental")  # suites without updates a
 UBUNTU_BASES: Final = "https://cdimage.ubuntu.com/ubuntu-base/releases"
 ALPINE: Final = "https://dl-cdn.alpinelinux.org/alpine"
 
-Word = Annotated[str, Pattern("[a-z0-9][a-z0-9.+-]*", "write small letters and digits, such as `bookworm`")]
+Word = Annotated[str, Pattern("[a-z0-9][a-z0-9.+-]*", "use lower-case letters and digits, such as `bookworm`")]
 
 
 class Debian(Step, frozen=True, kw_only=True):
-    """The base of Debian with updates and security, made by mmdebstrap once and kept in the cache."""
+    """A minimal Debian with updates, bootstrapped once by mmdebstrap and cached."""
 
     content: ClassVar[str] = "codename"
     content_or_mapping: ClassVar[bool] = True
@@ -69,7 +69,7 @@ class Debian(Step, frozen=True, kw_only=True):
         epoch = tarball.with_suffix(".epoch")
         for path in (tarball, epoch):
             refuse_link(path)
-        with locked(tarball.with_suffix(".lock")) as lock:  # its time is that of the tarball
+        with locked(tarball.with_suffix(".lock")) as lock:  # its mtime records the last bootstrap
             if not (tarball.exists() and epoch.exists()) or os.fstat(lock).st_mtime < guest.refresh_before:
                 self._bootstrap(guest, tarball, mirror)
                 os.utime(lock)
@@ -106,7 +106,7 @@ class Debian(Step, frozen=True, kw_only=True):
         os.replace(work / "base.tar", tarball)
 
     def _sources(self, guest: BuildRoot, mirror: str | None) -> list[str]:
-        """Lines of sources.list; none: mmdebstrap's own default, the official mirrors with updates and security."""
+        """Return the lines of sources.list. Without any, mmdebstrap uses the official mirrors."""
         if mirror is None:
             return []
         components = " ".join(self.components)
@@ -120,7 +120,7 @@ class Debian(Step, frozen=True, kw_only=True):
 
 
 class Ubuntu(Step, frozen=True):
-    """The newest archive of Ubuntu's base, checked against the sums beside it."""
+    """The latest Ubuntu base tarball of a release, verified by its published checksum."""
 
     content: ClassVar[str] = "codename"
     remote: ClassVar[bool] = True
@@ -150,12 +150,12 @@ class Ubuntu(Step, frozen=True):
 
 
 class Alpine(Step, frozen=True):
-    """The small root file system of Alpine, checked against the sum that its branch names."""
+    """Alpine's mini root file system, verified by its published checksum."""
 
     content: ClassVar[str] = "version"
     remote: ClassVar[bool] = True
 
-    version: Annotated[str, Pattern(r"v[0-9]+\.[0-9]+", "write such as `v3.19`")]
+    version: Annotated[str, Pattern(r"v[0-9]+\.[0-9]+", "write a version such as `v3.19`")]
 
     def fetch(self, fetcher: Fetcher) -> Any:
         from manor.config.loader import load_data
@@ -178,7 +178,7 @@ class Alpine(Step, frozen=True):
 
 
 class Container(Step, frozen=True):
-    """Go on from the finished image and the state of another container. The builder does it: no copy is made."""
+    """Continue from another container's image and build state. The builder shares its layers."""
 
     content: ClassVar[str] = "container"
     layer: ClassVar[bool] = False
@@ -197,7 +197,7 @@ class Container(Step, frozen=True):
 
 
 class Build(Step, frozen=True, kw_only=True):
-    """Files of another container's image, with their owners and modes."""
+    """Copy files from another container's image, with their owners and modes."""
 
     container: str
     source: InsidePath = "/"
@@ -244,7 +244,7 @@ def _copy(source: Path, target: Path, status: os.stat_result) -> None:
 
 
 def _place_in(image: Path, path: str) -> Path:
-    """A path of another image; its last part is not followed."""
+    """Resolve a path inside another image, without following its last component."""
     if normal(path) == "/":
         return image
     with rooted_paths.open_parent_inside(image, path) as (parent, name):
@@ -256,4 +256,4 @@ def _place_in(image: Path, path: str) -> Path:
 def refuse_second_distribution(guest: BuildRoot, name: str) -> None:
     there = guest.state.distribution
     if there is not None:
-        raise PreparationError(f"there is {there.name} {there.release} already; a container has one distribution")
+        raise PreparationError(f"the base is already {there.name} {there.release}; a container has one distribution")

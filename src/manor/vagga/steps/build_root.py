@@ -1,7 +1,7 @@
-"""What a build step may do with the root it works on: run programs, write and remove files, use caches.
+"""The interface through which a build step changes its root: files, programs and caches.
 
-Paths are those of the container; they are looked up inside the root, so that no symbolic link leads out of it. The
-project at /work is left to programs. They run in namespaces of their own, started by the common launcher.
+Paths are the container's, and are resolved inside the root so that no symlink can escape it. Only programs may write to
+the project at /work. Each runs in its own container.
 """
 
 from __future__ import annotations
@@ -34,14 +34,12 @@ from manor.vagga.warm_start.exec_errors import diagnose
 from manor.vagga.warm_start.runner import PROXIES, proxy_variables
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-TOOLS_DIRECTORY: Final = (
-    "/run/vagga"  # what is lent to the programs of a step lies here: a tmpfs, so nothing of it is left
-)
+TOOLS_DIRECTORY: Final = "/run/vagga"  # files lent to a step's programs; a tmpfs, so nothing stays in the image
 CERTIFICATES: Final = f"{TOOLS_DIRECTORY}/certificates.crt"
 CERTIFICATE_VARIABLES: Final = (
     "CURL_CA_BUNDLE", "GIT_SSL_CAINFO", "NODE_EXTRA_CA_CERTS", "PIP_CERT", "REQUESTS_CA_BUNDLE", "SSL_CERT_FILE",
-)  # fmt: skip  # what the usual clients read
-EPOCH_MIN: Final = 315_532_800  # 1980: the oldest time that zip files, and so wheels, know
+)  # fmt: skip  # read by common TLS clients
+EPOCH_MIN: Final = 315_532_800  # 1980, the earliest time that zip files and wheels can store
 LAST_LINES: Final = 50
 SKELETON: Final = ("dev", "etc", "proc", "run", "sys", "tmp", "work")
 HOST_FILES: Final = ("/etc/resolv.conf", "/etc/hosts")
@@ -49,16 +47,17 @@ BLOCK_BYTES: Final = 65536
 
 
 class BuildRoot:
-    """One step's view of the root that is being built.
+    """The root file system that one step builds.
 
     Args:
-        root: where the root is mounted, writable.
-        counted: what counts of this step, as its `counts` gave it.
-        fetch: has this step's `fetch` called outside of the stage; gives what it returned.
-        refresh_before: what was made of remote things before this moment has to be made again.
-        image_of: the root of another container's image.
-        is_empty: no step has made files so far.
-        log: where output goes besides standard error.
+        root: where it is mounted, writable.
+        log: gets a copy of the output.
+        counted: the step's cache inputs, from its `counts`.
+        fetch: calls the step's `fetch` outside of the user namespace.
+        image_of: returns the root of another container's image.
+        refresh_before: cached downloads older than this must be fetched again.
+        is_empty: no earlier step has created files.
+        force: `vagga _build --force`.
     """
 
     def __init__(
@@ -96,7 +95,7 @@ class BuildRoot:
     # Files
 
     def write(self, path: str, content: bytes, *, mode: int = 0o644) -> None:
-        """A new file that belongs to root; a file or link there gives way, parents are made (0755)."""
+        """Write a file owned by root, creating its parents and replacing an existing file or symlink."""
         with self._parent(path) as (parent, name):
             self._remove_existing(parent, name, path)
             fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode, dir_fd=parent)
@@ -120,7 +119,7 @@ class BuildRoot:
         return find_program(self.root, name, self.environment()["PATH"])
 
     def make_directory(self, path: str) -> None:
-        """A directory with its parents, 0755, also in the project, to mount there; an existing one is left alone."""
+        """Create a directory and its parents (0755) if missing. Mount points may be created in the project too."""
         in_project = below_work(path)
         root, inner = (self.root, path) if in_project in (None, ".") else (self.files.root, in_project)
         try:
@@ -129,7 +128,7 @@ class BuildRoot:
             raise PreparationError(f"cannot make the directory `{path}`: something else is in the way") from None
 
     def empty_directory(self, path: str) -> None:
-        """Delete what is in a directory; missing is fine."""
+        """Delete a directory's content, if it exists."""
         inner = self._in_image(path)
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             fd = rooted_paths.open_inside(self.root, inner, os.O_RDONLY | os.O_DIRECTORY)
@@ -140,7 +139,7 @@ class BuildRoot:
                 os.close(fd)
 
     def remove(self, path: str) -> None:
-        """Delete a file, a link (not what it leads to) or a tree; missing is fine."""
+        """Delete a file, symlink or tree, if it exists."""
         inner = self._in_image(path)
         with (
             contextlib.suppress(FileNotFoundError, NotADirectoryError),
@@ -149,9 +148,9 @@ class BuildRoot:
             remove_tree(name, dir_fd=parent)
 
     def place(self, path: str, *, directory: bool) -> Path:
-        """Where something can be put as this process sees it, its parents made; no link is on the way any more.
+        """Return the host path at which to create an entry, with its parents created and symlinks resolved.
 
-        directory: it will be one, and may be there already, behind a link too. Else what is there gives way.
+        With `directory`, an existing directory or a symlink to one is kept. Any other existing file is deleted.
         """
         inner = self._in_image(path)
         if inner == "/":
@@ -170,16 +169,16 @@ class BuildRoot:
         entries: Iterable[tuple[str, os.stat_result]],
         put: Callable[[Path, Path, os.stat_result], None],
     ) -> None:
-        """Merge entries of a tree of the host into a directory; files there give way.
+        """Merge entries of a host tree into a directory, replacing existing files.
 
-        put: called for each file, and for each directory that is new and made.
+        `put` is called for each file, and for each directory that had to be created.
         """
         places = {"": self.place(path, directory=True)}
         places[""].mkdir(exist_ok=True)
         for inner, status in entries:
             above, _, name = inner.rpartition("/")
             if stat.S_ISDIR(status.st_mode):
-                place = places[inner] = self.place(f"{path}/{inner}", directory=True)  # it may lie behind a link
+                place = places[inner] = self.place(f"{path}/{inner}", directory=True)  # follows a symlink
                 if place.exists():
                     continue
                 place.mkdir()
@@ -189,15 +188,15 @@ class BuildRoot:
             put(tree / inner, place, status)
 
     def refuse_mount_point(self, path: str) -> None:
-        """Some paths belong to vagga during a build."""
+        """Refuse paths that vagga mounts over during a build."""
         if normal(path) in (*(f"/{name}" for name in SKELETON if name != "etc"), *self.state.caches):
             raise PreparationError(f"`{path}` is a mount point of the build; choose a directory of the image")
 
     @staticmethod
     def _in_image(path: str) -> str:
-        """Not in the project: a command that runs there could exchange a directory for a link while we write to it."""
+        """Refuse project paths: a running command could replace a directory there by a symlink while we write."""
         if below_work(path) not in (None, "."):
-            raise PreparationError(f"`{path}` lies in the project, not in the image; let `!Sh` change it")
+            raise PreparationError(f"`{path}` is in the project, not in the image; let `!Sh` change it")
         return normal(path)
 
     def _parent(self, path: str) -> contextlib.AbstractContextManager[tuple[int, str]]:
@@ -218,19 +217,19 @@ class BuildRoot:
     # Programs
 
     def lend(self, host: Path, path: str, *, writable: bool = False) -> None:
-        """Show a file or directory of the host to the programs that follow in this step."""
+        """Mount a host file or directory for the rest of this step's programs."""
         self._lent[path] = (host, writable)
 
     def cache(self, name: str) -> Path:
-        """A directory of the cache, made if missing."""
+        """Return a cache directory, creating it if needed."""
         return in_cache(self._store.cache, name)
 
     def close(self) -> None:
-        """The end of the step, whatever that is."""
+        """Remove the step's temporary directories."""
         self.held.close()
 
     def own_directory(self, beside: Path) -> Path:
-        """A new directory on the same file system as another one, for this step only."""
+        """Create a temporary directory in `beside`, which lasts until the step ends."""
         return self.held.enter_context(self._store.unfinished(beside))
 
     def run(
@@ -242,7 +241,7 @@ class BuildRoot:
         directory: str = "/work",
         isolated: bool = False,
     ) -> None:
-        """Run a program in the root; StepFailed unless it ends with 0. What it has left running is killed."""
+        """Run a program in the root, then kill its remaining processes. Raises StepFailed unless it exits with 0."""
         variables = {**self.environment(), **environ}
         plan = self._plan(words, variables, user, directory)
         plan["namespaces"] = ("network",) if isolated else ()
@@ -266,13 +265,13 @@ class BuildRoot:
         _check(words, code, last, diagnose(plan) if code in (2, 126, 127) else None)
 
     def tell(self, text: str) -> None:
-        """A line of our own among the output."""
+        """Add a line to the build output."""
         self._log.write(f"{text}\n".encode())
         if not is_quiet():
             print(text, file=sys.stderr, flush=True)
 
     def shell(self) -> None:
-        """An interactive shell in the root, at the terminal that is ours."""
+        """Open an interactive shell in the root."""
         from manor.container.terminal import SharedTerminal
 
         plan = self._plan(["/bin/sh"], {**self.environment(), "TERM": os.environ.get("TERM", "dumb")}, (0, 0), "/work")
@@ -287,7 +286,7 @@ class BuildRoot:
         os.close(ours)
 
     def run_on_host(self, words: Sequence[str], *, environ: Mapping[str, str] = {}) -> None:
-        """Run a program of the host on the stage, in a pid namespace that ends with us."""
+        """Run a host program in the build's user namespace, in a PID namespace that dies with this process."""
         wrapped = [
             "setpriv",
             "--pdeathsig",
@@ -308,7 +307,7 @@ class BuildRoot:
         _check(words, process.returncode, last)
 
     def environment(self) -> dict[str, str]:
-        """The variables of every program of a step; nothing else of the caller's is seen."""
+        """Return the environment of the step's programs. Of the caller's variables only proxies are passed."""
         epoch = self.state.epoch_or_default
         variables = {"PATH": PATH, "HOME": "/tmp", "TERM": "dumb", "LANG": "C.UTF-8", **self.proxies()}
         if epoch >= EPOCH_MIN:
@@ -335,7 +334,7 @@ class BuildRoot:
         )
 
     def _mounts(self) -> list[Mount]:
-        """The root, and what every step can rely on; places that are missing in the root are made."""
+        """Return the mounts for a program, creating missing mount points."""
         for name in SKELETON:
             self.make_directory(f"/{name}")
         mounts: list[Mount] = [
@@ -387,7 +386,7 @@ class BuildRoot:
             return False
 
     def _relay(self, output: int) -> list[str]:
-        """Output to standard error and the log until all who have the pipe have ended; its last lines."""
+        """Copy output to stderr and the log with secrets masked, and return its last lines."""
         last: deque[str] = deque(maxlen=LAST_LINES)
         rest = b""
         redactor = Redactor(read_secrets(map(expanded, self.settings.build_secrets.values())))
@@ -427,7 +426,7 @@ def _check(words: Sequence[str], status: int, last: Sequence[str], cause: str | 
     if status == 0:
         return
     number = -status if status < 0 else status - 128 if status > 128 else 0
-    ending = f"was ended by signal {number}" if number else f"ended with status {status}"
+    ending = f"was killed by signal {number}" if number else f"exited with status {status}"
     tail = "".join(f"\n    {line}" for line in last) if is_quiet() else ""
     error = StepFailed(f"`{_shown(words)}` {ending}{f'; {cause}' if cause else ''}{tail}")
     error.output = "\n".join(last)

@@ -25,11 +25,11 @@ CacheName = Annotated[str, Pattern("[A-Za-z0-9_][A-Za-z0-9._-]*", "write letters
 
 
 class InputChanged(PreparationError):
-    """A file was changed while it was copied: the step counts anew and is done again."""
+    """An input file changed while the step read it. The builder recomputes the cache key and retries."""
 
 
 class Copy(FileSelectingStep, frozen=True, kw_only=True):
-    """Files of the project. Directories are merged, files replaced, links copied as they are."""
+    """Copy project files. Directories are merged, files replaced, and symlinks copied as symlinks."""
 
     source: InsidePath
     path: InsidePath
@@ -72,7 +72,9 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
                 if one.kind != stat.S_IFLNK:
                     place.chmod(self._mode(one))
         if copied != guest.counted["files"]:
-            raise InputChanged(f"the files of `{self.source}` are changed while they are copied; wait until they rest")
+            raise InputChanged(
+                f"the files of `{self.source}` keep changing during the copy; retry when they are stable"
+            )
 
     @property
     def words(self) -> str:
@@ -80,7 +82,7 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
 
 
 class Depends(FileSelectingStep, frozen=True, kw_only=True):
-    """Makes nothing; lets the image depend on files that other steps use."""
+    """Add project files to the cache key without copying them."""
 
     content: ClassVar[str] = "path"
     content_or_mapping: ClassVar[bool] = True
@@ -121,7 +123,7 @@ class _Directory(Step, frozen=True):
 
 
 class EnsureDir(_Directory, frozen=True):
-    """A directory, now and at the end of the build; an existing one is left alone."""
+    """Create a directory if it is missing, now and at the end of the build."""
 
     def build(self, guest: BuildRoot) -> None:
         guest.make_directory(self.path)
@@ -147,7 +149,7 @@ class Remove(_Directory, frozen=True):
 
 
 class CacheDirs(Step, frozen=True):
-    """Directories of the cache for the steps that follow, also in containers built on this one."""
+    """Mount cache directories for the following steps, also in containers built on this one."""
 
     content: ClassVar[str] = "directories"
     layer: ClassVar[bool] = False
@@ -183,7 +185,7 @@ def check_unchanged(step: Step, guest: BuildRoot) -> None:
 
 
 def _copy_entry(found: SelectedFile, place: Path, files: ProjectFiles) -> str | None:
-    """Put one entry into its place; what it is made of, as it was read."""
+    """Copy one entry, and return the digest or symlink target that was actually read."""
     if found.kind == stat.S_IFDIR:
         if place.is_symlink() or not place.is_dir():
             place.unlink(missing_ok=True)

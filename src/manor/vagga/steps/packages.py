@@ -1,7 +1,7 @@
-"""Packages of the distribution: `!Repo`, `!AptTrust`, `!Install`, `!BuildDeps`; apt and apk.
+"""Distribution packages through apt and apk: `!Repo`, `!AptTrust`, `!Install`, `!BuildDeps`.
 
-Lists and archives of packages are in the cache directory, never in a layer nor in memory. A step works on links to
-them in a directory of its own, so builds at the same time do not disturb each other; what it has fetched is put back.
+apt's lists and archives are kept in the cache, never in a layer. Each step works on its own hard links to them, so
+parallel builds do not interfere, and adds its downloads to the cache when it succeeds.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 LISTS: Final = "/var/lib/apt/lists"
 ARCHIVES: Final = "/var/cache/apt/archives"
 LISTS_FRESH_S: Final = 12 * 3600.0
-UPDATED: Final = "updated"  # a file among the lists; its time is that of the last update
+UPDATED: Final = "updated"  # a stamp file for the last `apt-get update`
 HOST_OPTIONS: Final = "/run/vagga/apt.conf"
 HOST_TIMEOUT_S: Final = 10.0
 CLEANED: Final = (
@@ -52,7 +52,7 @@ Acquire::Languages "none";
 
 
 class Repo(Step, frozen=True, kw_only=True):
-    """One more source of packages: `SUITE/COMPONENT` of the distribution's own mirror, or another one."""
+    """Add a package repository: `SUITE/COMPONENT` of the distribution's mirror, or any URL."""
 
     content: ClassVar[str] = "repository"
     content_or_mapping: ClassVar[bool] = True
@@ -65,9 +65,9 @@ class Repo(Step, frozen=True, kw_only=True):
 
     def __problems__(self) -> Problems:
         if (self.repository is None) == (self.url is None):
-            yield (), "say either `[SUITE/]COMPONENT`, or `url`, `suite` and `components`"
+            yield (), "give either `[SUITE/]COMPONENT`, or `url`, `suite` and `components`"
         elif any(re.search(r"[\s#]", text) for text in (self.repository or "", self.url or "", *self.components)):
-            yield (), "a source of packages holds no blanks and no `#`; take them out"
+            yield (), "a repository cannot contain spaces or `#`; remove them"
 
     def build(self, guest: BuildRoot) -> None:
         there = distribution(guest)
@@ -93,7 +93,7 @@ class Repo(Step, frozen=True, kw_only=True):
 
 
 class AptTrust(Step, frozen=True, kw_only=True):
-    """The key of a foreign source of packages."""
+    """Trust the signing key of a third-party repository."""
 
     remote: ClassVar[bool] = True
 
@@ -117,7 +117,7 @@ class AptTrust(Step, frozen=True, kw_only=True):
 
 
 class Install(Step, frozen=True):
-    """Packages that stay."""
+    """Install packages."""
 
     content: ClassVar[str] = "packages"
 
@@ -128,7 +128,7 @@ class Install(Step, frozen=True):
 
 
 class BuildDeps(Step, frozen=True):
-    """Packages that go in the end, but for those that something installed by `!Install` needs."""
+    """Install packages for the build only. They are removed at the end unless an `!Install` package needs them."""
 
     content: ClassVar[str] = "packages"
 
@@ -139,18 +139,18 @@ class BuildDeps(Step, frozen=True):
 
 
 def distribution(guest: BuildRoot) -> Distribution:
-    """Which system the root is; after `!Image`, `!Tar` and the like as /etc/os-release says."""
+    """Return the root's distribution, detecting it from /etc/os-release after steps such as `!Image`."""
     if guest.state.distribution is None:
         guest.state.distribution = _found_distribution(guest)
     return guest.state.distribution
 
 
 def install_packages(guest: BuildRoot, packages: Sequence[str], *, for_build: Sequence[str] = ()) -> None:
-    """Packages that stay, and others that only the build needs."""
+    """Install packages. Those in `for_build` are removed at the end of the build."""
     words = [*packages, *for_build]
     for word in words:
         if word.startswith("-"):
-            raise PreparationError(f"`{word}` is no package; options are not passed to the package manager")
+            raise PreparationError(f"`{word}` is not a package; options are not passed to the package manager")
     if distribution(guest).name == "alpine" and words:
         guest.run(["apk", "add", "--no-cache", "--no-progress", *words])
     elif words:
@@ -162,7 +162,7 @@ def install_packages(guest: BuildRoot, packages: Sequence[str], *, for_build: Se
 
 
 def finish_packages(guest: BuildRoot, beside: Path) -> None:
-    """At the end of the build: what only the build needed goes; then lists, logs and caches."""
+    """Remove build dependencies, package lists, logs and caches, and record the installed packages."""
     state = guest.state
     if state.distribution is None:
         return
@@ -187,14 +187,14 @@ def finish_packages(guest: BuildRoot, beside: Path) -> None:
 
 
 def prepare_apt(guest: BuildRoot) -> None:
-    """Also for what a project's own scripts install."""
+    """Configure apt and dpkg for image builds, including the project's own calls of apt-get."""
     guest.write("/usr/sbin/policy-rc.d", POLICY, mode=0o755)
     guest.write("/etc/dpkg/dpkg.cfg.d/vagga", b"force-unsafe-io\n")
     guest.write("/etc/apt/apt.conf.d/90vagga", APT_CONFIGURATION)
 
 
 def host_apt_options() -> list[str]:
-    """What the host's apt knows of the way to its mirrors: proxies, and checks that its clock cannot pass."""
+    """Return the host apt's network options: proxies, retries, CA bundle and date checks."""
     program = shutil.which("apt-config")
     if program is None:
         return []
@@ -219,13 +219,13 @@ class _Apt:
         words = ["install", "--yes", *packages]
         stamp = self._own / "lists" / UPDATED
         if stamp.exists() and time.time() - stamp.stat().st_mtime < LISTS_FRESH_S:
-            with contextlib.suppress(StepFailed):  # a list may have grown old within the hours
+            with contextlib.suppress(StepFailed):  # the cached lists may be outdated
                 self._run(words)
                 return
         try:
             self._run(["update"])
         except StepFailed as error:
-            text = f"{error}; if it is the mirror, the setting `debian-mirror` or `ubuntu-mirror` names another"
+            text = f"{error}; to use another mirror, set `debian-mirror` or `ubuntu-mirror`"
             raise StepFailed(text) from error
         stamp.touch()
         self._run(words)
@@ -240,7 +240,7 @@ class _Apt:
         self._guest.run(["apt-get", *words], environ={"APT_CONFIG": HOST_OPTIONS})
 
     def _lend(self) -> None:
-        """Directories of this step's own, full of links to what is in the cache."""
+        """Mount private directories with hard links to the cached lists and packages."""
         for shared, name, path in ((self._lists, "lists", LISTS), (self._archives, "archives", ARCHIVES)):
             own = self._own / name
             (own / "partial").mkdir(parents=True)
@@ -259,7 +259,7 @@ class _Apt:
         self._guest.at_success.append(self._update_cache)
 
     def _update_cache(self) -> None:
-        """New packages one by one: a name says the content. Lists as a whole, since they belong together."""
+        """Add new packages to the cache one by one, and replace the lists as a whole to keep them consistent."""
         for package in (self._own / "archives").glob("*.deb"):
             with contextlib.suppress(FileExistsError):
                 os.link(package, self._archives / package.name)
@@ -274,7 +274,7 @@ class _Apt:
 
 
 def _clean(guest: BuildRoot) -> None:
-    """Logs and caches differ from build to build, and nobody needs them."""
+    """Remove logs and caches, which would make builds irreproducible."""
     for path in CLEANED:
         guest.remove(path)
 

@@ -316,7 +316,7 @@ def _indexes(guest: BuildRoot, config: PipConfig) -> list[str]:
 
 
 def installed_packages(root: Path) -> str:
-    """What `pip freeze` would say, read from the metadata that every installer leaves."""
+    """List the installed packages in the format of `pip freeze`."""
     found = set()
     for pattern in ("usr/local/lib/python3*/*-packages", "usr/lib/python3*/site-packages"):
         for directory in root.glob(f"{pattern}/*.dist-info"):

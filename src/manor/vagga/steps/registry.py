@@ -1,4 +1,4 @@
-"""All build steps. To add one: write its struct in the file of its family, and name it here."""
+"""The list of all build steps. A new step must be added here."""
 
 from __future__ import annotations
 

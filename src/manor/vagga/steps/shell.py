@@ -1,4 +1,4 @@
-"""Steps that run what the project says: `!Sh`, `!Cmd`, `!RunAs`; and `!Env`, what they find in their environment."""
+"""Steps that run programs (`!Sh`, `!Cmd`, `!RunAs`) and set their environment variables (`!Env`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Id = Annotated[int, Range(0, 2**32 - 2)]
 
 
 class Sh(Step, frozen=True):
-    """Lines of a shell; the first that fails ends the step."""
+    """Run a shell script, stopping at the first failing command."""
 
     content: ClassVar[str] = "script"
 
@@ -26,7 +26,7 @@ class Sh(Step, frozen=True):
 
 
 class Cmd(Step, frozen=True):
-    """A program without a shell, searched in PATH unless it holds a slash."""
+    """Run a program without a shell."""
 
     content: ClassVar[str] = "command"
 
@@ -37,7 +37,7 @@ class Cmd(Step, frozen=True):
 
 
 class RunAs(Step, frozen=True, kw_only=True):
-    """Lines of a shell, run by another user."""
+    """Run a shell script as another user."""
 
     script: str
     user_id: Id
@@ -56,7 +56,7 @@ class RunAs(Step, frozen=True, kw_only=True):
 
 
 class Env(Step, frozen=True):
-    """Variables for the steps that follow, also in containers built on this one; commands do not see them."""
+    """Set environment variables for the following steps, also in derived containers. Commands do not see them."""
 
     content: ClassVar[str] = "variables"
     layer: ClassVar[bool] = False
@@ -66,7 +66,7 @@ class Env(Step, frozen=True):
     def __problems__(self) -> Problems:
         for name in self.variables:
             if not name or "=" in name:
-                yield ("variables", name), f"`{name}` is no name of a variable; it must not be empty or hold `=`"
+                yield ("variables", name), f"`{name}` is not a variable name; it must not be empty or contain `=`"
 
     def build(self, guest: BuildRoot) -> None:
         guest.state.environ |= self.variables

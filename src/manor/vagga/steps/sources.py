@@ -1,4 +1,4 @@
-"""Files from elsewhere: `!Download`, `!Tar`, `!Unzip`, `!Git`."""
+"""Steps that fetch files: `!Download`, `!Tar`, `!Unzip`, `!Git`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from manor.vagga.steps.step import CacheInputs, Problems, Step
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
 
-Sum = Annotated[str, Pattern("[0-9a-f]{8,64}", "give 8 to 64 small hex digits of the SHA-256")]
+Sum = Annotated[str, Pattern("[0-9a-f]{8,64}", "give 8 to 64 lower-case hex digits of the SHA-256")]
 
 
 class _Fetched(Step, frozen=True, kw_only=True):
-    """A file with an address, and perhaps its sum."""
+    """A step with a URL and an optional checksum."""
 
     remote: ClassVar[bool] = True
 
@@ -43,7 +43,7 @@ class _Fetched(Step, frozen=True, kw_only=True):
 
 
 class Download(_Fetched, frozen=True, kw_only=True):
-    """One file."""
+    """Download one file."""
 
     path: InsidePath
     mode: Annotated[Mode, Range(0, 0o7777)] = 0o644
@@ -55,7 +55,7 @@ class Download(_Fetched, frozen=True, kw_only=True):
 
 
 class Tar(_Fetched, frozen=True, kw_only=True):
-    """An archive. Unpacked to `/` by the first step that makes files it is the base, and keeps its owners."""
+    """Extract an archive. As the first step, extracted to `/`, it is the base system and keeps its owners."""
 
     layer_format: ClassVar[int] = 1
 
@@ -72,11 +72,11 @@ class Tar(_Fetched, frozen=True, kw_only=True):
 
 
 class Unzip(Tar, frozen=True, kw_only=True):
-    """The same; zip files are known by their content."""
+    """Another name for `!Tar`, which detects zip files by content."""
 
 
 class Git(Step, frozen=True, kw_only=True):
-    """A work tree without `.git`, fetched with the user's credentials."""
+    """Check out a git revision without `.git`, using the user's credentials."""
 
     remote: ClassVar[bool] = True
 
@@ -87,7 +87,7 @@ class Git(Step, frozen=True, kw_only=True):
 
     def __problems__(self) -> Problems:
         if not re.match(r"(https?|ssh|git)://|[\w.-]+@[\w.-]+:", self.url):
-            yield ("url",), f"`{self.url}` is no address of a repository; begin with https://, ssh:// or git://"
+            yield ("url",), f"`{self.url}` is not a repository URL; start with https://, ssh:// or git://"
 
     def fetch(self, fetcher: Fetcher) -> Any:
         return str(fetcher.git(self.url, self.revision, submodules=self.submodules))

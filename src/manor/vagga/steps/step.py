@@ -1,7 +1,7 @@
-"""What a step is: a struct that says what it is made of (`counts`) and does it (`build`).
+"""The base class of build steps: a struct that declares its cache inputs (`counts`) and runs (`build`).
 
-A step with `layer = True` changes files, which are caught and kept; one with `layer = False` changes only the state
-that is handed on, and is repeated from the configuration each time.
+A step with `layer = True` changes files, and its result is cached as a layer. Other steps change only the build state
+and run in every build.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     layer_format: ClassVar[int] = 0  # increment to invalidate the step's cached layers, but not finished images
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
-        """Everything that changes the result, nothing else: plain data. UnknownVersion: not known before the build."""
+        """Return everything that affects the result, as plain data. Raises UnknownVersion for a missing file."""
         return {name: msgspec.to_builtins(getattr(self, name)) for name in self.__struct_fields__}
 
     def fetch(self, fetcher: Fetcher) -> Any:
-        """What has to be done outside of the stage, with the user's rights; plain data."""
+        """Do the work that needs the user's credentials, outside of the user namespace. Returns plain data."""
         raise NotImplementedError
 
     def build(self, guest: BuildRoot) -> None:
-        """Do it. Runs on the stage."""
+        """Run the step, inside the build's user namespace."""
         raise NotImplementedError
 
     @property
     def needs_container(self) -> str | None:
-        """The container that has to be built first; its version counts without further words."""
+        """The container that must be built first. Its version is added to the cache key automatically."""
         return None
 
     @property
     def words(self) -> str:
-        """The first option, for people."""
+        """The step's main argument, for its title."""
         value = getattr(self, self.__struct_fields__[0]) if self.__struct_fields__ else ""
         return (
             " ".join(value)
@@ -94,7 +94,7 @@ class FileSelectingStep(Step, frozen=True, kw_only=True):
 
 
 def content_fields(files: ProjectFiles, found: list[SelectedFile]) -> list[list[Any]]:
-    """Name, execute bit, and content or target of each."""
+    """Return the name, execute bit and digest or symlink target of each file, for a cache key."""
     return [
         [one.path] if one.kind == stat.S_IFDIR else [one.path, bool(one.stat.st_mode & 0o100), files.content(one)]
         for one in found

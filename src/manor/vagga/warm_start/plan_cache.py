@@ -1,8 +1,7 @@
-"""Plans of commands that have run, kept in the user's cache for the next time. Imports next to nothing.
+"""Cache launch plans for the warm start. Keep this module's imports minimal.
 
-Never in the project: whoever can plant a plan can mount anything. A plan is believed only while everything it stands on
-is as it was: who calls, every file that was read or looked for, every file that counts for an image it uses, and the
-links that led to the images.
+Plans are stored in the user's cache and never in the project, because a forged plan could mount anything. A plan is
+valid while the caller, every file that was read or looked for, and the links to its images are unchanged.
 """
 
 from __future__ import annotations
@@ -19,27 +18,27 @@ if TYPE_CHECKING:
 
     from manor.vagga.warm_start.runner import CommandPlan
 
-    # inode, size, mode, times of the last change of content and status in ns; None: there is no such file
+    # inode, size, mode, mtime and ctime in ns; None if the file does not exist
     State = tuple[int, int, int, int, int] | None
     Files = tuple[tuple[str, State], ...]
 
 MARKS = ("vagga.yaml", "vagga.local.yaml")  # a directory with one of these is a project
 VARIABLES = ("HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "VAGGA_SETTINGS", "SSL_CERT_FILE")
-ALWAYS = ("/etc/passwd", "/etc/subuid", "/etc/subgid", "/usr/bin/bwrap")  # every plan stands on these
+ALWAYS = ("/etc/passwd", "/etc/subuid", "/etc/subgid", "/usr/bin/bwrap")  # inputs of every plan
 FORMAT = 2  # increment when the same project gets a different plan or image
 PLANS_MAX = 500
 PLAN_BYTES_MAX = 8 << 20
 NAME_BYTES_MAX = 255
-SETTLED_NS = 2_000_000_000  # what changed later than so before a look may change once more without a sign
+SETTLED_NS = 2_000_000_000  # a file changed this recently could change again with the same timestamp
 
 
 def find(words: Sequence[str]) -> tuple[list[CommandPlan], str, Files] | None:
-    """The plans for these words, the caller's place in the project, and the files they stand on; None without any."""
+    """Return the cached plans for a command line, the relative working directory and the plans' input files."""
     if not words or words[0][:1] in ("", "-", "_"):
         return None
     try:
         here = os.getcwd()
-    except OSError:  # somebody has deleted it
+    except OSError:  # the directory was deleted
         return None
     root = project_above(here)
     place = cache_directory()
@@ -62,7 +61,7 @@ def find(words: Sequence[str]) -> tuple[list[CommandPlan], str, Files] | None:
 
 
 def unchanged(files: Files) -> bool:
-    """Are they all as they were?"""
+    """Whether all files are still in their recorded state."""
     return all(state(path) == known for path, known in files)
 
 
@@ -76,11 +75,11 @@ def save(
     exact: bool,
     began_ns: int,
 ) -> None:
-    """Keep plans for the next call, if nothing they stand on has changed so late that one more change could be missed.
+    """Cache plans, unless an input changed so recently that a further change could go unnoticed.
 
     Args:
-        exact: they hold for these words only.
-        began_ns: when the first of the files was looked at.
+        exact: the plans are valid only for these exact arguments.
+        began_ns: when the first input was examined.
     """
     place = cache_directory()
     known = {**dict(files), **{path: state(path) for path in ALWAYS}}
@@ -103,11 +102,11 @@ def save(
         for old in entries[:-PLANS_MAX]:
             old.unlink()
     except OSError:
-        return  # it costs time only
+        return  # the next start is merely slower
 
 
 def project_above(directory: str) -> str | None:
-    """The nearest directory upwards that is a project."""
+    """Find the nearest project root at or above a directory."""
     while True:
         for mark in MARKS:
             if os.path.isfile(f"{directory}/{mark}"):
@@ -118,9 +117,9 @@ def project_above(directory: str) -> str | None:
 
 
 def cache_directory() -> str | None:
-    """The user's cache, made if missing; None if there is none that only we can write to."""
+    """Return the user's cache directory, creating it if needed; None if others could write to it."""
     home = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.environ.get("HOME", ""), ".cache")
-    if not home.startswith("/"):  # nobody's, as in some services
+    if not home.startswith("/"):  # no home directory, as in some services
         return None
     place = f"{home}/vagga"
     try:
@@ -133,12 +132,12 @@ def cache_directory() -> str | None:
 
 
 def caller_now(root: str) -> tuple[object, ...]:
-    """Who calls, with which release of vagga and Python."""
+    """Return what a plan depends on besides files: versions, user and environment variables."""
     return (FORMAT, VERSION, sys.version, root, os.getuid(), os.getgid(), *(os.environ.get(name) for name in VARIABLES))
 
 
 def state(path: str) -> State:
-    """What tells one version of a file, or of a directory's list of names, from the next."""
+    """Return the stat fields that change when a file or a directory's entries change."""
     try:
         status = os.stat(path, follow_symlinks=False)
     except OSError:
@@ -154,7 +153,7 @@ def _link_unchanged(entry: tuple[str, str]) -> bool:
 
 
 def _names(root: str, words: Sequence[str]) -> list[str]:
-    """What the plan for a command may be called: for any words behind its name, and for exactly these."""
+    """Return the cache file names for a command: for any arguments, and for exactly these."""
     status = os.stat(root)
     name = f"{status.st_dev:x}-{status.st_ino:x}-{words[0]}"
     if len(words) == 1:

@@ -1,8 +1,7 @@
-"""Running a command from its plan. Like the launcher, this imports next to nothing: a waiting `vagga` is this file.
+"""Run a command from its launch plan and wait for it. Keep this module's imports minimal.
 
-vagga blocks all signals and takes them one by one. What a terminal sends has reached the command already; the rest is
-passed on to the container's first process. When vagga is gone, however it ended, the other end of a pipe (the *line*)
-closes, and the first process ends with everything in the container.
+All signals are blocked and received synchronously. Those from the terminal have already reached the command; the others
+are forwarded to the container's init. If vagga dies, a pipe (`line`) closes and init kills the container.
 """
 
 from __future__ import annotations
@@ -27,39 +26,38 @@ if TYPE_CHECKING:
     from manor.container.terminal import SharedTerminal
 
     class CommandPlan(TypedDict):
-        """All there is to know for running one command: plain data, kept by `marshal` for the next time."""
+        """Everything needed to run one command, as plain data that `marshal` can store."""
 
         name: str
         container: Plan  # without what depends on the caller: environment, closed streams, shared terminal
         ids: tuple[str, str]  # maps in the kernel's form
-        takes_words: bool  # the caller's words follow those of the plan
-        directory: str | None  # None: where the caller stands, below /work
-        weakest: Mapping[str, str]  # variables; those of the caller's that are passed to every command win over them
-        fixed: Mapping[str, str]  # of the configuration
-        patterns: Sequence[str]  # which of the caller's variables are passed on, over the fixed ones
-        removed: Sequence[str]  # names that the last two shall not set
-        given: Mapping[str, str]  # what wins over all
+        takes_words: bool  # command-line arguments are appended
+        directory: str | None  # None: the caller's directory, below /work
+        weakest: Mapping[str, str]  # default environment variables
+        fixed: Mapping[str, str]  # variables from the configuration
+        patterns: Sequence[str]  # the caller's variables to pass on; they override `fixed`
+        removed: Sequence[str]  # names to drop from `fixed` and `patterns`
+        given: Mapping[str, str]  # variables with the highest precedence
         socket: int | None  # listening, passed as descriptor 3
         in_use: Sequence[str]  # files to be locked, shared, while it runs
-        views: Sequence[Source]  # directories, with VIEW in their names, for changes that are thrown away
+        views: Sequence[Source]  # temporary upper directories of overlays, with VIEW in their names
 
 
-VIEW = "\x01"  # stands in a plan's paths for what makes the name of a view the only one
+VIEW = "\x01"  # a placeholder in a plan's paths, replaced by a random token for each run
 PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy")
 _BY_KERNEL = 0x80  # SI_KERNEL: a terminal's signals, which reach all of its foreground group
 _STOPS = (_signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
 _ENDS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM, _signal.SIGHUP)
-# Python itself ignores these two from its start on, so nothing can be said of the caller.
+# Python ignores these two at startup, so the caller's disposition is unknown.
 _UNKNOWN = (_signal.SIGPIPE, _signal.SIGXFSZ)
 
 
 def run_all(
     plans: Sequence[CommandPlan], words: Sequence[str], inner: str, holds: Callable[[], bool] = lambda: True
 ) -> int:
-    """One after the other until one fails; the caller's words are for the last.
+    """Run plans in order until one fails. `words` are arguments for the last, and `holds` is as in `run`.
 
-    holds: asked just before the first one starts.
-    Raises LaunchFailed or OSError when nothing has run yet.
+    Raises LaunchFailed or OSError only if nothing has run yet.
     """
     status = 0
     for number, plan in enumerate(plans, start=1):
@@ -76,8 +74,8 @@ def run_all(
 
 
 def exec_runner(plans: Sequence[CommandPlan], words: Sequence[str], inner: str) -> None:
-    """Become a small process that runs these plans. Descriptors that they name must be inheritable."""
-    held = [lock_in_use(path) for plan in plans for path in plan["in_use"]]  # nobody removes an image just now
+    """Replace this process by a small one that runs the plans. Their descriptors must be inheritable."""
+    held = [lock_in_use(path) for plan in plans for path in plan["in_use"]]  # keep the images across exec
     for fd in held:
         os.set_inheritable(fd, True)
     fd = os.memfd_create("plans", 0)
@@ -86,22 +84,21 @@ def exec_runner(plans: Sequence[CommandPlan], words: Sequence[str], inner: str) 
     os.lseek(fd, 0, os.SEEK_SET)
     sys.stdout.flush()
     sys.stderr.flush()
-    _signal.pthread_sigmask(_signal.SIG_BLOCK, _ENDS)  # `run` finds them; Python itself would end with a trace
+    _signal.pthread_sigmask(_signal.SIG_BLOCK, _ENDS)  # handled by `run`; Python would print a traceback
     os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(fd)])
 
 
 def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[], bool] = lambda: True) -> int:
-    """Run a command and wait; its exit status, 128 + N for one that signal N ended.
+    """Run a command and return its exit status, or 128 + N after signal N. Raises LaunchFailed or OSError.
 
     Args:
-        words: the caller's, for a command that takes them.
+        words: command-line arguments.
         inner: the caller's directory relative to the project.
-        holds: whether the plan still does; asked while the container is being made, which takes as long.
-    Raises LaunchFailed or OSError when it cannot be started.
+        holds: checks that a cached plan is still valid; called while the kernel creates the container.
     """
     closed = hold_streams()
     ignored = ignored_signals()
-    _signal.signal(_signal.SIGCHLD, _signal.SIG_DFL)  # a caller may ignore it, and then nobody gets a status
+    _signal.signal(_signal.SIGCHLD, _signal.SIG_DFL)  # if ignored, exit statuses would be lost
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
     if ended_by := _pending_termination(ignored):
         return 128 + ended_by
@@ -140,7 +137,7 @@ def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[],
 
 
 def prepared(plan: CommandPlan, words: Sequence[str], inner: str, closed: Sequence[int]) -> Plan:
-    """The container's plan with what depends on the caller."""
+    """Complete the container's plan with the caller's arguments, environment, directory and umask."""
     directory = plan["directory"] or os.path.join("/work", inner).rstrip("/")
     variables = environment(plan, os.environ)
     variables.setdefault("PWD", directory)
@@ -156,7 +153,7 @@ def prepared(plan: CommandPlan, words: Sequence[str], inner: str, closed: Sequen
 
 
 def environment(plan: CommandPlan, caller: Mapping[str, str]) -> dict[str, str]:
-    """The command's variables. Of several sources the later one wins."""
+    """Merge the command's environment variables by precedence."""
     overridden = {*plan["fixed"], *plan["given"]}  # a proxy set in one spelling must not survive in the other
     proxies = {name: value for name, value in proxy_variables(caller).items() if name.swapcase() not in overridden}
     variables = {**plan["weakest"], **proxies, **({"TERM": caller["TERM"]} if caller.get("TERM") else {})}
@@ -181,7 +178,7 @@ def proxy_variables(caller: Mapping[str, str]) -> dict[str, str]:
 
 
 def matches(name: str, pattern: str) -> bool:
-    """`*` is any text."""
+    """Match a pattern in which `*` is the only wildcard."""
     first, *rest = pattern.split("*")
     if not rest:
         return name == pattern
@@ -197,7 +194,7 @@ def matches(name: str, pattern: str) -> bool:
 
 
 def hold_streams() -> list[int]:
-    """Which of the streams 0 to 2 the caller has closed; their numbers are taken, so that nothing else gets them."""
+    """Open /dev/null on closed standard descriptors so that nothing else gets them, and return their numbers."""
     closed = []
     for fd in (0, 1, 2):
         try:
@@ -209,21 +206,21 @@ def hold_streams() -> list[int]:
 
 
 def ignored_signals() -> list[int]:
-    """What the caller has us ignore, such as HUP by `nohup`: it is ignored inside, too."""
+    """List the signals that the caller ignores, as under `nohup`. The command inherits that."""
     numbers = _signal.valid_signals() - {*_UNKNOWN, _signal.SIGCHLD}
     return [int(number) for number in numbers if _signal.getsignal(number) == _signal.SIG_IGN]
 
 
 def lock_in_use(path: str) -> int:
-    """A shared lock that says: in use; and the time of its last use. FileNotFoundError: somebody has removed it."""
+    """Take a shared lock against garbage collection and record the use. FileNotFoundError if it is too late."""
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
     fcntl.flock(fd, fcntl.LOCK_SH)
-    os.utime(path)  # by its name, which is gone if we had to wait for who removes it
+    os.utime(path)  # by name, to fail if it was removed while we waited
     return fd
 
 
 def make_views(plan: CommandPlan, container: Plan) -> list[tuple[str, int]]:
-    """Directories for the changes of a command, each with the lock of who uses it."""
+    """Create and lock the temporary upper directories of a command's overlays."""
     token = os.urandom(6).hex()
     container["overlays"] = [
         (place, options, [(base, beneath.replace(VIEW, token)) for base, beneath in sources])
@@ -251,7 +248,7 @@ def _make_view(base: str, beneath: str) -> tuple[str, int]:
 
 
 def remove_view(path: str, fd: int) -> None:
-    """What belongs to other ids stays; the next call of vagga that builds or cleans removes it."""
+    """Remove an upper directory. Files of subordinate ids stay until the next build or `_clean`."""
     from manor.kernel.files import remove_tree
 
     try:
@@ -262,7 +259,7 @@ def remove_view(path: str, fd: int) -> None:
 
 
 def propagate_sigint(status: int) -> int:
-    """If INT has ended the command, end by it, too: loops and scripts around us end as without a container."""
+    """Die from SIGINT if the command did, so that the calling shell stops its loop or script."""
     if status == 128 + _signal.SIGINT:
         _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
         os.kill(os.getpid(), _signal.SIGINT)
@@ -271,12 +268,12 @@ def propagate_sigint(status: int) -> int:
 
 
 def unblock_signals() -> None:
-    """Undo what `run` has done to ours, after a failed start."""
+    """Unblock the signals that `run` blocked."""
     _signal.pthread_sigmask(_signal.SIG_UNBLOCK, _signal.valid_signals())
 
 
 def explain_launch_error(error: Exception, plans: Sequence[CommandPlan]) -> str:
-    """Why a command does not start, in one line that says what would be right."""
+    """Say in one line why a command did not start, and how to fix it."""
     if isinstance(error, OSError):
         return f"{error.filename or 'the container'}: {error.strerror}; it is needed to start the command"
     text = str(error)
@@ -300,7 +297,7 @@ def _diagnose(container: Plan) -> str | None:
 
 
 def _pending_termination(ignored: Sequence[int]) -> int:
-    """The number of a signal that has come to end us before there is anything to pass it on to; else 0."""
+    """Return the number of a pending termination signal, or 0."""
     return next((int(number) for number in _signal.sigpending() if number in _ENDS and number not in ignored), 0)
 
 
@@ -313,8 +310,8 @@ def _shared_terminal() -> SharedTerminal | None:
 
 
 def _wait(started: Container, terminal: SharedTerminal | None) -> int:
-    """Its status; with 256 added if bubblewrap was killed, so that somebody may be left."""
-    if terminal is not None:  # a signal, too, when it has been stopped
+    """Forward signals until the command exits. Adds 256 to the status if bubblewrap itself was killed."""
+    if terminal is not None:  # get SIGIO when the command is suspended
         fcntl.fcntl(started.report, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(started.report, fcntl.F_SETFL, os.O_ASYNC if hasattr(os, "O_ASYNC") else fcntl.FASYNC)
     ends_asked = 0
@@ -331,7 +328,7 @@ def _wait(started: Container, terminal: SharedTerminal | None) -> int:
         elif number in _STOPS:
             if info.si_code != _BY_KERNEL:
                 _send(started, _signal.SIGTSTP)
-            if terminal is None:  # else its report comes, as when the terminal stops it
+            if terminal is None:  # otherwise init reports the suspension
                 os.kill(os.getpid(), _signal.SIGSTOP)
                 _send(started, _signal.SIGCONT)
         elif info.si_code != _BY_KERNEL:
