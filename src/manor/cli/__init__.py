@@ -15,6 +15,7 @@ SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, su
     "status": ("manor.cli.status:main", "show problems, nodes and roles"),
     "logs": ("manor.cli.logs:logs", "show a role's logs from all nodes"),
     "run": ("manor.cli.run:run", "run a command of a role's image"),
+    "exec": ("manor.cli.exec:main", "open a shell in a running instance"),
     "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),
     "push": ("manor.cli.push:main", "upload an image to the nodes"),
     "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),

@@ -1,0 +1,94 @@
+"""`manor exec`: run a shell or another program in a running instance, over SSH."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import subprocess
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from manor.cli.project import add_cluster_option, choose_cluster, find_project
+from manor.config.errors import ManorError
+from manor.verwalter.schedule import count_of, entries, found_at
+
+SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
+
+# Runs on the node, with the candidate instances in $0. Only the node knows which of them is running right now.
+_SCRIPT: Final = """
+for name in $0; do
+    lithos_ps --pid "$name" >/dev/null 2>&1 && exec lithos_cmd --in "$name" "$@"
+done
+echo "manor exec: not running on this node: $0; see manor status" >&2
+exit 1
+"""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run a program in a running instance of a service, with its user and environment, and exit with its status."""
+    parser = argparse.ArgumentParser(prog="manor exec", description=main.__doc__)
+    parser.add_argument("service", metavar="SERVICE", help="a service (daemon), or ROLE/SERVICE")
+    parser.add_argument(
+        "words", metavar="PROGRAM", nargs=argparse.REMAINDER, help="program and arguments (default: a shell)"
+    )
+    parser.add_argument(
+        "--node", metavar="NAME", help="use an instance on this node (default: a node with a ready one)"
+    )
+    parser.add_argument(
+        "--index", type=int, metavar="N", help="use instance N on that node (default: the first running)"
+    )
+    add_cluster_option(parser)
+    options = parser.parse_args(argv)
+    try:
+        cluster = choose_cluster(options.cluster)
+        agent = cluster.any_agent()
+        envelope = agent.get("/v1/schedule")
+        schedule = envelope.get("schedule") or envelope.get("data") or {}
+        # The one host of an unsaved cluster has no address, and is known by its ssh name only.
+        hosts = {one.name if one.address else agent.get("/v1/status")["hostname"]: one for one in cluster.file.hosts}
+        reachable = [name for name in hosts if options.node in (None, name)]
+        node, instances = choose_instances(
+            schedule, *_find_service(schedule, options.service), reachable, options.index
+        )
+        words = shlex.join(["sh", "-c", _SCRIPT, " ".join(instances), *(options.words or SHELL)])
+        command = cluster.remote(hosts[node]).command(
+            words, "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
+        )
+    except ManorError as error:
+        print(f"manor exec: {error}", file=sys.stderr)
+        return error.exit_status
+    return subprocess.run(command).returncode
+
+
+def _find_service(schedule: Mapping[str, Any], text: str) -> tuple[str, str]:
+    """Resolve SERVICE or ROLE/SERVICE to (role, daemon). Inside a project, a bare name means one of its own."""
+    known = sorted({(role, str(entry.get("daemon") or name)) for role, _, name, entry in entries(schedule)})
+    if "/" not in text and (project := find_project(Path.cwd())) is not None and project[1].roles:
+        known = [service for service in known if service[0] in project[1].roles]
+    found = [service for service in known if text in (service[1], "/".join(service))]
+    if len(found) != 1:
+        names = ", ".join(map("/".join, found or known)) or "none"
+        raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
+    return found[0]
+
+
+def choose_instances(
+    schedule: Mapping[str, Any], role: str, daemon: str, nodes: Collection[str], index: int | None
+) -> tuple[str, list[str]]:
+    """Pick one of `nodes`, preferably with a ready instance. Returns it and the service's instance names there."""
+    sandbox = found_at(schedule, "roles", role, "sandbox") or role
+    placed: dict[str, list[str]] = {}
+    for own_role, node, name, entry in entries(schedule):
+        if (own_role, entry.get("daemon") or name) == (role, daemon):
+            for number in range(count_of(entry)):
+                if index in (None, number):
+                    placed.setdefault(node, []).append(f"{sandbox}/{name}.{number}")
+    if not placed:
+        raise ManorError(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
+    ready = {one.get("node") for one in found_at(schedule, "instances", role, daemon) or () if one.get("ready")}
+    chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)
+    if chosen is None:
+        raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")
+    return chosen, placed[chosen]

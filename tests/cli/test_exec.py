@@ -1,0 +1,51 @@
+"""`manor exec` picks a running instance and connects the caller to a program in it."""
+
+import os
+
+import pytest
+
+from manor.cli import exec as manor_exec
+from manor.cli.clusters import THIS_MACHINE, Cluster
+from manor.config.errors import ManorError
+from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
+from tests.lithos.machine import BIN, SLEEPER
+
+WEB = {"daemons": {"web-a": {"daemon": "web", "instances": 1}, "web-b": {"daemon": "web", "instances": 2}}}
+SCHEDULE = {
+    "roles": {"store": {"sandbox": "shop"}, "blog": {}},
+    "nodes": {"a": {"roles": {"store": WEB, "blog": WEB}}, "b": {"roles": {"store": WEB}}},
+    "instances": {"store": {"web": [{"node": "a", "ready": False}, {"node": "b", "ready": True}]}},
+}
+
+
+def test_a_node_with_a_ready_instance_is_preferred():
+    def choose(role, nodes, index):
+        return manor_exec.choose_instances(SCHEDULE, role, "web", nodes, index)
+
+    assert choose("store", ["a", "b"], None) == ("b", ["shop/web-a.0", "shop/web-b.0", "shop/web-b.1"])
+    assert choose("store", ["a"], 1) == ("a", ["shop/web-b.1"])
+    with pytest.raises(ManorError, match="runs on a;"):
+        choose("blog", ["b"], None)
+    with pytest.raises(ManorError, match="has no instance 2"):
+        choose("store", ["a"], 2)
+
+
+@pytest.mark.system
+def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch, capfd):  # noqa: F811
+    machine.image("first", {"web": SLEEPER})
+    machine.processes({"web-b": {"image": "first", "config": "/config/web.yaml"}})
+    machine.start()
+    machine.wait_states(**{"web-b_0": "ready"})
+    for program, option in (("lithos_ps", "--config"), ("lithos_cmd", "--master")):
+        (tmp_path / program).write_text(f'#!/bin/sh\nexec "{BIN / program}" {option} {machine.config} "$@"\n')
+        (tmp_path / program).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.chdir(tmp_path)
+    responses = {"/v1/schedule": {"schedule": SCHEDULE}, "/v1/status": {"hostname": "b"}}
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: responses)
+    monkeypatch.setattr(manor_exec, "choose_cluster", lambda _: Cluster.of_host(THIS_MACHINE))
+
+    assert manor_exec.main(["store/web", "--", "sh", "-c", 'echo $LITHOS_NAME "$0"; exit 7', "it's  $HOME"]) == 7
+    assert capfd.readouterr().out == "shop/web-b.0 it's  $HOME\n"
+    assert manor_exec.main(["--index", "1", "store/web"]) == 1
+    assert "not running on this node: shop/web-b.1" in capfd.readouterr().err
