@@ -8,6 +8,7 @@ lead to the host.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import posixpath
 import stat
@@ -32,6 +33,8 @@ SHM_BYTES: Final = 64 * 2**20  # Docker's default
 BYTES_PER_INODE: Final = 4096
 CGROUP_VIEW: Final = "/sys/fs/cgroup"
 VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})  # those that a JVM reads
+
+_master_cgroups = functools.cache(cgroups.groups_of)
 
 
 def assemble_rootfs(
@@ -80,7 +83,7 @@ def assemble_rootfs(
 
 
 class _Root:
-    """The mounted overlay. What it lacks is created as the container's root; the host's has no id in it."""
+    """The mounted overlay. What it lacks is created as the container's root; the host's has no id in a volume."""
 
     def __init__(self, fd: int, first_id: int) -> None:
         self._fd = fd
@@ -109,8 +112,12 @@ class _Root:
     def _open_file(self, path: str) -> int:
         with contextlib.suppress(FileNotFoundError):
             return open_inside(self._fd, path, os.O_PATH | os.O_NOFOLLOW)  # a mount can cover a symlink itself
-        with closing_fd(self.open_directory(posixpath.dirname(path))) as parent, self._as_container_root():
-            return os.open(posixpath.basename(path), os.O_CREAT | os.O_EXCL, 0o644, dir_fd=parent)
+        with closing_fd(self.open_directory(posixpath.dirname(path))) as parent:
+            name, flags = posixpath.basename(path), os.O_CREAT | os.O_EXCL
+            with contextlib.suppress(OSError):  # the mount hides its owner, so only a volume needs the slower way
+                return os.open(name, flags, 0o644, dir_fd=parent)
+            with self._as_container_root():
+                return os.open(name, flags, 0o644, dir_fd=parent)
 
     @contextlib.contextmanager
     def mount_point(self, path: str, *, is_file: bool = False) -> Iterator[int]:
@@ -161,7 +168,7 @@ def _cgroup_view(stage: Path, cgroup: str, layout: cgroups.Layout) -> Source:
             continue
         name, source = ",".join(hierarchy.controllers), f"{hierarchy.path}{cgroup}"
         if not os.path.isdir(source):  # cpuset, in which containers stay in the master's cgroup
-            source = f"{hierarchy.path}{cgroups.groups_of()[name]}"
+            source = f"{hierarchy.path}{_master_cgroups()[name]}"
         os.mkdir(f"cgroup/{name}")
         with contextlib.suppress(FileNotFoundError):  # the machine is itself a container that sees only a subtree
             mounts.bind(source, f"cgroup/{name}")
