@@ -87,7 +87,8 @@ def choose_instances(
                     placed.setdefault(node, []).append(f"{sandbox}/{name}.{number}")
     if not placed:
         raise ManorError(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
-    ready = {one.get("node") for one in found_at(schedule, "instances", role, daemon) or () if one.get("ready")}
+    endpoints = schedule.get("instances", {}).get(role, {}).get(daemon, ())
+    ready = {one.get("node") for one in endpoints if one.get("ready")}
     chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)
     if chosen is None:
         raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")
