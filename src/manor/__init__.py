@@ -9,6 +9,7 @@ so it imports only what the interpreter has loaded already; the alias table is r
 
 from __future__ import annotations
 
+import posix
 import sys
 from _frozen_importlib_external import PathFinder, SourceFileLoader
 
@@ -55,3 +56,8 @@ class _Finder:
 
 
 sys.meta_path.insert(0, _Finder)
+
+if not vars(posix).keys() >= {"memfd_create", "pidfd_open", "P_PIDFD"}:
+    from manor.kernel.polyfills import install
+
+    install()

@@ -12,5 +12,5 @@ inotify.py                       file change notification
 netlink.py, conntrack.py         links, addresses, routes and tracked connections
 sd_notify.py                     notifications to systemd
 threads.py                       interpreter setup for threaded programs
-syscalls.py                      libc through ctypes
+syscalls.py, polyfills.py        libc through ctypes; functions that some Python builds lack
 """
