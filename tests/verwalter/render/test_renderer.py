@@ -268,7 +268,7 @@ def test_a_condition_runs_its_commands_only_if_the_directory_changed(machine: Ma
         ("!Condition {dirs-changed: [/etc], commands: [!Sh touch x]}", "`sh` is not in `allow-commands`"),
         ("!Copy {src: x, dest: /etc/passwd}", "/etc/passwd is not in `allow-paths` below sandbox/; allowed: `/srv/*`"),
         ("!Copy {src: x, dest: /srv/x/../../etc/passwd}", "without `..`"),
-        ("!Copy {src: x, dest: relative/x}", "from the root"),
+        ("!Copy {src: x, dest: relative/x}", "not an absolute file path"),
     ],
 )
 def test_what_is_not_allowed_is_refused_before_the_first_command(machine: Machine, command: str, told: str) -> None:

@@ -421,7 +421,7 @@ def test_an_action_with_nonsense_is_refused_and_the_round_succeeds(field: str) -
         given = {"daemon": "web", "version": "v1", "command": "migrate", "count": 3, field: []}
         play.act(role="site", action=action, **given)
     answers = play.round().answers.values()
-    assert {answer.get("error") for answer in answers} == {f"`{field}` has to be a text"}
+    assert {answer.get("error") for answer in answers} == {f"`{field}` has to be a string"}
     assert "an action is an object" in answer_to(play, role=[], action="scale")["error"]
 
 
