@@ -1,0 +1,1 @@
+"""Compose files as a front end: parse `compose.yaml`, and compile it to manor's native files."""

@@ -1,0 +1,10 @@
+"""Parse Compose files into the canonical model that `docker compose config` prints. Start with `loader.py`.
+
+    dotenv, interpolation            variables
+    schema, readers, short_syntax    YAML nodes to the long form of every key
+    merge                            several files, `extends`, `!reset` and `!override`
+    resolve                          profiles, defaults and references between services
+    config_json                      the JSON of `docker compose config`
+
+Unlike Docker Compose, values stay as written (`010`, `3.10`), and a one-letter volume is not a Windows drive.
+"""

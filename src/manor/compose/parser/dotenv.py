@@ -1,0 +1,99 @@
+"""Parse `.env` and `env_file` files by Compose's rules. Messages never quote a line: it may hold a password."""
+
+from __future__ import annotations
+
+import re
+from collections import ChainMap
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from manor.compose.parser.interpolation import interpolate
+from manor.compose.parser.model import Diagnostics, located
+from manor.config.dialect import MIB
+from manor.config.errors import Position
+from manor.config.files import read_at_most
+from manor.config.syntax_errors import decoded
+
+FILE_BYTES_MAX: Final = MIB
+EXPANDED_LENGTH_MAX: Final = 4 * MIB
+
+_IGNORED: Final = re.compile(r"(?:\s+|#[^\n]*)*")
+_KEY: Final = re.compile(r"(?:export[^\S\n]++)?([\w.\[\]-]++)[^\S\n]*+(?:([=:])[^\S\n]*+|$)", re.MULTILINE)
+_QUOTED: Final = re.compile(r"""(["'])((?:\\.|(?!\1)[^\\])*)\1""", re.DOTALL)
+_REST_OF_LINE: Final = re.compile("[^\n]*")
+_ESCAPE: Final = re.compile(r"\\(0[0-3][0-7]{2}|.)")
+_ESCAPES: Final = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"$": "$$"}
+
+
+def read_env_file(
+    path: Path, shown: str, variables: Mapping[str, str], diagnostics: Diagnostics, *, raw: bool = False
+) -> dict[str, str]:
+    """Read a file; see `parse_env`. With `raw`, quotes and `$` are ordinary characters. Raises OSError."""
+    content = read_at_most(path, FILE_BYTES_MAX + 1)
+    text, error = decoded(content, shown)
+    if len(content) > FILE_BYTES_MAX:
+        error = Position(shown, 1, 1), "the file is larger than 1 MiB; pass large values as `secrets` or `configs`"
+    if error:
+        diagnostics.error(*error)
+        return {}
+    return parse_env(text, shown, variables, diagnostics, raw=raw)
+
+
+def parse_env(
+    text: str, file: str, variables: Mapping[str, str], diagnostics: Diagnostics, *, raw: bool = False
+) -> dict[str, str]:
+    """Return the assignments. References are looked up in `variables`, then in earlier lines."""
+    text = text.replace("\r\n", "\n")
+    values: dict[str, str] = {}
+    scope = ChainMap(dict(variables), values)
+    offset = counted = length = 0
+    line = 1
+    while (offset := _skip(_IGNORED, text, offset)) < len(text):
+        line += text.count("\n", counted, offset)
+        counted, at = offset, Position(file, line, 1)
+        key = _KEY.match(text, offset)
+        if key is None:
+            diagnostics.error(at, "not an assignment; write `NAME=value`, or start a comment with `#`")
+            offset = _skip(_REST_OF_LINE, text, offset)
+            continue
+        name, offset = located(key[1], at), key.end()
+        if not key[2]:
+            if name in variables:
+                values[name] = variables[name]
+            continue
+        if raw or not text.startswith(("'", '"'), offset):
+            offset = _skip(_REST_OF_LINE, text, offset)
+            value = text[key.end(2) : offset] if raw else text[key.end() : offset].partition(" #")[0].rstrip()
+            expands = not raw
+        elif quoted := _QUOTED.match(text, offset):
+            offset, expands = quoted.end(), quoted[1] == '"'
+            value = _ESCAPE.sub(_unescape, quoted[2]) if expands else quoted[2].replace("\\'", "'")
+        else:
+            diagnostics.error(at, f"the quoted value of {name} does not end; add the closing quote")
+            break
+        values[name] = _expand(name, value, at, scope, diagnostics) if expands else value
+        length += len(values[name])
+        if length > EXPANDED_LENGTH_MAX:
+            diagnostics.error(at, "the values exceed 4 MiB after substituting variables; pass them as files")
+            break
+    return values
+
+
+def _expand(name: str, value: str, at: Position, scope: Mapping[str, str], diagnostics: Diagnostics) -> str:
+    # What looks like a variable's name is often the rest of a password, so it is not printed.
+    warning = f"the value of {name} refers to an unset variable; put it in single quotes if its `$` is literal"
+    try:
+        return interpolate(value, scope, lambda _: diagnostics.warn(at, warning))
+    except ValueError as error:
+        diagnostics.error(at, f"{name}: {error}")
+        return ""
+
+
+def _skip(pattern: re.Pattern[str], text: str, offset: int) -> int:
+    found = pattern.match(text, offset)
+    return found.end() if found else offset
+
+
+def _unescape(escape: re.Match[str]) -> str:
+    return chr(int(escape[1], 8)) if len(escape[1]) > 1 else _ESCAPES.get(escape[1], escape[0])

@@ -1,0 +1,224 @@
+"""Find a project's Compose files, read them with their `include` and `extends`, and merge them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from manor.compose.parser import schema
+from manor.compose.parser.dotenv import read_env_file
+from manor.compose.parser.merge import RESET, Override, merge
+from manor.compose.parser.model import Data, Diagnostics, Located, Project, UserMap
+from manor.compose.parser.readers import Scope, is_null, read, text
+from manor.compose.parser.resolve import RESOURCE_KINDS, resolve, resolve_environment, shown_path
+from manor.config import nodes
+from manor.config.dialect import Dialect
+from manor.config.errors import ManorError, Position, shortened
+from manor.config.files import read_at_most
+from manor.config.problem_log import NodeBudget, ParseAborted, Report
+from manor.config.yaml_tree import compose
+
+FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+OVERRIDE_NAMES: Final = tuple(name.replace(".", ".override.") for name in FILE_NAMES)
+DOCUMENTS_MAX: Final = 500  # read for one project, counting each use by `include`
+NESTING_MAX: Final = 32  # of `include`, and of `extends`
+
+_DIALECT: Final = Dialect(tool="Compose", merges=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Selection:
+    """The command-line options that choose a project's files and services."""
+
+    files: Sequence[Path] = ()
+    env_files: Sequence[Path] = ()
+    profiles: Sequence[str] = ()
+    name: str | None = None
+    local: bool = False  # for development: apply compose.override.yaml
+    scheduled: bool = False  # keep services with `x-manor.schedule`, whatever their profiles
+
+
+def find_files(start: Path) -> list[Path]:
+    """Return the Compose files in the nearest directory that has any, the preferred one first."""
+    for directory in (start, *start.parents):
+        if found := [directory / name for name in FILE_NAMES if (directory / name).is_file()]:
+            return found
+    return []
+
+
+def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection, diagnostics: Diagnostics) -> Project:
+    """Load a project, leaving out invalid values. Add your own checks, then call `diagnostics.raise_errors()`.
+
+    Raises:
+        ManorError: there is no Compose file, or one cannot be parsed at all.
+    """
+    files = [Path(os.path.normpath(cwd / file)) for file in selection.files]
+    found = files or find_files(cwd)
+    env_files = [cwd / file for file in selection.env_files]
+    scope = _with_dotenv(Scope(found[0].parent if found else cwd, dict(environment), diagnostics), env_files)
+    if not files and (named := scope.variables.get("COMPOSE_FILE")):
+        separator = scope.variables.get("COMPOSE_PATH_SEPARATOR") or ":"
+        files = [Path(os.path.normpath(cwd / file)) for file in named.split(separator)]
+        scope = _with_dotenv(replace(scope, directory=files[0].parent), env_files)
+    files = files or _default_files(found, selection, diagnostics)
+
+    loader = _Loader(diagnostics)
+    documents = [node for file in files for node in loader.parse(file)]
+    start = Position(shown_path(files[0]), 1, 1)
+    name = scope.variables["COMPOSE_PROJECT_NAME"] = _project_name(selection.name, documents, scope, start)
+    project = Project(name, scope.directory, start.file, loader.merged(documents, scope, tuple(files)), scope.variables)
+
+    profiles = {*(selection.profiles or map(str.strip, scope.variables.get("COMPOSE_PROFILES", "").split(",")))}
+    services = project.data.setdefault("services", UserMap())
+    disabled = {name for name, service in services.items() if not _is_enabled(service, profiles, selection)}
+    project.data["services"] = UserMap((name, service) for name, service in services.items() if name not in disabled)
+    for service_name, service in project.data["services"].items():
+        resolve_environment(service, loader.included_scopes.get(service_name, scope))
+    resolve(project, disabled, diagnostics)
+    return project
+
+
+def _is_enabled(service: Data, profiles: set[str], selection: Selection) -> bool:
+    extension = service.get("x-manor")
+    if selection.scheduled and isinstance(extension, dict) and "schedule" in extension:
+        return True
+    return not service.get("profiles") or not profiles.isdisjoint(["*", *service["profiles"]])
+
+
+def _default_files(found: list[Path], selection: Selection, diagnostics: Diagnostics) -> list[Path]:
+    if not found:
+        raise ManorError("compose.yaml not found in this directory or its parents; name the file with `-f`")
+    main, *others = found
+    for other in others:
+        diagnostics.warn(Position(shown_path(other), 1, 1), f"not used, because {main.name} exists; choose with `-f`")
+    override = next((path for path in map(main.with_name, OVERRIDE_NAMES) if path.is_file()), None)
+    if override and selection.local:
+        return [main, override]
+    if override:
+        warning = f"not used, because it is meant for development; to use it, pass `-f {main.name} -f {override.name}`"
+        diagnostics.warn(Position(shown_path(override), 1, 1), warning)
+    return [main]
+
+
+def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
+    """Add the variables of the given files, or of `.env`. Those that are set already win."""
+    default = scope.directory / ".env"
+    values: dict[str, str] = {}
+    for file in files or ([default] if default.is_file() else []):
+        try:
+            values |= read_env_file(file, shown_path(file), values | scope.variables, scope.diagnostics)
+        except OSError as error:
+            at = Position(shown_path(file), 1, 1)
+            scope.diagnostics.error(at, f"cannot read this env file: {error.strerror}; check its path and permissions")
+    return replace(scope, variables=values | scope.variables)
+
+
+def _project_name(chosen: str | None, documents: list[nodes.Node], scope: Scope, at: Position) -> str:
+    name = chosen or scope.variables.get("COMPOSE_PROJECT_NAME")
+    if not name:
+        entries = (entry for node in documents if isinstance(node, nodes.Mapping) for entry in node.entries)
+        written = [read(text, value, scope) for key, value in entries if key.text == "name"]
+        source = next((one for one in reversed(written) if one and isinstance(one, str)), scope.directory.name)
+        name = re.sub("[^a-z0-9_-]", "", source.lower()).lstrip("_-")
+    if not re.fullmatch("[a-z0-9][a-z0-9_-]*", name):
+        remedy = "set `name` to lowercase letters, digits, `-` and `_`"
+        scope.diagnostics.error(at, f"invalid project name `{shortened(name)}`; {remedy}")
+    return name
+
+
+class _Loader:
+    """Reads the files of one project within shared limits."""
+
+    def __init__(self, diagnostics: Diagnostics) -> None:
+        self.included_scopes: dict[str, Scope] = {}  # service -> the variables of the project that defines it
+        self._diagnostics = diagnostics
+        self._budget = NodeBudget()
+        self._documents = 0
+
+    def parse(self, path: Path, named_at: Position | None = None) -> list[nodes.Node]:
+        """Return the YAML documents of a file. Errors are fatal: whatever refers to its content would fail too."""
+        start = Position(shown_path(path), 1, 1)
+        report = Report(_DIALECT, lambda problem: self._diagnostics.warn(problem.at, problem.text))
+        documents, lines = [], 0
+        try:
+            try:
+                content = read_at_most(path, _DIALECT.bytes_max + 1)
+            except OSError as error:
+                what = f"cannot read {start.file}: {error.strerror}; check the path"
+                raise report.stop(named_at or start, what) from None
+            if len(content) > _DIALECT.bytes_max:
+                raise report.stop(start, "the file is larger than 1 MiB; split it with `include`")
+            for part in re.split(rb"(?m)^(?=---\s)", re.sub(rb"(?m)^%YAML .*", b"", content)):
+                self._documents += 1
+                if self._documents > DOCUMENTS_MAX:
+                    raise report.stop(start, f"the project has more than {DOCUMENTS_MAX} documents; use fewer")
+                documents.append(compose(b"\n" * lines + part, start.file, _DIALECT, report, self._budget))
+                lines += part.count(b"\n")
+            if all(map(is_null, documents)):
+                raise report.stop(start, "the file is empty; add `services:`")
+        except ParseAborted as aborted:
+            self._diagnostics.error(aborted.problem.at, aborted.problem.text)
+            self._diagnostics.raise_errors()
+        for problem in report.problems:
+            self._diagnostics.error(problem.at, problem.text)
+        return [node for node in documents if not is_null(node)]
+
+    def merged(self, documents: list[nodes.Node], scope: Scope, parents: tuple[Path, ...]) -> Data:
+        """Merge documents in order. `parents` are the files being read, which must not be included again."""
+        result: Data = {}
+        for node in documents:
+            data = read(schema.FILE, node, scope)
+            if not isinstance(data, dict):
+                continue
+            if isinstance(version := data.pop("version", None), Located):
+                self._diagnostics.warn(version.at, "`version` is obsolete and ignored; remove it")
+            for entry in merge(None, {"include": data.pop("include", [])}).get("include", ()):
+                result = merge(result, self._included(entry, scope, parents))
+            services = data.get("services")
+            services = services.value if isinstance(services, Override) else services
+            if isinstance(services, dict):
+                bases = {"": result.get("services", {}) | services}
+                services.update({name: self._extended(bases, scope, (("", name),)) for name in services})
+            result = merge(result, data)
+        return result
+
+    def _included(self, entry: Data, outer: Scope, parents: tuple[Path, ...]) -> Data:
+        files = [Path(file) for file in entry["path"]]
+        if not files:
+            return {}
+        if set(files) & set(parents) or len(parents) > NESTING_MAX:
+            self._diagnostics.error(entry["path"][0].at, "`include` forms a cycle or is nested too deep; remove it")
+            return {}
+        scope = replace(outer, directory=Path(entry.get("project_directory", files[0].parent)))
+        scope = _with_dotenv(scope, [Path(file) for file in entry.get("env_file", ())])
+        documents = [node for file in entry["path"] for node in self.parse(Path(file), file.at)]
+        data = self.merged(documents, scope, (*parents, *files))
+        for name in data.get("services", ()):
+            self.included_scopes.setdefault(name, scope)
+        return {kind: data[kind] for kind in ("services", *RESOURCE_KINDS) if kind in data}
+
+    def _extended(self, files: dict[str, Data], scope: Scope, chain: tuple[tuple[str, str], ...]) -> object:
+        """Return the last service of the chain of (file, name), merged into its bases. `files` caches services."""
+        file, name = chain[-1]
+        service = files[file][name]
+        if not isinstance(service, dict) or not isinstance(service.get("extends"), dict):
+            return service
+        own = dict(service)
+        reference = merge(None, own.pop("extends"))
+        file, base = reference.get("file", file), reference["service"]
+        if file not in files:
+            inner = replace(scope, directory=Path(file).parent)
+            documents = (read(schema.FILE, node, inner) for node in self.parse(Path(file), base.at))
+            sections = (data.get("services") for data in documents if isinstance(data, dict))
+            files[file] = {key: value for found in sections if isinstance(found, dict) for key, value in found.items()}
+        if files[file].get(base, RESET) is RESET:
+            self._diagnostics.error(base.at, f"there is no service `{base}` to extend; check its name and `file`")
+        elif (file, base) in chain or len(chain) > NESTING_MAX:
+            self._diagnostics.error(base.at, "`extends` forms a cycle or is nested too deep; remove it")
+        else:
+            return merge(merge(None, self._extended(files, scope, (*chain, (file, base)))), own)
+        return own

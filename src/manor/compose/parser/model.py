@@ -1,0 +1,90 @@
+"""The parsed project: plain data in Compose's long form, whose keys and strings remember their source position."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from manor.config.errors import ConfigError, Position, Problem
+
+PROBLEMS_MAX: Final = 200
+
+Data: TypeAlias = dict[str, Any]
+
+
+class Located(str):
+    """A string from a file. `literal` is false if a variable was substituted into it."""
+
+    at: Position
+    literal: bool
+
+
+def located(text: str, at: Position, *, literal: bool = True) -> Located:
+    value = Located(text)
+    value.at, value.literal = at, literal
+    return value
+
+
+class UserMap(dict[str, Any]):
+    """A mapping whose keys the user chooses, such as `environment`. Empty values in it are significant."""
+
+
+class Bytes(int):
+    """A size in bytes."""
+
+
+class Seconds(float):
+    """A duration."""
+
+
+class FileMode(int):
+    """Permission bits."""
+
+
+@dataclass
+class Diagnostics:
+    """Errors and warnings, collected so that one run reports all of them."""
+
+    errors: dict[Problem, None] = field(default_factory=dict)  # ordered sets: an anchor repeats its mistakes
+    warnings: dict[Problem, None] = field(default_factory=dict)
+
+    def error(self, at: Position, text: str) -> None:
+        self.errors[Problem(at, text)] = None
+        if len(self.errors) >= PROBLEMS_MAX:
+            self.raise_errors()
+
+    def warn(self, at: Position, text: str) -> None:
+        if len(self.warnings) < PROBLEMS_MAX:
+            self.warnings[Problem(at, text, "warning")] = None
+
+    def raise_errors(self) -> None:
+        if self.errors:
+            raise ConfigError(sorted(self.errors, key=lambda problem: problem.at))
+
+
+@dataclass(frozen=True)
+class Project:
+    """A project with its files merged and its variables, paths, profiles and defaults resolved."""
+
+    name: str
+    directory: Path
+    file: str  # the first file, as messages name it
+    data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
+    variables: dict[str, str]  # the environment and `.env`
+
+    def at(self, *path: str | int) -> Position:
+        """Return where a key or list item was written; for a default, where its parent was."""
+        at: Position = Position(self.file, 1, 1)
+        value: Any = self.data
+        for part in path:
+            if isinstance(value, dict) and part in value:
+                marker = next(key for key in value if key == part)
+                value = value[part]
+            elif isinstance(value, list) and isinstance(part, int):
+                value = value[part]
+                marker = next(iter(value), None) if isinstance(value, dict) else value
+            else:
+                break
+            at = getattr(marker, "at", at)
+        return at

@@ -1,0 +1,145 @@
+"""Compose files load as they do in Docker Compose, and every mistake is reported with its position."""
+
+import contextlib
+import json
+import re
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from manor.compose.parser.config_json import format_config
+from manor.compose.parser.dotenv import parse_env
+from manor.compose.parser.interpolation import interpolate
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.config.errors import ConfigError
+
+EVERYTHING = Path(__file__).with_name("everything")  # expected.json is the output of Docker Compose 5.5.1
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def load(text, others=None, environment=None, **selection):
+        for name, content in {"compose.yaml": text, **(others or {})}.items():
+            (tmp_path / name).write_text(content)
+        diagnostics = Diagnostics()
+        project = load_project(tmp_path, environment or {}, Selection(**selection), diagnostics)
+        diagnostics.raise_errors()
+        load.warnings = [str(warning) for warning in diagnostics.warnings]
+        return project
+
+    return load
+
+
+@pytest.mark.case("svc-04")
+def test_the_result_equals_that_of_docker_compose():
+    diagnostics = Diagnostics()
+    project = load_project(EVERYTHING, {}, Selection(), diagnostics)
+    diagnostics.raise_errors()
+    ours = format_config(project).replace(str(EVERYTHING), "/mnt/shop")
+    assert json.loads(ours) == json.loads((EVERYTHING / "expected.json").read_text())
+
+
+def test_values_stay_as_written(load):
+    project = load("services: {a: {image: x, environment: {A: 010, B: 3.10, C: True}}}")
+    assert project.data["services"]["a"]["environment"] == {"A": "010", "B": "3.10", "C": "True"}
+
+
+def test_all_errors_are_reported_at_once(load):
+    text = """services:
+  a:
+    image: ${TAG:?ask the release manager}
+    port: [80]
+    ports: ["99999:1"]
+    volumes: [data:/data]
+    env_file: absent.env
+    depends_on: [b]
+---
+services:
+  a: {command: [sleep, 1]}
+"""
+    with pytest.raises(ConfigError) as caught:
+        load(text)
+    assert [line.partition(";")[0] for line in str(caught.value).splitlines()] == [
+        "compose.yaml:3:12: the required variable TAG has no value",
+        "compose.yaml:4:5: unknown key `port`",
+        "compose.yaml:5:13: `99999` is not a port",
+        "compose.yaml:6:15: the volume `data` is not declared",
+        "compose.yaml:7:15: cannot read the env file absent.env: No such file or directory",
+        "compose.yaml:8:18: `a` depends on the service `b`, which is not defined",
+        "compose.yaml:11:24: Compose requires a string here",
+    ]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "include: [compose.yaml]",
+        "services: {a: {extends: b}, b: {extends: a}}",
+        "services: {a: {image: x, links: [a]}}",
+    ],
+)
+def test_cycles_are_errors(load, text):
+    with pytest.raises(ConfigError, match=r"^compose.yaml:1:\d+: .*cycle"):
+        load(text)
+
+
+def test_the_override_file_applies_only_locally(load):
+    text = "services: {a: {image: x, dns: [a], tmpfs: /a, user: u, command: one}}"
+    override = "services: {a: {dns: b, tmpfs: !override /b, user: !reset , command: two}}"
+    assert load(text, {"compose.override.yaml": override}).data["services"]["a"]["user"] == "u"
+    assert load.warnings[0].startswith("compose.override.yaml:1:1: warning: not used")
+    project = load(text, local=True)
+    service = project.data["services"]["a"]
+    assert [service.get(key) for key in ("dns", "tmpfs", "user", "command")] == [["a", "b"], ["/b"], None, ["two"]]
+    assert str(project.at("services", "a", "dns", 1)) == "compose.override.yaml:1:21"
+
+
+def test_the_environment_wins_over_a_dotenv_saved_on_windows(load):
+    dotenv = {".env": "\ufeffA=file\r\nB=file\r\nCOMPOSE_PROJECT_NAME=named\r\nCOMPOSE_PROFILES=p,q\r\n"}
+    project = load("name: other\r\nservices: {a: {image: $A-$B, profiles: [q]}}", dotenv, {"A": "shell"})
+    assert (project.name, project.data["services"]["a"]["image"]) == ("named", "shell-file")
+
+
+def test_messages_about_env_files_contain_no_values():
+    diagnostics = Diagnostics()
+    parse_env('A=x$hunter2\nhunter2 hunter2\nB=${hunter2\nC="hunter2', ".env", {}, diagnostics)
+    problems = [*diagnostics.warnings, *diagnostics.errors]
+    assert [problem.at.line for problem in problems] == [1, 2, 3, 4]
+    assert "hunter2" not in str(problems)
+
+
+def test_variables_cannot_grow_without_limit():
+    diagnostics = Diagnostics()
+    parse_env("A=x\n" + "A=$A$A\n" * 60, ".env", {}, diagnostics)
+    assert [problem.at.line for problem in diagnostics.errors] == [22]
+
+
+@given(st.text("${}:-+?A \\\"'#=\n"))
+def test_escaped_text_survives_and_any_text_is_handled(text):
+    assert interpolate(text.replace("$", "$$"), {}, pytest.fail) == text
+    quoted = re.sub(r'([\\"$])', r"\\\1", text)
+    assert parse_env(f'B="{quoted}"\n{text}', ".env", {}, Diagnostics())["B"] == text
+
+
+@pytest.mark.parametrize("wrong", ["~", "[[]]", "{a: []}", "!reset ", "!override x", "7"])
+def test_a_value_of_the_wrong_type_never_causes_a_traceback(load, wrong):
+    document = json.loads((EVERYTHING / "expected.json").read_text())
+    document["services"]["idle"] |= {"extends": {"service": "invoices"}, "env_file": [{"path": "x"}]}
+
+    def places(value):
+        for key in list(value) if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ():
+            yield value, key
+            yield from places(value[key])
+
+    for parent, key in places(document):
+        original, parent[key] = parent[key], "HERE"
+        with contextlib.suppress(ConfigError):
+            assert "services" in json.loads(
+                format_config(load(json.dumps(document).replace('"HERE"', wrong), {"x": ""}))
+            )
+        parent[key] = original
