@@ -134,6 +134,8 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "cli.deploy:build": "cli.build_images:build",
+    "cli.deploy:BUILD_TIMEOUT_S": "cli.build_images:BUILD_TIMEOUT_S",
     "demo.main:finish_undisturbed": "ignore_signals",
     "demo.main:only_one": "exclusive_lock",
     "demo.main:bring_the_site": "deploy_site",

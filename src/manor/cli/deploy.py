@@ -1,6 +1,7 @@
 """`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
-build -> assemble the release (`release.py`) -> deliver images -> start the update -> follow it to its end
+The steps: compile a Compose file (`deploy_compose.py`), build (`build_images.py`), assemble the release (`release.py`),
+deliver the images, start the update and follow it to its end.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import argparse
 import graphlib
 import itertools
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -18,11 +18,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.clusters import Cluster, act
+from manor.cli.build_images import build_roles
+from manor.cli.clusters import DEFAULT, Cluster, act
 from manor.cli.logs import NODES_AT_ONCE, read_output
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.push import way_into
 from manor.cli.release import DeployFailed, Release, declare_role, release_of
+from manor.cli.release_diff import describe_changes, undelivered_images
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display, open_display
 from manor.delivery.push import Options, encode_release, push
@@ -41,7 +43,6 @@ ROLLBACK_WITHIN_S: Final = 180.0
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 LAST_LINES: Final = 10
 INTERRUPTED: Final = 130
-BUILD_TIMEOUT_S: Final = 3600.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -71,30 +72,91 @@ def _parser() -> argparse.ArgumentParser:
     add("--rollback", action="store_true", help="roll back to the version that served before, or undo a running update")
     add("--cluster", metavar="NAME", help=f"a stored cluster or USER@HOST (default: from {FILE})")
     add("--json", action="store_true", help="print progress as JSON, one object per line")
+    add("--pull", action="store_true", help="fetch base images and downloads again")
+    add("--dry-run", action="store_true", help="list what would be built, sent and replaced, and change nothing")
+    add = parser.add_argument_group("Compose projects").add_argument
+    add("-f", "--file", type=Path, action="append", default=[], help="Compose file; repeat to merge several")
+    add("-p", "--project-name", metavar="NAME", help="name of the role (default: `name`, or the directory's)")
+    add("--profile", action="append", default=[], help="also deploy the services of this profile; repeatable")
+    add("--env-file", metavar="FILE", type=Path, action="append", default=[], help="read variables here, not in .env")
+    add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")
+    add(
+        "--show",
+        nargs="?",
+        const="native",
+        choices=("native", "compose"),
+        help="print the generated native files, or the resolved Compose file as JSON, and exit",
+    )
     return parser
 
 
 def deploy(options: argparse.Namespace, display: Display) -> int:
     found = find_project(Path.cwd())
-    if found is None:
-        raise NoProject(f"{FILE} not found in this directory or its parents")
+    if found is None or not found[1].roles or options.file:
+        return _deploy_compose(options, options.cluster or (found and found[1].cluster), display)
     directory, project = found
+    if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
+        raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
     cluster = choose_cluster(options.cluster or project.cluster)
     roles = wanted_roles(project, options.roles)
     agent = cluster.any_agent()
     if options.rollback:
-        present = agent.get("/v1/roles")
-        targets = {name: previous_version(name, present.get(name) or {}) for name in roles}
-        for name, version in targets.items():
-            if "rollback_to" in present[name]:
-                _act(agent, name, action="rollback", version=version)
-                display.node(name, f"rolling back to {version}")
-            else:
-                roll_back(agent, name, version, present[name].get("update"), display)
-        return follow_all(cluster, agent, targets, display, follow=not options.no_follow)
-    if not options.no_build:
-        build(directory, [image for role in roles.values() for image in (role.image, *role.images.values())], display)
+        return _roll_back_all(options, cluster, agent, list(roles), display)
+    if not build_roles(options, directory, roles, display):
+        return 0
     releases = [release_of(directory, name, role) for name, role in roles.items()]
+    return _roll_out(options, cluster, agent, releases, display)
+
+
+def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
+    from manor.cli.deploy_compose import ComposeDeployment
+    from manor.compose.parser.loader import NoComposeFile
+
+    try:
+        compose = ComposeDeployment(options)
+    except NoComposeFile:
+        raise NoProject(
+            f"compose.yaml or {FILE} not found in this directory or its parents; run `manor init`"
+        ) from None
+    if set(options.roles) - {compose.name}:
+        raise NoProject("a Compose project is deployed as a whole, and only changed services restart; name none")
+    if options.show:
+        print(compose.show(options.show, cluster_name or DEFAULT))
+        return 0
+    try:
+        cluster = choose_cluster(cluster_name)
+        agent = cluster.any_agent()
+    except ManorError:
+        compose.compile()  # errors in the file come first
+        raise
+    if options.rollback:
+        return _roll_back_all(options, cluster, agent, [compose.name], display)
+    present = agent.get("/v1/roles").get(compose.name) or {}
+    role = compose.prepare(agent, present, update_target(present) or present.get("version"), display)
+    if not build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file):
+        return 0
+    return _roll_out(options, cluster, agent, [compose.release(role, display)], display)
+
+
+def _roll_back_all(
+    options: argparse.Namespace, cluster: Cluster, agent: Client, roles: list[str], display: Display
+) -> int:
+    present = agent.get("/v1/roles")
+    targets = {name: previous_version(name, present.get(name) or {}) for name in roles}
+    for name, version in targets.items():
+        if options.dry_run:
+            display.say(f"{name}: would roll back to {version}")
+        elif "rollback_to" in present[name]:
+            _act(agent, name, action="rollback", version=version)
+            display.node(name, f"rolling back to {version}")
+        else:
+            roll_back(agent, name, version, present[name].get("update"), display)
+    return follow_all(cluster, agent, targets, display, follow=not (options.no_follow or options.dry_run))
+
+
+def _roll_out(
+    options: argparse.Namespace, cluster: Cluster, agent: Client, releases: list[Release], display: Display
+) -> int:
     present = agent.get("/v1/roles")
     for one in releases:
         declare_role(agent, one, present.get(one.name) or {}, display)
@@ -105,6 +167,11 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
             display.say("nothing has changed")
             return 0
         return follow_all(cluster, agent, running, display, follow=not options.no_follow)
+    if options.dry_run:
+        for one in changed:
+            for line in describe_changes(agent, one, (present.get(one.name) or {}).get("version")):
+                display.say(f"{one.name}: {line}")
+        return 0
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
         one.version = version
@@ -114,33 +181,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     return follow_all(cluster, agent, {one.name: one.version for one in changed}, display, follow=not options.no_follow)
 
 
-# --- build and deliver ------------------------------------------------------------------------------------------------
-
-
-def build(directory: Path, images: Sequence[str], display: Display) -> None:
-    """Build the images with vagga, which skips those that are up to date."""
-    containers = [image for image in dict.fromkeys(images) if "/" not in image]
-    if not containers:
-        return
-    vagga = Path(sys.executable).parent / "vagga"
-    command = [str(vagga if vagga.exists() else "vagga"), "_build", *containers]
-    with subprocess.Popen(
-        command, cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        errors="replace",
-    ) as running:  # fmt: skip
-        last = ""
-        assert running.stdout is not None
-        for line in running.stdout:
-            if line.strip():
-                last = line.strip()
-                if last.startswith("vagga: warning: "):  # it may be why the release will not start
-                    display.say(last)
-                else:
-                    display.node("build", last[:100])
-        status = running.wait(BUILD_TIMEOUT_S)
-    if status:
-        raise DeployFailed(f"the build has failed (`vagga _build {' '.join(containers)}` shows it): {last}")
-    display.node("build", "ready")
+# --- deliver ----------------------------------------------------------------------------------------------------------
 
 
 def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
@@ -191,7 +232,8 @@ def deliver_all(
 def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
     """Send the images, then the release: no scheduler sees a version before its images have arrived."""
     agent, way = way_into(cluster)
-    others = [(name, path, None) for name, path in release.other_images.items() if name != release.image_name]
+    missing = undelivered_images(agent, release) if release.other_images else {}
+    others = [(name, path, None) for name, path in missing.items() if name != release.image_name]
     for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):
         options = Options(
             image=path, sandbox=release.sandbox, name=name, way=way,

@@ -38,7 +38,7 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     """The content of manor.yaml."""
 
     cluster: str = DEFAULT
-    roles: dict[str, ProjectRole]
+    roles: dict[str, ProjectRole] = {}  # none in a Compose project
 
 
 def find_project(start: Path) -> tuple[Path, Project] | None:
@@ -82,6 +82,30 @@ def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole
     if unknown := [name for name in names if name not in project.roles]:
         raise ManorError(f"{FILE} has no role `{unknown[0]}`; it has {', '.join(project.roles)}")
     return {name: role for name, role in project.roles.items() if not names or name in names}
+
+
+def local_services() -> tuple[str, list[str]] | None:
+    """Return the only role of the project in the working directory, and its services if it is a Compose project."""
+    if (found := find_project(Path.cwd())) and (roles := found[1].roles):
+        return (next(iter(roles)), []) if len(roles) == 1 else None
+    from manor.compose.parser.loader import Selection, load_project
+    from manor.compose.parser.model import Diagnostics
+
+    try:
+        project = load_project(Path.cwd(), os.environ, Selection(profiles=["*"]), Diagnostics())
+    except (ManorError, OSError):  # a broken file must not keep anybody from reading logs
+        return None
+    return project.name, list(project.data["services"])
+
+
+def resolve_service(text: str) -> tuple[str, str]:
+    """Split `ROLE/SERVICE`. The role defaults to that of the project in the working directory."""
+    role, _, service = text.rpartition("/")
+    if role:
+        return role, service
+    if (local := local_services()) is None:
+        raise NoProject(f"no project here says which role `{text}` belongs to; write ROLE/{text}")
+    return local[0], service
 
 
 def add_cluster_option(parser: argparse.ArgumentParser) -> None:

@@ -1,1 +1,7 @@
-"""Compose files as a front end: parse `compose.yaml`, and compile it to manor's native files."""
+"""Compose files as a front end: parse `compose.yaml`, and compile it to manor's native files.
+
+parser/        files to the canonical model
+compiler.py    the model to vagga.yaml, release.yaml and manor.yaml; start here
+support.py     which keys are supported, ignored or refused
+images.py, container.py, mounts.py, scheduling.py, ports.py    one aspect of a service each
+"""

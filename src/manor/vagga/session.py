@@ -26,7 +26,13 @@ SWITCHES: Final = {
     "--ignore-owner-check": "ignore_owner_check",
     "-q": "quiet", "-v": "verbose",
 }  # fmt: skip
-VALUES: Final = {"-E": "assignments", "--environ": "assignments", "-e": "use_env", "--use-env": "use_env"}
+VALUES: Final = {
+    "-E": "assignments",
+    "--environ": "assignments",
+    "-e": "use_env",
+    "--use-env": "use_env",
+    "--file": "files",
+}
 
 USAGE: Final = """\
 usage: vagga [FLAG...] COMMAND [ARGUMENT...]
@@ -42,6 +48,7 @@ flags:
   -E, --environ NAME=VALUE  set an environment variable; `-E NAME` unsets it
   -e, --use-env NAME        pass one of your environment variables to the command
   -m, --run-multi           run several commands one after the other
+  --file FILE               also read this config file; the current directory is the project
   --no-prerequisites        do not run the prerequisites
   --isolate-network, --no-net
                             run without network access, with only a loopback device
@@ -61,6 +68,7 @@ class Flags:
 
     switches: set[str] = field(default_factory=set)
     assignments: list[str] = field(default_factory=list)
+    files: list[str] = field(default_factory=list)
     use_env: list[str] = field(default_factory=list)
 
     def __contains__(self, switch: str) -> bool:
@@ -101,7 +109,7 @@ class Session:
     def project(self) -> Project:
         from manor.vagga.project.loader import find_project, read_project
 
-        root, _ = find_project()
+        root, _ = find_project(self.flags.files)
         owner = root.stat().st_uid
         if owner != os.getuid() and "ignore_owner_check" not in self.flags:
             if os.getuid() == 0:
@@ -110,7 +118,7 @@ class Session:
                     " run vagga as that user, or with --ignore-owner-check"
                 )
             warn(f"{root} belongs to user {owner}, not to you")
-        return read_project()
+        return read_project(self.flags.files)
 
     @cached_property
     def images(self) -> Images:

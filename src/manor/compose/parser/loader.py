@@ -30,6 +30,12 @@ NESTING_MAX: Final = 32  # of `include`, and of `extends`
 _DIALECT: Final = Dialect(tool="Compose", merges=True)
 
 
+class NoComposeFile(ManorError):
+    """No Compose file was named or found."""
+
+    exit_status = 2
+
+
 @dataclass(frozen=True, kw_only=True)
 class Selection:
     """The command-line options that choose a project's files and services."""
@@ -91,7 +97,7 @@ def _is_enabled(service: Data, profiles: set[str], selection: Selection) -> bool
 
 def _default_files(found: list[Path], selection: Selection, diagnostics: Diagnostics) -> list[Path]:
     if not found:
-        raise ManorError("compose.yaml not found in this directory or its parents; name the file with `-f`")
+        raise NoComposeFile("compose.yaml not found in this directory or its parents; name the file with `-f`")
     main, *others = found
     for other in others:
         diagnostics.warn(Position(shown_path(other), 1, 1), f"not used, because {main.name} exists; choose with `-f`")

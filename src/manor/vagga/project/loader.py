@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
@@ -60,13 +61,13 @@ class Project:
     left_out: list[str] = field(default_factory=list)
 
 
-def find_project() -> tuple[Path, str]:
+def find_project(extra_files: Sequence[str] = ()) -> tuple[Path, str]:
     """Return the project's root and the current directory relative to it, or raise ConfigurationError."""
     try:
         here = os.getcwd()
     except FileNotFoundError:
         raise ConfigurationError("the current directory has been deleted; change into another one") from None
-    root = project_above(here)
+    root = here if extra_files else project_above(here)
     for directory in (Path(here), *Path(here).parents):
         if (directory / "vagga.yml").exists():
             warn(f"{directory / 'vagga.yml'} is not read; the right name is `vagga.yaml`")
@@ -77,14 +78,16 @@ def find_project() -> tuple[Path, str]:
     )
 
 
-def read_project() -> Project:
+def read_project(extra_files: Sequence[str] = ()) -> Project:
     """Load the current project. Raises ConfigError or ConfigurationError."""
-    root, inner = find_project()
+    root, inner = find_project(extra_files)
     files = _Files(Project(root, inner))
     documents: list[tuple[str, Document[Config]]] = []
     for name in (MAIN_FILE, LOCAL_FILE):
         if files.is_there(root / name):
             documents += files.collect(root / name)
+    for name in extra_files:
+        documents += files.collect(root / name)
     project = files.project
     by_name: dict[tuple[str, str], Document[Config]] = {}
     for shown, document in documents:

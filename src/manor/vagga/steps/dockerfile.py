@@ -69,6 +69,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     remote: ClassVar[bool] = True
 
     path: ProjectPath | None = None
+    text: str | None = None
     context: ProjectPath | None = None
     target: str | None = None
     args: dict[str, str] = {}  # noqa: RUF012  # msgspec copies it
@@ -85,7 +86,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     def counts(self, files: ProjectFiles) -> CacheInputs:
         return {
             "format": IMPORT_FORMAT,
-            "dockerfile": files.content(files.behind_links(self._file)),
+            "dockerfile": self.text or files.content(files.behind_links(self._file)),
             "target": self.target,
             "args": {name: hashlib.sha256(value.encode()).hexdigest() for name, value in self.args.items()},
             "architecture": self.architecture,
@@ -141,7 +142,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         args = {}
         for side, name in (("BUILD", host_architecture()), ("TARGET", self.architecture or host_architecture())):
             args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
-        parsed = ParsedDockerfile(files.text(self._file), self._file, self.target, args | self.args)
+        parsed = ParsedDockerfile(self.text or files.text(self._file), self._file, self.target, args | self.args)
         for image, line in parsed.images.items():
             if problem := image_problem(_reference(image)):
                 raise ConfigurationError(f"{self._file}:{line}:1: {problem}")

@@ -20,6 +20,7 @@ from manor.vagga.steps.build_root import PATH, find_program
 
 IMAGE_CONFIG: Final = "/config/image.yaml"
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
+PORT_OPENS_WITHIN_S: Final = 600  # a first start may initialise a database
 GROUPS_MAX: Final = 62
 DATABASE_BYTES_MAX: Final = 16 << 20
 
@@ -54,8 +55,13 @@ def resolve_user(root: Path, text: str | None) -> Account:
     return Account(int(uid), int(gid), sorted(more)[:GROUPS_MAX], home or "/")
 
 
-def lithos_config(root: Path, config: RuntimeConfig) -> str:
-    """Return the text of /config/image.yaml for the image unpacked at `root`."""
+def lithos_config(
+    root: Path, config: RuntimeConfig, *, groups: Sequence[str] = (), ready_port: int | None = None
+) -> str:
+    """Return the text of /config/image.yaml for the image unpacked at `root`.
+
+    `groups` are added to the user's. Without a health check, an instance is ready once `ready_port` is open.
+    """
     import yaml
 
     account = resolve_user(root, config.user)
@@ -70,12 +76,13 @@ def lithos_config(root: Path, config: RuntimeConfig) -> str:
         "workdir": _absolute(config.working_dir or "/"),
         "user-id": account.uid,
         "group-id": account.gid,
-        "supplementary-groups": account.groups,
+        "supplementary-groups": sorted({*account.groups, *(resolve_user(root, f":{name}").gid for name in groups)}),
         "writable-root": True,
         "pid-1": any(_exists(root, path) for path in ("/etc/s6-overlay", "/etc/s6")) or None,  # s6 insists on it
         "stop-signal": _stop_signal(config.stop_signal or "TERM"),
         "kill-timeout": 10,
         "fileno-limit": 65536,
+        "readiness": ready_port and {"tcp": ready_port, "deadline": PORT_OPENS_WITHIN_S},
         **_health_checks(root, config),
         "expose": sorted(
             {port.removesuffix("/tcp") for port in map(str.lower, config.exposed_ports or ()) if _is_port(port)}

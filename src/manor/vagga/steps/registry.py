@@ -6,12 +6,12 @@ from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from manor.vagga.steps import bases, dockerfile, files, image, node, packages, python, shell, sources
+from manor.vagga.steps import bases, dockerfile, files, image, image_overrides, node, packages, python, shell, sources
 from manor.vagga.steps.step import Step
 
 STEPS: Final[tuple[type[Any], ...]] = (
     bases.Debian, bases.Ubuntu, bases.Alpine, bases.Container, bases.Build,
-    image.Image, dockerfile.Dockerfile,
+    image.Image, dockerfile.Dockerfile, image_overrides.ImageConfig,
     packages.Repo, packages.AptTrust, packages.Install, packages.BuildDeps,
     shell.Sh, shell.Cmd, shell.RunAs, shell.Env,
     files.Copy, files.Depends, files.Text, files.EnsureDir, files.EmptyDir, files.Remove, files.CacheDirs,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
@@ -11,7 +12,7 @@ from manor.config.errors import ConfigError, ManorError
 from manor.delivery.errors import BadUsage, DeliveryError, ImageMalformed, NameTaken, NoSpace, Unreachable
 from manor.delivery.manifest import HEADERS, MANIFEST_BYTES_MAX
 from manor.delivery.receiver import BadObjects
-from manor.delivery.releases import METADATA_BYTES_MAX
+from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -48,6 +49,8 @@ class DeliveryApi:
             Route("PUT", RELEASE, self._put_release, "dc", METADATA_BYTES_MAX, json_body=False),
             Route("GET", f"{PATH}/runtime", lambda _request: self._store.releases.versions(), "c"),
             Route("GET", RELEASE, self._get_release, "c"),
+            Route("GET", f"{PATH}/base/{{role}}", self._base, "d"),
+            Route("GET", f"{PATH}/base/{{role}}/{{version}}", self._base, "d"),
         )
 
     async def _begin(self, request: Request) -> Any:
@@ -105,6 +108,16 @@ class DeliveryApi:
         if text is None:
             raise HttpProblem(404, "this node does not have the release")
         return Response(body=text, content_type="application/yaml")
+
+    async def _base(self, request: Request) -> Any:
+        """What a deployer builds a role's next release on: an earlier one, and the key to compare secrets with it."""
+        keys, release = self._node.cluster_keys, {}
+        if keys is None:
+            raise HttpProblem(503, "this node has no cluster key; run `manor setup`", code="no-key")
+        if "version" in request.parameters:
+            release = await _in_thread(check_metadata, (await self._get_release(request)).body, "release")
+        key = keys.purpose("delivery").mac(f"secret fingerprints\0{request.parameters['role']}".encode())
+        return {"release": release, "fingerprint_key": key.hex(), "machine": os.uname().machine}
 
     async def _broadcast(self, ids: Mapping[str, str], method: str, path: str, body: bytes) -> dict[str, DeliveryError]:
         """Send a request to several nodes (host -> id) at once, and return the errors by host."""

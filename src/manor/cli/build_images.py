@@ -1,0 +1,79 @@
+"""Build a deployment's images by running vagga."""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from manor.cli.project import ProjectRole
+from manor.cli.release import DeployFailed
+from manor.delivery.progress import Display
+
+BUILD_TIMEOUT_S: Final = 3600.0
+LAST_LINES: Final = 20
+OUTDATED: Final = 29  # exit status of `vagga _build --explain`
+
+
+def build_roles(
+    options: argparse.Namespace,
+    directory: Path,
+    roles: Mapping[str, ProjectRole],
+    display: Display,
+    file: Path | None = None,
+) -> bool:
+    """Build as the options say. Return False after a dry run that found outdated images."""
+    if options.no_build:
+        return True
+    command = [*(["--file", str(file)] if file else []), "_build"]
+    users: dict[str, list[str]] = {}
+    for name, role in roles.items():
+        for process, image in role.images.items():
+            users.setdefault(image, []).append(f"{name}/{process}")
+        users.setdefault(role.image, [name])
+    if not options.dry_run:
+        build(directory, list(users), display, command + ["--refresh"] * options.pull)
+        return True
+    outdated = [image for image in users if "/" not in image and _is_outdated(directory, command, image)]
+    for image in outdated:
+        display.say(f"would build and send {image}, and replace {', '.join(users[image])}")
+    return not outdated
+
+
+def build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str] = ("_build",)) -> None:
+    """Build the images with vagga, which skips those that are up to date."""
+    containers = [image for image in dict.fromkeys(images) if "/" not in image]
+    if not containers:
+        return
+    last: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
+    with subprocess.Popen(
+        [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE, text=True, errors="replace",
+    ) as running:  # fmt: skip
+        assert running.stderr is not None
+        for line in filter(None, map(str.strip, running.stderr)):
+            last.append(line)
+            if line.startswith("vagga: warning: "):  # it may be why the release will not start
+                display.say(line)
+            else:
+                display.node("build", line[:100])
+        status = running.wait(BUILD_TIMEOUT_S)
+    if status:
+        raise DeployFailed("\n    ".join(["the build has failed:", *last]))
+    display.node("build", "ready")
+
+
+def _is_outdated(directory: Path, command: Sequence[str], image: str) -> bool:
+    done = subprocess.run([_vagga(), *command, "--explain", image], cwd=directory, capture_output=True, text=True)
+    if done.returncode not in (0, OUTDATED):
+        raise DeployFailed(done.stderr.strip())
+    return done.returncode == OUTDATED
+
+
+def _vagga() -> str:
+    beside = Path(sys.executable).with_name("vagga")
+    return str(beside) if beside.exists() else "vagga"

@@ -1,0 +1,141 @@
+"""The Compose side of `manor deploy`: load the project, compile it for a cluster, and assemble its release."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.cli.project import ProjectRole
+from manor.cli.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
+from manor.compose.compiler import NativeProject, compile_project
+from manor.compose.encryption import Encryptor
+from manor.compose.images import project_root
+from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
+from manor.compose.parser.config_json import format_config
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Target
+from manor.compose.yaml_output import dump
+from manor.delivery.progress import Display
+from manor.http.client import Client
+from manor.kernel.files import write_whole
+
+ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+
+
+class _ClusterFacts(msgspec.Struct, kw_only=True):
+    """What compiling needs from the cluster. Stored after each deployment, so that `--show` works offline."""
+
+    encryptor: Encryptor
+    architecture: str | None = None
+    own_sandbox: bool = False
+    volumes: list[str] | None = None
+    current: dict[str, Any] = {}  # the release that runs
+
+
+class ComposeDeployment:
+    """One run of `manor deploy` on a Compose project. Methods raise ManorError."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._remove_orphans = options.remove_orphans
+        self._diagnostics = Diagnostics()
+        selection = Selection(
+            files=options.file, env_files=options.env_file, profiles=options.profile, name=options.project_name,
+            scheduled=options.show != "compose",
+        )  # fmt: skip
+        self.project = load_project(Path.cwd(), os.environ, selection, self._diagnostics)
+        self.name, self.root = self.project.name, project_root(self.project)
+        self._generated = self.root / ".vagga/.compose" / self.name
+        self.vagga_file = self._generated / "vagga.yaml"
+        self._facts = _ClusterFacts(encryptor=Encryptor(role=self.name))
+        self._orphans: dict[str, str] = {}
+        with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
+            self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
+
+    def show(self, what: str, cluster: str) -> str:
+        if what == "compose":
+            self._print_warnings()
+            self._diagnostics.raise_errors()
+            return format_config(self.project)
+        return "\n".join(f"--- # {name}\n{text}" for name, text in self.compile().files(cluster).items())
+
+    def compile(self) -> NativeProject:
+        """Compile for the cluster as it was last seen."""
+        facts, encryptor = self._facts, self._facts.encryptor
+        encryptor.known, encryptor.used = encryptor.used | encryptor.known, {}
+        target = Target(
+            encrypt=encryptor.encrypt,
+            architecture=facts.architecture,
+            own_sandbox=facts.own_sandbox,
+            volumes=facts.volumes,
+        )
+        try:
+            native = compile_project(self.project, target, self._diagnostics)
+        finally:
+            self._print_warnings()
+        native.release["encrypted"] = encryptor.used
+        self._orphans = find_orphans(native.release, facts.current)
+        if not self._remove_orphans:
+            keep_orphans(native.release, facts.current, self._orphans)
+        return native
+
+    def prepare(self, agent: Client, present: Mapping[str, Any], version: str | None, display: Display) -> ProjectRole:
+        """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
+        self._fetch_facts(agent, present, version)
+        native = self.compile()
+        if self._orphans:
+            fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
+            display.say(f"{self.name}: no longer in {self.project.file}: {', '.join(self._orphans)} ({fate})")
+        for directory in (self._generated.parent.parent, self._generated.parent, self._generated):
+            if directory.is_symlink():  # a cloned project may bring its own .vagga
+                raise DeployFailed(f"{directory} is a symbolic link; remove it")
+            directory.mkdir(exist_ok=True)
+        stored = msgspec.structs.replace(self._facts, current={}) if self._remove_orphans else self._facts
+        for name, content in {
+            ".gitignore": b"*\n",
+            "cluster.json": msgspec.json.encode(stored),
+            "release.yaml": dump(native.release).encode(),
+            self.vagga_file.name: dump({"containers": native.containers}).encode(),
+        }.items():
+            write_whole(self._generated / name, content, mode=0o600)
+        return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
+
+    def release(self, role: ProjectRole, display: Display) -> Release:
+        """Assemble the release from the built images."""
+        release = release_of(self.root, self.name, role)
+        if conflict := next(volume_conflicts(release.metadata, self._facts.current, self._orphans), None):
+            raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
+        awaited = {name for one in self.project.data["services"].values() for name in one.get("depends_on", ())}
+        for name in sorted(awaited & release.metadata["daemons"].keys()):
+            if not release.metadata["daemons"][name].get("exposed_ports"):
+                at = self.project.at("services", name)
+                display.say(f"{at}: warning: `{name}` declares no port and cannot be reached; add `expose: [PORT]`")
+        return release
+
+    def _fetch_facts(self, agent: Client, present: Mapping[str, Any], version: str | None) -> None:
+        default = fetch_default_sandbox(agent)
+        if default.public_key is None or not (default.roles_from_releases or present):
+            self.compile()  # errors in the file come first
+            raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
+        base = agent.get(f"/v1/delivery/base/{self.name}" + (f"/{version}" if version else ""))
+        known = self._facts.encryptor.used | (base["release"].get("encrypted") or {})
+        self._facts = _ClusterFacts(
+            encryptor=Encryptor(
+                role=self.name, public_key=default.public_key, fingerprint_key=base["fingerprint_key"], known=known
+            ),
+            architecture=None if base["machine"] == os.uname().machine else ARCHITECTURES.get(base["machine"]),
+            own_sandbox=self.name in default.own_sandboxes,
+            volumes=sorted(present.get("volumes") or ()),
+            current=base["release"],
+        )
+
+    def _print_warnings(self) -> None:
+        for warning in sorted(self._diagnostics.warnings, key=lambda problem: problem.at):
+            print(warning, file=sys.stderr)

@@ -1,0 +1,164 @@
+"""Compile a Compose project to native files: one role, with an image for each service.
+
+A service's image is its base image plus its container config, so a service restarts only when either changes. The
+output is checked with the tools' own schemas, and their errors are reported at the Compose key that caused them.
+"""
+
+from __future__ import annotations
+
+import graphlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from manor.compose import scheduling
+from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
+from manor.compose.images import base_containers, project_root
+from manor.compose.mounts import Mounts
+from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.ports import shared_networks
+from manor.compose.service import Service, Target
+from manor.compose.support import check_keys, check_usage
+from manor.compose.yaml_output import Tagged, dump, given
+from manor.config.dialect import LITHOS
+from manor.config.errors import ConfigError, Position, Problem
+from manor.config.loader import load
+from manor.lithos.process_config import ContainerConfig
+from manor.verwalter.scheduler.roles.declaration import Role
+
+RELEASE_FILE: Final = "release.yaml"
+SERVICES_MAX: Final = 200
+NAME_LENGTH_MAX: Final = 48  # leaves room for the suffixes of commands and slots
+
+_SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, where the names differ
+    "add-capabilities": "cap_add",
+    "cpu-quota": "cpus",
+    "domains": "x-manor.domains",
+    "drop-capabilities": "cap_drop",
+    "fileno-limit": "ulimits",
+    "instances": "x-manor.autoscale",
+    "kill-timeout": "stop_grace_period",
+    "publish": "ports",
+    "schedule": "x-manor.schedule",
+    "secret-environ": "environment",
+    "timezone": "environment.TZ",
+    "update-order": "deploy.update_config.order",
+}
+
+
+@dataclass(frozen=True)
+class NativeProject:
+    """The contents of the generated files, which belong in `root`."""
+
+    name: str
+    root: Path
+    containers: dict[str, Data]  # of vagga.yaml
+    release: Data
+    images: dict[str, str]  # daemon or command -> container
+
+    @property
+    def role(self) -> Data:
+        """The role's entry in manor.yaml."""
+        return {"image": list(self.images.values())[-1], "release": RELEASE_FILE, "images": self.images}
+
+    def files(self, cluster: str) -> dict[str, str]:
+        vagga_file = "vagga.local.yaml" if (self.root / "vagga.yaml").exists() else "vagga.yaml"
+        return {
+            vagga_file: dump({"containers": self.containers}),
+            RELEASE_FILE: dump(self.release),
+            "manor.yaml": dump({"cluster": cluster, "roles": {self.name: self.role}}),
+        }
+
+
+def compile_project(project: Project, target: Target, diagnostics: Diagnostics) -> NativeProject:
+    """Raises ConfigError with all errors, including those that `diagnostics` already holds."""
+    if not 1 <= len(project.data["services"]) <= SERVICES_MAX:
+        diagnostics.error(project.at("services"), f"a project needs 1 to {SERVICES_MAX} services; check `--profile`")
+        diagnostics.raise_errors()
+    if "x-manor" in project.data:
+        diagnostics.error(project.at("x-manor"), "`x-manor` has no top-level keys; move it into a service or volume")
+    if len(project.name) > NAME_LENGTH_MAX:
+        diagnostics.error(project.at("name"), f"the project name exceeds {NAME_LENGTH_MAX} characters; set `name`")
+    services = {name: Service(name, project, diagnostics, target) for name in _dependency_order(project)}
+    root = project_root(project)
+    containers, bases = base_containers(services.values(), root)
+    role: Data = {"daemons": {}, "commands": {}}
+    native = NativeProject(project.name, root, containers, {"daemons": {}, "commands": {}, "role": role}, {})
+    for service in services.values():
+        check_keys(service)
+        check_usage(service)
+        _add_service(native, service, services, bases[service.name])
+    first = [name for name, command in role["commands"].items() if command.get("before-deploy")]
+    role["update"] = scheduling.declare_update(services.values(), first)
+    networks = sorted({network for service in services.values() for network in shared_networks(service)})
+    role |= given({"networks": networks, "backups": scheduling.declare_backups(project, target, diagnostics)})
+    for problem in _schema_problems(role, Role):
+        diagnostics.error(role_position(project, problem.path), problem.text)
+    diagnostics.raise_errors()
+    return native
+
+
+def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
+    """Return the place in the Compose file that an option of the role comes from."""
+    if path[:1] == ("backups",):
+        return project.at("volumes", *path[1:2], "x-manor")
+    return project.at("services", *path[1:2], *_source_key(path[2:]))
+
+
+def _dependency_order(project: Project) -> list[str]:
+    graph = {name: sorted(one.get("depends_on", ())) for name, one in sorted(project.data["services"].items())}
+    try:
+        return [name for name in graphlib.TopologicalSorter(graph).static_order() if name in graph]
+    except graphlib.CycleError:  # the parser has reported it
+        return list(graph)
+
+
+def _add_service(native: NativeProject, service: Service, services: dict[str, Service], base: str) -> None:
+    if len(service.name) > NAME_LENGTH_MAX or service.name.removesuffix("-base") in services.keys() - {service.name}:
+        service.error((), f"the name exceeds {NAME_LENGTH_MAX} characters or is another's plus `-base`; rename it")
+    mounts = Mounts(service, native.root)
+    overrides, config = image_overrides(service), container_config(service, mounts.volumes)
+    for problem in _schema_problems(config | {"executable": "/"}, ContainerConfig):
+        service.error(_source_key(problem.path), problem.text)
+    container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
+    native.containers[container] = {"setup": steps, "auto-clean": True}
+
+    def add_process(kind: str, name: str, declaration: Data, overrides: Data, resolved: str, file: str) -> None:
+        text = dump({"extends": resolved, "kind": "Daemon" if kind == "daemons" else "Command"} | config)
+        steps.extend([Tagged("ImageConfig", {"path": resolved} | overrides), Tagged("Text", {file: text})])
+        native.release[kind][name] = {"config": file}
+        native.release["role"][kind][name] = declaration
+        native.images[name] = container
+
+    if "before-deploy" in service.extension:
+        name = f"{service.name}-before-deploy"
+        try:
+            if name in services:
+                raise ValueError(f"this command needs the name `{name}`; rename that service")
+            hook = {"command": extension_command(service.extension["before-deploy"]), "health-check": NO_HEALTH_CHECK}
+        except ValueError as error:
+            service.error(("x-manor", "before-deploy"), str(error))
+        else:
+            declaration = given({"before-deploy": True, "after": scheduling.awaited_daemons(service, services)})
+            files = "/config/before-deploy-image.yaml", "/config/before-deploy.yaml"
+            add_process("commands", name, declaration, overrides | hook, *files)
+    kind, declare = (
+        ("commands", scheduling.declare_command) if service.is_command else ("daemons", scheduling.declare_daemon)
+    )
+    declaration = declare(service, services)
+    if mounts.has_named_volume and declaration.get("instances", 1) not in (0, 1):
+        service.warn(("volumes",), f"all instances of `{service.name}` run on the one node that has its volume")
+    add_process(kind, service.name, declaration, overrides, "/config/image.yaml", "/config/service.yaml")
+
+
+def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:
+    option = str(path[0]) if path else ""
+    return tuple(_SOURCE_KEYS.get(option, option.replace("-", "_")).split("."))
+
+
+def _schema_problems(document: Data, schema: type[Any]) -> tuple[Problem, ...]:
+    try:
+        load(dump(document).encode(), "generated", schema, LITHOS, warn=lambda _: None)
+    except ConfigError as error:
+        return error.problems
+    return ()

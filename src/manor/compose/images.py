@@ -1,0 +1,79 @@
+"""Translate `image` and `build` into vagga containers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from manor.compose.parser.model import Data, Project
+from manor.compose.parser.resolve import shown_path
+from manor.compose.service import Service
+from manor.compose.yaml_output import Tagged, given
+
+VAGGA_PREFIX: Final = "vagga:"
+LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")
+
+
+def project_root(project: Project) -> Path:
+    """Return the directory that vagga works in: the project's, or the parent that holds all its build contexts."""
+    directories = [str(project.directory)]
+    for service in project.data["services"].values():
+        if (build := service.get("build")) and os.path.isabs(build["context"]):
+            directories += [build["context"], os.path.dirname(_dockerfile(build))]
+    return Path(os.path.commonpath(directories))
+
+
+def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, Data], dict[str, str]]:
+    """Return one container for each distinct image or build, and the container's name for each service."""
+    services = sorted(services, key=lambda service: service.name)
+    builders = {one.get("image"): one for one in services if one.get("build") and one.get("image")}
+    containers: dict[str, Data] = {}
+    names, by_step = {}, dict[str, str]()
+    for service in services:
+        image = service.get("image") or ""
+        source = service if service.get("build") else builders.get(image)  # another service may build its image
+        if source is None and image.startswith(VAGGA_PREFIX):
+            if not (root / "vagga.yaml").exists():
+                service.error(("image",), f"`{image}` needs {shown_path(root / 'vagga.yaml')}; run `vagga _new`")
+            names[service.name] = image.removeprefix(VAGGA_PREFIX)
+            continue
+        step = _pull(service, image, root) if source is None else _build(source, root)
+        name = names[service.name] = by_step.setdefault(repr(step), f"{service.project.name}-{service.name}-base")
+        containers[name] = {"setup": [step], "auto-clean": True}
+    return containers, names
+
+
+def _pull(service: Service, image: str, root: Path) -> Tagged:
+    reference = f"docker://{image}"
+    if image.startswith(LOCAL_TRANSPORTS):
+        transport, _, path = image.partition(":")
+        reference = f"{transport}:{os.path.relpath(service.project.directory / path, root)}"
+    elif "@" in image:  # skopeo refuses a tag beside a digest; Docker ignores it
+        name, _, digest = image.partition("@")
+        registry, slash, last = name.rpartition("/")
+        reference = f"docker://{registry}{slash}{last.partition(':')[0]}@{digest}"
+    return Tagged("Image", given({"reference": reference, "architecture": service.target.architecture}))
+
+
+def _build(service: Service, root: Path) -> Tagged:
+    build = service.data["build"]
+    inline = build.get("dockerfile_inline")
+    if not os.path.isabs(build["context"]):
+        service.error(("build",), "a remote build context is not supported; clone it into the project")
+    elif inline is None and not os.path.isfile(_dockerfile(build)):
+        service.error(("build",), f"{shown_path(_dockerfile(build))} does not exist; check `context` and `dockerfile`")
+    options = {
+        "path": None if inline else os.path.relpath(root / _dockerfile(build), root),
+        "text": inline,
+        "context": os.path.relpath(root / build["context"], root),
+        "target": build.get("target") or None,
+        "args": build.get("args"),
+        "architecture": service.target.architecture,
+    }
+    return Tagged("Dockerfile", given(options))
+
+
+def _dockerfile(build: Data) -> str:
+    return str(os.path.normpath(os.path.join(build["context"], build.get("dockerfile", "Dockerfile"))))

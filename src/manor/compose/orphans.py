@@ -1,0 +1,35 @@
+"""Orphans: services that run in the cluster but are no longer in the Compose file. They stay until removed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from manor.compose.parser.model import Data
+
+
+def find_orphans(release: Data, current: Data) -> dict[str, str]:
+    """Return the daemons and scheduled commands that only the current release has, each with its kind."""
+    declared, names = current.get("role") or {}, {*release["daemons"], *release["commands"]}
+    scheduled = (name for name, one in (declared.get("commands") or {}).items() if (one or {}).get("schedule"))
+    found = dict.fromkeys(current.get("daemons") or (), "daemons") | dict.fromkeys(scheduled, "commands")
+    return {name: kind for name, kind in found.items() if name not in names}
+
+
+def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
+    """Copy orphans into the new release unchanged, so that they are not restarted."""
+    declared = current.get("role") or {}
+    for name, kind in orphans.items():
+        release[kind][name] = current[kind][name]
+        release["role"][kind][name] = (declared.get(kind) or {}).get(name) or {}
+        for volume in current[kind][name].get("named_volumes", ()):
+            if backup := (declared.get("backups") or {}).get(volume):
+                release["role"].setdefault("backups", {}).setdefault(volume, backup)
+
+
+def volume_conflicts(release: Data, current: Data, orphans: dict[str, str]) -> Iterator[str]:
+    """A renamed database must not start on the volume that its former self still writes to."""
+    for name in release["daemons"].keys() - (current.get("daemons") or {}).keys():
+        volumes = set(release["daemons"][name].get("named_volumes", ()))
+        for orphan, kind in orphans.items():
+            for volume in volumes.intersection(current[kind][orphan].get("named_volumes", ())):
+                yield f"the new service `{name}` and the removed service `{orphan}` would share the volume `{volume}`"

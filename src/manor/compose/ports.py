@@ -1,0 +1,102 @@
+"""Translate `ports`, `expose`, `networks` and `x-manor.domains`: how a service is reached."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from manor.compose.parser.short_syntax import parse_port_range
+from manor.compose.service import Service
+
+DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
+HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)
+PORTS_MAX: Final = 256
+
+
+def listening_ports(service: Service) -> list[str]:
+    """Return the container ports that the file names, as `80/tcp`, those of domains first."""
+    return list(dict.fromkeys([*(f"{one.rpartition(':')[2]}/tcp" for one in domains(service)), *_declared(service)]))
+
+
+def _declared(service: Service) -> list[str]:
+    ports = [f"{port['target']}/{port['protocol']}" for port in service.data.get("ports", ())]
+    for index, text in enumerate(service.data.get("expose", ())[: PORTS_MAX + 1]):
+        numbers, _, protocol = text.partition("/")
+        try:
+            ports += [f"{port}/{protocol or 'tcp'}" for port in parse_port_range(numbers)[: PORTS_MAX + 1]]
+        except ValueError as error:
+            service.error(("expose", index), str(error))
+    if len(ports) > PORTS_MAX:
+        service.error(("ports",), f"a project can have {PORTS_MAX} ports; use a smaller range")
+    return list(dict.fromkeys(ports))[:PORTS_MAX]
+
+
+def domains(service: Service) -> list[str]:
+    """Return `HOST:PORT` for each domain. The port defaults to the service's only HTTP port."""
+    written = service.extension.get("domains") or []
+    tcp = [int(port.removesuffix("/tcp")) for port in _declared(service) if port.endswith("/tcp")]
+    candidates = [port for port in tcp if port in HTTP_PORTS] or tcp
+    found = []
+    for index, domain in enumerate(written if isinstance(written, list) else [written]):
+        host, _, port = str(domain).lower().partition(":")
+        path = ("x-manor", "domains", index)
+        if not isinstance(domain, str) or (port and not port.isdecimal()):
+            service.error(path, "not a domain; write `example.com` or `example.com:8000`, without a scheme or path")
+        elif port or len(candidates) == 1:
+            found.append(f"{host}:{port or candidates[0]}")
+        else:
+            service.error(path, f"cannot tell which port serves `{host}`; write `{host}:PORT`")
+    return found
+
+
+def published_ports(service: Service) -> list[str]:
+    """Return `[ADDRESS:]PUBLISHED:TARGET[/udp]` for each port that the ingress opens."""
+    found = []
+    for index, port in enumerate(service.data.get("ports", ())[:PORTS_MAX]):
+        path, target = ("ports", index), port["target"]
+        published, address = port.get("published", "").partition("-")[0], port.get("host_ip", "0.0.0.0")
+        if published in ("", "0"):
+            service.warn(path, f"manor picks no random port, so {target} stays private; write `{target}:{target}`")
+            continue
+        if address not in ("0.0.0.0", "::", "127.0.0.1", "::1"):
+            service.error(path, f"ports open on every node, which cannot all bind {address}; leave the address out")
+        prefix = "127.0.0.1:" if address in ("127.0.0.1", "::1") else ""
+        if target in DATABASE_PORTS and not prefix:
+            remedy = f"remove it, since services reach `{service.name}:{target}` without"
+            service.warn(path, f"port {published} is open to everyone who can reach your machines; {remedy}")
+        if published in ("80", "443") and service.extension.get("domains"):
+            service.warn(path, f"port {published} serves this service under its `domains` only; remove this line")
+            continue
+        found.append(f"{prefix}{published}:{target}/{port['protocol']}".removesuffix("/tcp"))
+    return list(dict.fromkeys(found))
+
+
+def aliases(service: Service) -> list[str]:
+    """Return the other names under which Docker would resolve the service."""
+    names = {service.get("container_name"), service.get("hostname")}
+    for attachment in service.data.get("networks", {}).values():
+        names.update((attachment or {}).get("aliases", ()))
+    others = service.project.data["services"]
+    links = (link.partition(":") for other in others.values() for link in other.get("links", ()))
+    names.update(alias for linked, _, alias in links if linked == service.name)
+    return sorted(name for name in names if name and name not in others)
+
+
+def shared_networks(service: Service) -> list[str]:
+    """Return the external networks that the service joins. The project's own networks become one."""
+    project, shared = service.project, []
+    declared = project.data["networks"]
+    if sum(not network.get("external") for network in declared.values()) > 1:
+        warning = "all services of a project reach each other; to isolate some, deploy them as another project"
+        service.diagnostics.warn(project.at("networks"), warning)
+    for key, attachment in service.data.get("networks", {}).items():
+        for option in (attachment or {}).keys() - {"aliases"}:
+            service.warn(("networks", key, option), f"`{option}` is ignored; reach the service by its name")
+        network = declared.get(key, {})
+        if network.get("external"):
+            shared.append(name := network["name"])
+            service.require_sandbox(("networks", key), f"the shared network `{name}`", f"allow-networks: [{name}]")
+        for option in network.keys() - {"name", "external", "attachable"}:
+            if network[option] and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
+                warning = f"`{option}` is ignored; containers get routed IPv4 addresses and can reach the internet"
+                service.diagnostics.warn(project.at("networks", key, option), warning)
+    return shared

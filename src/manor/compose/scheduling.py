@@ -1,0 +1,137 @@
+"""Translate `deploy`, `depends_on` and `x-manor` into a role's declaration: how many instances, where and when."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from manor.compose import ports
+from manor.compose.container import extension_command
+from manor.compose.mounts import volume_name
+from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.service import Service, Target
+from manor.compose.yaml_output import given
+
+CPU_TARGET: Final = 0.7  # of an instance's CPU limit, or of one core
+UP_TIMEOUT_S: Final = 120
+
+
+def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
+    reserved = {
+        "cpu": service.get("deploy.resources.reservations.cpus"),
+        "memory": service.get("mem_reservation", "deploy.resources.reservations.memory"),
+    }
+    options = {
+        "instances": _instances(service),
+        "after": awaited_daemons(service, services),
+        "placement": _placement(service),
+        "resources": given(reserved),
+        "update-order": service.get("deploy.update_config.order"),
+        "aliases": ports.aliases(service),
+        "publish": ports.published_ports(service),
+        "domains": ports.domains(service),
+    }
+    return given(options)
+
+
+def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
+    for key in ("ports", "scale", "deploy.replicas", "deploy.placement"):
+        if service.get(key):
+            service.warn(tuple(key.split(".")), f"`{key}` is ignored for `{service.name}`, which runs to completion")
+    for key in service.extension.keys() & {"domains", "autoscale"}:
+        service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
+    options = {
+        "schedule": service.extension.get("schedule"),
+        "timezone": (service.get("environment.TZ") or None) if "schedule" in service.extension else None,
+        "on": "each" if service.get("deploy.mode") in ("global", "global-job") else None,
+        "before-deploy": service.runs_before_deploy or None,
+        "after": awaited_daemons(service, services) if service.runs_before_deploy else None,
+    }
+    return given(options)
+
+
+def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
+    names = service.data.get("depends_on", ())
+    return sorted(name for name in names if name in services and not services[name].is_command)
+
+
+def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
+    """A project updates as a whole, so the most cautious `update_config` applies. `commands` run first, in order."""
+    services = list(services)
+
+    def values(*keys: str) -> list[Any]:
+        return [value for service in services for key in keys if (value := service.get(key))]
+
+    for service in services:
+        if service.get("deploy.update_config.failure_action") not in (None, "rollback", "pause"):
+            path = ("deploy", "update_config", "failure_action")
+            service.error(path, "a failed update cannot continue; write `rollback` or `pause`")
+    min_age = max(values("deploy.update_config.delay", "deploy.update_config.monitor"), default=None)
+    slowest = max(values("healthcheck.start_period"), default=0) + max(values("stop_grace_period"), default=0)
+    options = {
+        "steps": [{"run": name} for name in commands],
+        "batch": min(values("deploy.update_config.parallelism"), default=None),
+        "min-age": min_age,
+        "up-timeout": round(UP_TIMEOUT_S + slowest + (min_age or 0)),
+        "on-failure": "pause" if "pause" in values("deploy.update_config.failure_action") else None,
+    }
+    return given(options)
+
+
+def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) -> Data:
+    """Check the top-level volumes, and return their backups."""
+    backups = {}
+    for key, volume in project.data["volumes"].items():
+        name, at = volume_name(project, key), project.at("volumes", key)
+        if volume.get("driver", "local") != "local" or volume.get("driver_opts"):
+            diagnostics.error(at, "volume drivers are not supported; mount the storage on the nodes as a host path")
+        if volume.get("external") and target.volumes is not None and name not in target.volumes:
+            diagnostics.error(at, f"the project has no volume `{name}` yet; remove `external` to create it")
+        try:
+            match volume.get("x-manor"):
+                case None:
+                    pass
+                case {"backup": dict(backup), **others} if not others:
+                    backups[name] = {"daemon" if option == "service" else option: backup[option] for option in backup}
+                    if "command" in backup:
+                        backups[name]["command"] = extension_command(backup["command"])
+                case _:
+                    raise ValueError('invalid `x-manor`; write `x-manor: { backup: { schedule: "17 2 * * *" } }`')
+        except ValueError as error:
+            diagnostics.error(project.at("volumes", key, "x-manor"), str(error))
+    return backups
+
+
+def _instances(service: Service) -> Any:
+    mode, rules = service.get("deploy.mode") or "replicated", service.extension.get("autoscale")
+    if mode not in ("replicated", "global"):
+        service.error(("deploy", "mode"), f"the mode `{mode}` is not supported; write `replicated` or `global`")
+    if rules is None:
+        return {"per-node": 1} if mode == "global" else service.get("deploy.replicas", "scale")
+    if bounds := re.fullmatch("([1-9][0-9]{0,5}) *- *([0-9]{1,6})", str(rules)):
+        rules = {"min": int(bounds[1]), "max": int(bounds[2])}
+    if not isinstance(rules, dict) or mode == "global":
+        service.error(("x-manor", "autoscale"), "invalid `autoscale`; give a replicated service a range such as `2-10`")
+        return None
+    if "metric" not in rules:
+        selector = f'sandbox="{service.project.name}",process=~"{service.name.replace(".", "[.]")}-[ab]"'
+        cores = service.get("cpus", "deploy.resources.limits.cpus") or 1
+        metric = f"sum(rate(container_cpu_usage_seconds_total{{{selector}}}[30s]))"
+        rules = {"metric": metric, "target": round(CPU_TARGET * cores, 3)} | rules
+    return {"autoscale": rules}
+
+
+def _placement(service: Service) -> Data:
+    placement, require = service.get("deploy.placement") or {}, []
+    for index, constraint in enumerate(placement.get("constraints", ())):
+        path = ("deploy", "placement", "constraints", index)
+        if found := re.fullmatch(r"node\.(?:hostname|labels\.([^\s=!~]+))\s*([=!])=\s*(.+)", constraint.strip()):
+            require.append(f"{found[2].strip('=')}{found[1] or 'host'}={found[3]}")
+        elif constraint.startswith(("node.role", "node.platform.os")):
+            service.warn(path, "this constraint is ignored, because all nodes are alike; use `node.labels.NAME`")
+        else:
+            service.error(path, "unsupported constraint; write `node.labels.NAME == VALUE` or `node.hostname == NAME`")
+    spread = [one["spread"].removeprefix("node.labels.") for one in placement.get("preferences", ()) if "spread" in one]
+    per_node = placement.get("max_replicas_per_node") or None
+    return given({"require": require, "spread": spread and [*spread, "host"], "max-per-node": per_node})

@@ -1,0 +1,78 @@
+"""A service while it is compiled, and what the compiler knows about the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final
+
+from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.parser.resolve import lookup
+
+NOT_ENCRYPTED_YET: Final = "(encrypted by manor deploy)"
+
+KeyPath = tuple[str | int, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Target:
+    """The cluster that a project is compiled for. The defaults are those of a new one."""
+
+    encrypt: Callable[[str, bytes], str] = field(default=lambda _name, _value: NOT_ENCRYPTED_YET)
+    architecture: str | None = None  # None: this machine's
+    own_sandbox: bool = False  # an administrator has written a sandbox for the project
+    volumes: Collection[str] | None = None  # those that exist; None if unknown
+
+
+@dataclass(frozen=True)
+class Service:
+    """One service of a project. Errors are reported at a key of it, given as a path."""
+
+    name: str
+    project: Project
+    diagnostics: Diagnostics
+    target: Target = field(default_factory=Target)
+
+    @property
+    def data(self) -> Data:
+        data: Data = self.project.data["services"][self.name]
+        return data
+
+    def get(self, *dotted: str) -> Any:
+        """Return the first of these keys that is set, or None."""
+        return next((value for key in dotted if (value := lookup(self.data, key)) is not None), None)
+
+    @property
+    def extension(self) -> Data:
+        found = self.data.get("x-manor")
+        return found if isinstance(found, dict) else {}
+
+    @cached_property
+    def awaited_as(self) -> set[str]:
+        """The conditions under which other services depend on this one."""
+        dependencies = (other.get("depends_on", {}).get(self.name) for other in self.project.data["services"].values())
+        return {dependency["condition"] for dependency in dependencies if dependency}
+
+    @property
+    def runs_before_deploy(self) -> bool:
+        return "service_completed_successfully" in self.awaited_as
+
+    @property
+    def is_command(self) -> bool:
+        return self.runs_before_deploy or "schedule" in self.extension
+
+    def error(self, path: KeyPath, text: str) -> None:
+        self.diagnostics.error(self.project.at("services", self.name, *path), text)
+
+    def warn(self, path: KeyPath, text: str) -> None:
+        self.diagnostics.warn(self.project.at("services", self.name, *path), text)
+
+    def require_sandbox(self, path: KeyPath, what: str, line: str, alternative: str = "remove it") -> None:
+        """Refuse something that the default sandbox does not allow, and name the line that would allow it."""
+        if not self.target.own_sandbox:
+            self.error(
+                path,
+                f"{what} is not allowed in the default sandbox; {alternative}, or have an administrator copy "
+                f"/etc/lithos/default-sandbox.yaml to sandboxes/{self.project.name}.yaml and add `{line}`",
+            )

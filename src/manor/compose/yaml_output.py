@@ -1,0 +1,41 @@
+"""Write native config files. PyYAML quotes every value, so a user's text cannot become syntax."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import yaml
+
+
+@dataclass(frozen=True)
+class Tagged:
+    """`!Tag value`"""
+
+    tag: str
+    value: Any
+
+
+def given(options: dict[str, Any]) -> dict[str, Any]:
+    """Leave out options that are None or an empty collection."""
+    return {name: value for name, value in options.items() if value not in (None, [], {})}
+
+
+def dump(document: Any) -> str:
+    return yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 30)
+
+
+class _Dumper(yaml.SafeDumper):
+    def ignore_aliases(self, data: Any) -> bool:
+        return True
+
+    def represent_data(self, data: Any) -> yaml.Node:
+        if isinstance(data, Tagged):
+            node = self.represent_data(data.value)
+            node.tag = f"!{data.tag}"
+            return node
+        if isinstance(data, str):
+            style = '"' if not data.replace("\n", "").isprintable() else "|" if "\n" in data else None
+            return self.represent_scalar("tag:yaml.org,2002:str", str(data), style)
+        plain = next((kind for kind in (bool, int, float, dict) if isinstance(data, kind)), None)
+        return super().represent_data(plain(data) if plain else data)

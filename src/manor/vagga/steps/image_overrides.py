@@ -1,0 +1,83 @@
+"""`!ImageConfig`: write the image's lithos config with overrides, like the options of `docker run`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.config.units import Duration, Range
+from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
+from manor.vagga.inputs.path_rules import InsidePath
+from manor.vagga.steps.image_config import IMAGE_CONFIG, lithos_config
+from manor.vagga.steps.step import Step
+
+if TYPE_CHECKING:
+    from manor.vagga.steps.build_root import BuildRoot
+
+
+class HealthCheckOverrides(msgspec.Struct, frozen=True, kw_only=True):
+    """Docker's HEALTHCHECK. What is not set is inherited from the image."""
+
+    test: tuple[str, ...] = ()
+    interval: Duration = 0.0
+    timeout: Duration = 0.0
+    start_period: Duration = 0.0
+    retries: Annotated[int, Range(0)] = 0
+
+    def applied_to(self, base: Healthcheck) -> Healthcheck:
+        return Healthcheck(
+            test=list(self.test) or base.test,
+            interval=round(self.interval * 1e9) or base.interval,
+            timeout=round(self.timeout * 1e9) or base.timeout,
+            start_period=round(self.start_period * 1e9) or base.start_period,
+            retries=self.retries or base.retries,
+        )
+
+
+class ImageConfig(Step, frozen=True, kw_only=True):
+    """Programs and user names are looked up in the image. As in Docker, a new entrypoint drops the image's command."""
+
+    path: InsidePath = IMAGE_CONFIG
+    entrypoint: tuple[str, ...] | None = None
+    command: tuple[str, ...] | None = None
+    user: str | None = None
+    groups: tuple[str, ...] = ()
+    work_dir: str | None = None
+    search_path: str | None = None
+    stop_signal: str | None = None
+    expose: tuple[str, ...] = ()
+    health_check: HealthCheckOverrides = HealthCheckOverrides()
+    ready_port: int | Literal["exposed"] | None = None
+
+    def build(self, guest: BuildRoot) -> None:
+        config = self._applied_to(guest.state.image_config, guest.state.environ)
+        if not config.command():
+            raise PreparationError("the image has no default command; set `command`")
+        text = lithos_config(guest.root, config, groups=self.groups, ready_port=self._ready_port(config))
+        guest.write(self.path, text.encode())
+
+    def _applied_to(self, base: RuntimeConfig, environ: dict[str, str]) -> RuntimeConfig:
+        if self.entrypoint is not None:
+            base = replace(base, entrypoint=list(self.entrypoint), cmd=None)
+        environ = environ | ({"PATH": self.search_path} if self.search_path else {})
+        return replace(
+            base,
+            cmd=base.cmd if self.command is None else list(self.command),
+            env=[f"{name}={value}" for name, value in environ.items()],
+            user=self.user or base.user,
+            working_dir=self.work_dir or base.working_dir,
+            stop_signal=self.stop_signal or base.stop_signal,
+            exposed_ports=(base.exposed_ports or {}) | dict.fromkeys(self.expose),
+            healthcheck=self.health_check.applied_to(base.healthcheck or Healthcheck()),
+        )
+
+    def _ready_port(self, config: RuntimeConfig) -> int | None:
+        if self.health_check.test == ("NONE",):
+            return None
+        if self.ready_port != "exposed":
+            return self.ready_port
+        ports = {number for port in config.exposed_ports or () if (number := port.removesuffix("/tcp")).isdecimal()}
+        return int(ports.pop()) if len(ports) == 1 else None
