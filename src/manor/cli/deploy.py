@@ -162,7 +162,8 @@ def _roll_out(
         declare_role(agent, one, present.get(one.name) or {}, display)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
     if not changed:
-        running = {name: target for name in roles if (target := update_target(present.get(name) or {})) is not None}
+        names = [one.name for one in releases if not options.dry_run]
+        running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
         if not running:
             display.say("nothing has changed")
             return 0

@@ -17,7 +17,6 @@ from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 
-OPEN_FILES_MAX: Final = 1_048_576
 NO_HEALTH_CHECK: Final = {"test": ["NONE"]}
 
 
@@ -47,9 +46,6 @@ def image_overrides(service: Service) -> Data:
 def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
     """Return the lithos container config, without `extends` and `kind`."""
     environment = sorted(pair for pair in service.data.get("environment", {}).items() if pair[1] is not None)
-    ulimits = dict(service.data.get("ulimits", {}))
-    open_files = ulimits.pop("nofile", None)
-    open_files = open_files["hard"] if isinstance(open_files, dict) else open_files
     options = {
         "writable-root": False if service.get("read_only") else None,
         "kill-timeout": service.get("stop_grace_period"),
@@ -57,15 +53,17 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
         "cpu-quota": _limit(service.get("cpus", "deploy.resources.limits.cpus")),
         "cpu-shares": _limit(service.get("cpu_shares")),
         "pids-limit": _limit(service.get("pids_limit", "deploy.resources.limits.pids")),
-        "fileno-limit": OPEN_FILES_MAX if open_files == -1 else open_files,
-        "ulimits": ulimits,
+        "ulimits": service.get("ulimits"),
         "drop-capabilities": _capabilities(service, "cap_drop"),
         "add-capabilities": _capabilities(service, "cap_add"),
         "extra-hosts": _extra_hosts(service),
         "dns": service.get("dns"),
         "dns-search": service.get("dns_search"),
         "volumes": dict(sorted(volumes.items())),
-        "secret-environ": {name: service.target.encrypt(name, os.fsencode(value)) for name, value in environment},
+        # lithos strips one trailing newline from a decrypted variable
+        "secret-environ": {
+            name: service.target.encrypt(name, os.fsencode(f"{value}\n")) for name, value in environment
+        },
     }
     if more := ", ".join(sorted(set(_capabilities(service, "cap_add")) - set(OWN_ROOT_CAPABILITIES))):
         service.require_sandbox(("cap_add",), f"adding {more}", f"capabilities: [{more}]")

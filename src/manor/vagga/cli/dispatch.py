@@ -21,7 +21,7 @@ from manor.vagga.run.arguments import Call, parse_arguments
 from manor.vagga.run.invocation import plan_for, run_one
 from manor.vagga.run.planner import make_volume, needed_images
 from manor.vagga.run.supervise import supervise
-from manor.vagga.session import Session
+from manor.vagga.session import Flags, Session
 from manor.vagga.warm_start import plan_cache, runner
 
 if TYPE_CHECKING:
@@ -184,7 +184,7 @@ def _cache_plans(
 ) -> None:
     """Cache the plans for a warm start."""
     flags, project = session.flags, session.project
-    if flags.switches or flags.assignments or flags.use_env or any(plan["socket"] is not None for plan in plans):
+    if flags != Flags() or any(plan["socket"] is not None for plan in plans):
         return
     names = {name for call in calls if isinstance(call.command, Command) for name in [call.command.container]}
     files = {**project.watched, **session.images.versions.files.watched}

@@ -1,0 +1,167 @@
+"""Compose projects compile to native files that the tools accept, and nothing is dropped silently."""
+
+import subprocess
+
+import pyrage
+import pytest
+
+from manor.compose import support
+from manor.compose.compiler import compile_project
+from manor.compose.encryption import Encryptor
+from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Target
+from manor.config.dialect import LITHOS, VAGGA
+from manor.config.errors import ConfigError
+from manor.config.loader import load
+from manor.lithos.process_config import ContainerConfig
+from manor.vagga.project.loader import Config
+from tests.docs.test_build import ROOT
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    return tmp_path
+
+
+class Compiled:
+    def __init__(self, directory, text, **target):
+        (directory / "compose.yaml").write_text(text)
+        diagnostics = Diagnostics()
+        project = load_project(directory, {"KEY": "hunter2"}, Selection(name="shop", scheduled=True), diagnostics)
+        self.native = compile_project(project, Target(**target), diagnostics)
+        self.warnings = "\n".join(map(str, diagnostics.warnings))
+        self.files = self.native.files("default")
+        self.containers = load(self.files["vagga.yaml"].encode(), "vagga.yaml", Config, VAGGA).value.containers
+        self.role = self.native.release["role"]
+
+    def config(self, service):
+        text = self.containers[f"shop-{service}"].setup[-1].files["/config/service.yaml"]
+        return load(f"{text}executable: /x".encode(), service, ContainerConfig, LITHOS).value
+
+
+def test_a_typical_project(directory):
+    compiled = Compiled(directory, """
+services:
+  web:
+    build: .
+    ports: ["8080:8000"]
+    depends_on: {db: {condition: service_healthy}, seed: {condition: service_completed_successfully}}
+    deploy:
+      replicas: 3
+      resources: {limits: {memory: 64m, cpus: "0.5"}}
+      placement: {constraints: [node.labels.disk == ssd, node.hostname != old]}
+    x-manor: {domains: [Shop.example], before-deploy: migrate && warm}
+  seed: {build: ., depends_on: [db]}
+  nightly: {build: ., profiles: [manual], environment: {TZ: Asia/Tokyo}, x-manor: {schedule: "1 2 * * *"}}
+  db: {image: "postgres:17@sha256:abc", container_name: pg, volumes: ["data:/data"]}
+volumes:
+  data: {x-manor: {backup: {schedule: "3 4 * * *", service: db, command: pg_dumpall -U shop}}}
+""")  # fmt: skip
+    assert compiled.role["daemons"] == {
+        "db": {"aliases": ["pg"]},
+        "web": {
+            "instances": 3,
+            "after": ["db"],
+            "placement": {"require": ["disk=ssd", "!host=old"]},
+            "publish": ["8080:8000"],
+            "domains": ["shop.example:8000"],
+        },
+    }
+    assert compiled.role["commands"]["nightly"] == {"schedule": "1 2 * * *", "timezone": "Asia/Tokyo"}
+    assert compiled.role["update"]["steps"] == [{"run": "seed"}, {"run": "web-before-deploy"}]
+    assert compiled.role["backups"]["data"]["command"] == ["pg_dumpall", "-U", "shop"]
+    assert [name for name in compiled.containers if name.endswith("-base")] == ["shop-db-base", "shop-nightly-base"]
+    assert compiled.containers["shop-db-base"].setup[0].reference == "docker://postgres@sha256:abc"
+    assert compiled.containers["shop-web"].setup[1].command == ("/bin/sh", "-ec", "migrate && warm")
+    assert (compiled.config("web").memory_limit, compiled.config("web").cpu_quota) == (64 * 2**20, 0.5)
+    assert compiled.config("db").named_volumes == ("data",)
+    assert compiled.warnings == ""
+
+
+def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
+    with pytest.raises(ConfigError) as caught:
+        Compiled(directory, """services:
+  proxy:
+    image: traefik
+    privileged: true
+    volumes:
+      - /var/run/docker.sock:/var/run/docker.sock
+      - /srv/files:/files
+    cap_add: [NET_ADMIN]
+    storage_opt: {size: 1G}
+    x-manor: {domains: ["a.example; return 200:80"]}
+  job: {image: x, x-manor: {schedule: nightly}}
+  typo: {image: x, prots: []}
+""")  # fmt: skip
+    expected = {
+        4: "`privileged` is not supported",
+        6: "x-manor: { domains:",
+        7: "`writable-paths: { /srv/files: /srv/files }`",
+        8: "`capabilities: [NET_ADMIN]`",
+        9: "`storage_opt` is not supported",
+        10: "a.example; return",
+        11: "nightly",
+        12: "did you mean `ports`?",
+    }
+    assert [problem.at.line for problem in caught.value.problems] == list(expected)
+    assert [problem for problem in caught.value.problems if expected[problem.at.line] not in problem.text] == []
+
+
+def test_project_paths_are_content_data_or_source(directory):
+    subprocess.run(["git", "init", "-q"], check=True)
+    for name in ("public/index.html", "pgdata/PG_VERSION", "dist/app.js", ".gitignore", "tls.key"):
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text("pgdata\ndist\n")
+    text = """services:
+  a:
+    build: .
+    volumes: [.:/app, /app/node_modules, ./public:/www, ./dist:/js:ro, ./pgdata:/pg, ./new:/new, ./tls.key:/k]
+"""
+    compiled = Compiled(directory, text)
+    config = compiled.config("a")
+    assert {path: volume.__struct_config__.tag for path, volume in config.volumes.items()} == {
+        "/dev/shm": "Tmpfs", "/www": "ImagePath", "/js": "ImagePath", "/pg": "Volume", "/new": "Volume",
+        "/k": "SecretFile",
+    }  # fmt: skip
+    assert "the image has the source" in compiled.warnings
+    (directory / "new/upload").mkdir(parents=True)  # a volume that the cluster has never turns into content
+    assert Compiled(directory, text, volumes=config.named_volumes).config("a") == config
+
+
+def test_values_are_encrypted_and_unchanged_ones_keep_their_ciphertext(directory):
+    identity = pyrage.x25519.Identity.generate()
+    text = "services: {a: {image: x, environment: [KEY], secrets: [s]}, b: {image: x, environment: [N=%s]}}\n"
+    text += "secrets: {s: {environment: KEY}}"
+    one = Encryptor(role="shop", public_key=str(identity.to_public()), fingerprint_key="k")
+    first = Compiled(directory, text % 1, encrypt=one.encrypt)
+    other = Encryptor(role="shop", public_key=one.public_key, fingerprint_key="k", known=one.used)
+    second = Compiled(directory, text % 2, encrypt=other.encrypt)
+    assert "hunter2" not in str(first.files)
+    assert pyrage.decrypt(first.config("a").secret_environ["KEY"].encode(), [identity]) == b"role=shop\nhunter2\n"
+    assert [first.config(name) == second.config(name) for name in "ab"] == [True, False]
+
+
+def test_arguments_stay_text(directory):
+    text = r'services: {a: {image: x, command: ["null", "", "a\nb: !Sh c", " \u2028", "010", "<<"], entrypoint: []}}'
+    step = Compiled(directory, text).containers["shop-a"].setup[1]
+    assert (step.entrypoint, step.command) == ((), ("null", "", "a\nb: !Sh c", " \u2028", "010", "<<"))
+
+
+def test_a_removed_service_stays_and_keeps_its_volume_to_itself():
+    old = {"image": "db.1", "named_volumes": ["data"]}
+    current = {"daemons": {"db": old}, "commands": {"once": {}}, "role": {"commands": {"once": {}}}}
+    release = {"daemons": {"pg": old | {"image": "pg.1"}}, "commands": {}, "role": {"daemons": {}}}
+    orphans = find_orphans(release, current)
+    keep_orphans(release, current, orphans)
+    assert (orphans, release["daemons"]["db"]) == ({"db": "daemons"}, old)
+    assert "share the volume `data`" in next(volume_conflicts(release, current, orphans))
+
+
+def test_the_reference_lists_every_key():
+    page = (ROOT / "docs/reference/compose.md").read_text()
+    keys = {*support.SUPPORTED, *support.HARMLESS, *support.WARNED, *support.REMEDIES, *support.EXTENSIONS}
+    assert sorted(key for key in keys if f"{key.rpartition('.')[2]}`" not in page) == []
