@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.cli import clusters, logs, project, status, tunnel
+from manor.cli import SUBCOMMANDS, clusters, logs, project, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.config.errors import ManorError
 from manor.http.client import Client, NoConnection, Refused
@@ -19,7 +19,7 @@ from manor.http.client import Client, NoConnection, Refused
 
 def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["pull"]) == 2
-    assert "known are setup, deploy, status, logs, run, pages, push, doctor, demo" in capsys.readouterr().err
+    assert f"known are {', '.join(SUBCOMMANDS)}" in capsys.readouterr().err
     assert cli.main([]) == 2
     assert cli.main(["--help"]) == 0
     said = capsys.readouterr().out

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.project import add_cluster_option, choose_cluster, find_project
+from manor.cli.project import add_cluster_option, choose_cluster, find_project, local_services
 from manor.config.errors import ManorError
 from manor.verwalter.schedule import count_of, entries, found_at
 
@@ -67,6 +67,8 @@ def _find_service(schedule: Mapping[str, Any], text: str) -> tuple[str, str]:
     known = sorted({(role, str(entry.get("daemon") or name)) for role, _, name, entry in entries(schedule)})
     if "/" not in text and (project := find_project(Path.cwd())) is not None and project[1].roles:
         known = [service for service in known if service[0] in project[1].roles]
+    elif "/" not in text and (local := local_services()):
+        known = [service for service in known if service[0] == local[0]]
     found = [service for service in known if text in (service[1], "/".join(service))]
     if len(found) != 1:
         names = ", ".join(map("/".join, found or known)) or "none"

@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from manor.cli.project import add_cluster_option, choose_cluster
+from manor.cli.project import add_cluster_option, choose_cluster, local_services
 from manor.cli.tunnel import tunnel
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
@@ -93,6 +93,8 @@ def _parse_options(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Outp
     add("--json", action="store_true", help="print one JSON object per line")
     add_cluster_option(parser)
     options = parser.parse_args(argv)
+    if (local := local_services()) and options.role != local[0] and options.role in local[1]:
+        options.role = f"{local[0]}/{options.role}"  # a service of the Compose project here
     if not 0 <= options.context <= CONTEXT_MAX:
         parser.error(f"-C takes a number from 0 to {CONTEXT_MAX}")
     if options.lines is not None and options.lines < 0:

@@ -113,8 +113,14 @@ def _health_checks(root: Path, config: RuntimeConfig) -> dict[str, Any]:
     retries = check.retries or 3
     deadline = _probe_seconds(max(60.0, check.start_period / 1e9 + retries * interval))
     return {
-        "readiness": {"exec": command, "timeout": timeout, "deadline": deadline},
-        "health": {"exec": list(command), "timeout": timeout, "interval": interval, "failures": retries},
+        "readiness": {"exec": command, "timeout": timeout, "deadline": deadline, "with-secrets": True},
+        "health": {
+            "exec": list(command),
+            "timeout": timeout,
+            "interval": interval,
+            "failures": retries,
+            "with-secrets": True,
+        },
     }
 
 
