@@ -38,6 +38,7 @@ def run(size: Size) -> Iterable[Row]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="manor-bench-"))).resolve()
         directory.chmod(0o755)
         image, host = make_rootfs(directory / "lithos/images/tiny"), stack.enter_context(prepared_host(directory))
+        add_network_files(image)
         peers = {READ_ONLY: run_true(host, image, own_ids=False)}
         if runc is not None:
             peers["runc run"] = runc_run(runc, directory)
@@ -50,6 +51,13 @@ def run(size: Size) -> Iterable[Row]:
         yield Row("a container with own ids and a writable root", ours_s, "s", peer, peer_s, at_most=at_most)
     ours_s, peer_s = in_turn(rounds, *(partial(start_many_s, count, own_ids=own) for own in (True, False)))
     yield Row(f"{count} of them, from the master's start", ours_s, "s", READ_ONLY, peer_s, at_most=AT_MOST)
+
+
+def add_network_files(image: Path) -> None:
+    """Real images have these. Without them, only the container with own ids would pay for mounting them."""
+    (image / "etc").mkdir(parents=True, exist_ok=True)
+    for name in ("hosts", "resolv.conf"):
+        (image / "etc" / name).touch()
 
 
 def undisturbed_s(work: Callable[[], object]) -> float:
@@ -96,5 +104,6 @@ def start_many_s(count: int, *, own_ids: bool) -> float:
     config = SLEEPER + "writable-root: true\n" * own_ids
     with tempfile.TemporaryDirectory(prefix="manor-bench-") as place:
         directory = Path(place).resolve() / "lithos"
+        add_network_files(directory / "images/tiny")
         with master(directory, {"sleeper": config}, instances=count, own_ids=own_ids):
             return seconds(lambda: wait_ready(directory, count))
