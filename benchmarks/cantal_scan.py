@@ -58,6 +58,9 @@ def run(size: Size) -> Iterable[Row]:
             0.001 + 100 * (sum(map(cpu_s, pids)) - was) / elapsed_s for pids, was in zip(watched, before, strict=True)
         )
         known = crowded.status()
+        rss, heap = (
+            [sum(memory_mib(pid, field) for pid in pids) for pids in watched] for field in ("VmRSS", "RssAnon")
+        )
     made_of = f"{known['processes']} processes, {known['series']} series"
     if peers:
         usual_two = "node_exporter and prometheus"
@@ -66,7 +69,13 @@ def run(size: Size) -> Iterable[Row]:
     else:
         yield Row("CPU share of the agent", crowded_share, "% of one", note=made_of)
     yield Row("CPU time a tick", 10 * crowded_share * interval_s, "ms")
-    yield Row("memory of the agent", known["memory"] / 2**20, "MiB")
+    for what, (ours, empty, theirs) in {"resident memory": rss, "of that, not file-backed": heap}.items():
+        peer = ("node_exporter and prometheus", theirs) if peers else ()
+        yield Row(what, ours, "MiB", *peer, note=f"{empty:.1f} MiB when idle")
+
+
+def memory_mib(pid: int, field: str) -> float:
+    return int(Path(f"/proc/{pid}/status").read_text().partition(f"{field}:")[2].split()[0]) / 1024
 
 
 def usual(stack: contextlib.ExitStack, directory: Path, interval_s: float, exporter: str, prometheus: str) -> list[int]:

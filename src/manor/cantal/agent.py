@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor import VERSION
+from manor.cantal import footprint
 from manor.cantal.addresses import PORT, BadAddress, parse_target
 from manor.cantal.machine_id import parse_machine_id
 from manor.config.errors import ManorError
@@ -37,6 +38,7 @@ LEVELS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = parse_options(argv)
+    footprint.prepare()
     from manor.cantal import agent_config  # deferred to keep --help fast
 
     if options.check_config:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from manor import VERSION
-from manor.cantal import addresses, agent_config
+from manor.cantal import addresses, agent_config, footprint
 from manor.cantal.alerting.config import AlertsConfig
 from manor.cantal.alerts_api import AlertsApi
 from manor.cantal.api import AgentApi
@@ -51,6 +51,7 @@ BIND_AGAIN_S: Final = 0.2
 STOP_WITHIN_S: Final = 4.5
 BODY_BYTES_MAX: Final = 1 << 20
 WATCH_EVERY_S: Final = 1.0
+TRIM_EVERY_TICKS: Final = 10
 AT_START: Final = ("gossip", "scan", "series")  # sections of agent.yaml that need a restart
 
 EXIT_USAGE: Final = 2
@@ -191,6 +192,8 @@ class AgentProcess:
                     notify("READY=1")
                 elif watchdog_interval_s() is not None:
                     notify("WATCHDOG=1")
+                if tick.number // TRIM_EVERY_TICKS != last // TRIM_EVERY_TICKS:
+                    footprint.trim()
                 last = tick.number
             await asyncio.sleep(WATCH_EVERY_S if last else 0.1)
 

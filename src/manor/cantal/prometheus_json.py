@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from itertools import compress
+from functools import lru_cache
 from typing import Any, Final, cast
 
 import msgspec
@@ -59,7 +59,7 @@ def _result(answer: QueryResult, steps: Steps, instant: bool, limit: int | None)
         value = Vector([()], value[None], np.ones((1, len(value)), bool), np.zeros(1, bool))
     rows: Iterable[tuple[Labels, str]]
     if isinstance(value, Vector):
-        _check_size(len(value.labels), int(value.present.sum()))
+        _check_size(len(value.labels), int(np.count_nonzero(value.present)))
         if instant:
             numbers = format_floats(value.values[:, 0])
             rows = [
@@ -89,27 +89,18 @@ def _check_size(series: int, values: int) -> None:
 
 
 def _points(times: Times, values: Floats, present: Mask | None) -> Iterable[str]:
-    """Yield each series as `[time,"value"],[time,"value"]`.
+    """Yield each series as `[time,"value"],[time,"value"]`, by filling its values into a template of the times."""
+    for row, numbers in enumerate(values):
+        stamps = times
+        if present is not None and not present[row].all():
+            stamps, numbers = times[present[row]], numbers[present[row]]
+        yield _template(stamps.tobytes()) % tuple(format_floats(numbers)) if len(stamps) else ""
 
-    Creating a string per number would dominate a query. So times and values are encoded as one flat JSON list, whose
-    commas are then replaced.
-    """
-    seconds = _encodable(times / 1000)
-    for row in range(len(values)):
-        if present is None or present[row].all():
-            stamps, numbers = seconds, values[row]
-        else:
-            stamps, numbers = list(compress(seconds, present[row].tolist())), values[row, present[row]]
-        if not stamps:
-            yield ""
-            continue
-        flat = stamps * 2
-        flat[::2], flat[1::2] = stamps, _encodable(numbers)
-        text = bytearray()
-        _ENCODER.encode_into(flat, text)
-        characters = np.frombuffer(text, np.uint8)
-        characters[(characters == ord(",")).nonzero()[0][1::2]] = ord(";")
-        yield text[:-1].replace(b",", b',"').replace(b";", b'"],[').decode() + '"]'
+
+@lru_cache(8)  # the series of a result, and the panels of a dashboard, share their times
+def _template(times: bytes) -> str:
+    seconds = _ENCODER.encode(_encodable(np.frombuffer(times, np.int64) / 1000)).decode()
+    return seconds[:-1].replace(",", ',"%s"],[') + ',"%s"]'
 
 
 def _encodable(values: Floats) -> list[Any]:

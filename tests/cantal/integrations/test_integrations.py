@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import ssl
 import struct
 import subprocess
 import threading
@@ -40,8 +41,10 @@ depth 2.5
 class Target(ThreadingHTTPServer):
     """Speaks Prometheus's text, and takes remote writes as told."""
 
-    def __init__(self) -> None:
+    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.text = METRICS
         self.status = 200
         self.statuses: list[int] = []  # of the next writes
@@ -325,3 +328,20 @@ def test_dogstatsd_fields_and_the_last_bucket(fields):
     ids, values = tick.found()
     assert dict(zip(tick.table.labels(ids), values, strict=True))[labels_of("t_bucket", a="b", job="x", le="+Inf")] == 1
     assert statsd.bad_lines == 0
+
+
+@pytest.mark.system
+def test_https_targets_are_verified_against_the_system_certificates(tmp_path, monkeypatch):
+    pem, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+    request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*request.split(), "-out", pem, "-keyout", key], check=True, capture_output=True)
+    monkeypatch.setenv("SSL_CERT_FILE", str(pem))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem, key)
+    with Target(context) as server:
+        urls = [f"https://{host}:{server.server_address[1]}/" for host in ("127.0.0.1", "localhost")]
+        agent = configured(tmp_path, a__scrape=f"targets: {urls}\ninterval: 2s\ntimeout: 1900ms\n")
+        with running(agent):
+            wait_until(lambda: len(agent.values("depth")) == 1)
+            wait_until(lambda: agent.prometheus("targets")["activeTargets"][2]["health"] == "down")
+        server.shutdown()

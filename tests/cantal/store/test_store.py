@@ -277,3 +277,20 @@ def test_a_full_disk_makes_its_own_room(tmp_path: Path, monkeypatch: pytest.Monk
     directory.save(store, last=True)
     assert directory.error is None
     directory.close()
+
+
+def test_reading_a_few_series_equals_reading_all():
+    rng, store = np.random.default_rng(1), new_store()
+    ids = Columns([labels_of("x", n=str(n)) for n in range(300)]).ids(store.table)
+    for tick in range(400):
+        here = ids[(rng.random(300) < 0.9) & (ids < tick)]
+        store.append(FIRST + tick * INTERVAL, here, rng.random(len(here)))
+        if tick % 130 == 0:
+            store.seal_full()
+        view, ticks, few = (
+            store.view(),
+            slice(int(rng.integers(tick // 2 + 1)), int(rng.integers(tick // 2, tick + 1)) + 1),
+            ids[[0, 70, 299]],
+        )
+        some, full = view.read(few, ticks), view.read(ids, ticks)
+        assert np.array_equal(some.values * some.present, (full.values * full.present)[few])

@@ -6,6 +6,7 @@ import re
 import ssl
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Final
 from urllib.parse import urljoin, urlsplit
@@ -80,8 +81,14 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
             return {"Authorization": f"Bearer {_secret(self.bearer_token_file)}"}
         return {}
 
-    def ssl(self) -> ssl.SSLContext | bool:
-        return self.tls.context() if self.tls is not None else True
+    def ssl(self, url: str = "https:") -> ssl.SSLContext | bool:
+        """Return aiohttp's `ssl` argument for a URL. The system's CA certificates are loaded on first use."""
+        if self.tls is not None:
+            return self.tls.context()
+        return url.startswith("http:") or _default_context()
+
+
+_default_context = cache(ssl.create_default_context)
 
 
 def _secret(path: str) -> str:
@@ -95,7 +102,7 @@ async def post(
     """POST a body, following only 307 and 308: other redirects would turn it into a GET that delivers nothing."""
     headers = {**headers, **credentials.headers()}
     for _ in range(REDIRECTS_MAX):
-        response = await session.post(url, data=body, headers=headers, ssl=credentials.ssl(), allow_redirects=False)
+        response = await session.post(url, data=body, headers=headers, ssl=credentials.ssl(url), allow_redirects=False)
         if response.status not in (307, 308):
             return response
         response.release()

@@ -133,7 +133,7 @@ class Target:
         access = Credentials(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
         headers = {"Accept": f"{exposition.OPENMETRICS};q=0.8,{exposition.TEXT};q=0.5"} | access.headers()
         for _ in range(REDIRECTS_MAX):
-            async with session.get(url, headers=headers, allow_redirects=False, ssl=access.ssl()) as answer:
+            async with session.get(url, headers=headers, allow_redirects=False, ssl=access.ssl(url)) as answer:
                 if 300 <= answer.status < 400:
                     url = urljoin(url, answer.headers.get("Location", ""))
                     if urlsplit(url).netloc != urlsplit(self.url).netloc:

@@ -156,12 +156,12 @@ def _taken(array: NDArray[Scalar], places: Places) -> NDArray[Scalar]:
     width = array.shape[1]
     if not width:
         return np.zeros((len(array), places.shape[1]), array.dtype)
-    places = np.clip(places, 0, width - 1)
+    places = np.minimum(np.maximum(places, 0), width - 1)  # np.clip has a large fixed cost
     if len(places) != 1:
         return np.asarray(np.take_along_axis(array, places, axis=1))
     row = places[0]
     step = int(row[1] - row[0]) if len(row) > 1 else 1
-    if step > 0 and int(row[-1] - row[0]) == step * (len(row) - 1) and (np.diff(row) == step).all():
+    if step > 0 and int(row[-1] - row[0]) == step * (len(row) - 1) and (row[1:] - row[:-1] == step).all():
         return array[:, row[0] : row[-1] + 1 : step]  # evenly spread, as mostly: no copy at all
     return np.asarray(np.take(array, row, axis=1))
 
@@ -327,6 +327,10 @@ def newest_values(samples: Samples, moments: Times, patience: Times) -> tuple[Re
     A sample is absent if it is a stale marker or older than the lookback delta (`patience`).
     """
     place = np.searchsorted(samples.times, moments, side="right") - 1
+    if samples.present is None and len(samples.times):  # dense: all series use the same tick
+        values, measured = samples.values.take(place, axis=1), samples.times.take(place)
+        present = (place >= 0) & (moments - measured < patience[:, None]) & (values.view(np.uint64) != STALE_BITS)
+        return Result(values, present), np.broadcast_to(measured, values.shape)
     if samples.present is None:
         places = place[None]
     else:

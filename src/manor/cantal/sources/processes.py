@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manor.cantal.promql.arrays import Floats, Places
+from manor.cantal.promql.syntax import NAME
 from manor.cantal.sources.containers import Container
 from manor.cantal.sources.machine import KERNEL_TICKS, PAGE_BYTES
 from manor.cantal.sources.readers import NO_COLUMNS, SLOW, CachedFile, Descriptors, SeriesWriter, Tick
@@ -393,9 +394,9 @@ def _columns(process: Process) -> tuple[Columns, Columns]:
     """Its series, and the slow one."""
     members = process.container.labels_of_members if process.container is not None else {}
     labels = {"job": "process", "pid": str(process.pid), "command": process.name, **members}
-    return Columns([labels_of(name, labels) for name in _Series.NAMES]), Columns(
-        [labels_of("process_open_fds", labels)], SLOW
-    )
+    shared = labels_of("", labels)  # one set of pairs for all its series; `__name__` sorts before them
+    *fast, slow = [((NAME, name), *shared) for name in (*_Series.NAMES, "process_open_fds")]
+    return Columns(fast), Columns([slow], SLOW)
 
 
 def _open_files(path: str) -> float:

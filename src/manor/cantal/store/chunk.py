@@ -137,16 +137,16 @@ class SealedChunk:
         order = np.argsort(self.ids, kind="stable")
         return order, self.ids[order]
 
-    def read_one(self, series: int, ticks: slice, unpacked: BlockReader) -> Block:
+    def read_one(self, series: int, unpacked: BlockReader) -> Block:
         """Return one series' samples without copying. `read` has too much overhead per chunk for that."""
         order, sorted_ids = self._by_id
         ids = sorted_ids.data
         at = bisect_left(ids, series)
         if at == len(ids) or ids[at] != series:
-            return np.zeros(ticks.stop - ticks.start), np.zeros(ticks.stop - ticks.start, bool)
+            return np.zeros(len(self.times)), np.zeros(len(self.times), bool)
         block, column = divmod(at if order is None else int(order[at]), BLOCK_COLUMNS)
         values, present = unpacked(self, block)
-        return values[column, ticks], None if present is None else present[column, ticks]
+        return values[column], None if present is None else present[column]
 
     def read(self, wanted: Ids, ticks: slice, values: Floats, present: Mask, unpacked: BlockReader) -> None:
         """As `OpenRows.read`; `unpacked` gives a block's samples, perhaps from memory."""

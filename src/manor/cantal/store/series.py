@@ -159,7 +159,7 @@ class SeriesTable:
             found = mask
         if found is None:
             found = self._all()
-        return np.flatnonzero(found).astype(np.int32)
+        return found.nonzero()[0].astype(np.int32)
 
     def _all(self) -> Mask:
         return np.fromiter((one is not None for one in list(self._by_id)), bool)

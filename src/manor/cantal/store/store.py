@@ -9,7 +9,7 @@ A `View` is a query's consistent snapshot, and implements the PromQL engine's `S
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from threading import Lock
 from typing import Final, NamedTuple
@@ -45,16 +45,28 @@ class BlockCache:
     def __init__(self, bytes_max: int = CACHED_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._blocks: OrderedDict[tuple[int, int], Block] = OrderedDict()
+        self._blocks: OrderedDict[tuple[int, ...], Block] = OrderedDict()
         self._lock = Lock()
 
     def read(self, chunk: SealedChunk, block: int) -> Block:
-        place = (chunk.number, block)
+        return self._get((chunk.number, block), lambda: chunk.unpack_block(block))
+
+    def history(self, chunks: Sequence[SealedChunk], series: int) -> Block:
+        """Return one series over consecutive chunks. A graph's refresh then skips the walk through all of them."""
+
+        def gather() -> Block:
+            parts = [chunk.read_one(series, self.read) for chunk in chunks]
+            present = [np.ones(len(values), bool) if there is None else there for values, there in parts]
+            return np.concatenate([values for values, _ in parts]), np.concatenate(present)
+
+        return self._get((chunks[0].number, chunks[-1].number, series), gather)
+
+    def _get(self, place: tuple[int, ...], load: Callable[[], Block]) -> Block:
         with self._lock:
             if place in self._blocks:
                 self._blocks.move_to_end(place)
                 return self._blocks[place]
-        unpacked = chunk.unpack_block(block)
+        unpacked = load()
         with self._lock:
             if place not in self._blocks:
                 self._blocks[place] = unpacked
@@ -79,6 +91,7 @@ class Store:
         self._lock = Lock()  # held for moments: exchanging chunks, taking a view
         self._chunks: tuple[SealedChunk | OpenRows, ...] = ()  # all but the open one, oldest first
         self._open = OpenChunk()
+        self._times: Times | None = None  # of all chunks, cached between writes
         self._cache = BlockCache()
         self._next_number = 1
 
@@ -92,6 +105,7 @@ class Store:
                 self._chunks = (*self._chunks, self._open.reading())
                 self._open = self._open.next()
             self._open.append(time, ids, values)
+            self._times = None
             self._drop_before(time - self.keep_history_ms)
 
     def shift(self, by_ms: int) -> None:
@@ -99,6 +113,7 @@ class Store:
         with self._lock:
             self._chunks = tuple(chunk.shifted(by_ms) for chunk in self._chunks)
             self._open.shift(by_ms)
+            self._times = None
             self.moved_ms += by_ms
 
     def restore(self, chunks: Iterable[SealedChunk]) -> None:
@@ -106,6 +121,7 @@ class Store:
         with self._lock:
             assert not self._chunks
             self._chunks = tuple(chunks)
+            self._times = None
             self._next_number = 1 + max(
                 (chunk.number for chunk in self._chunks if isinstance(chunk, SealedChunk)), default=0
             )
@@ -161,8 +177,10 @@ class Store:
         """Take a snapshot. `patience_ms` overrides the per-series lookback delta."""
         with self._lock:
             chunks: tuple[SealedChunk | OpenRows, ...] = (*self._chunks, self._open.reading())
-        times = np.concatenate([chunk.times for chunk in chunks])
-        hidden = int(np.searchsorted(times, times[-1] - self.keep_history_ms)) if len(times) else 0
+            if self._times is None:
+                self._times = np.concatenate([chunk.times for chunk in chunks])
+            times = self._times
+        hidden = int(times.searchsorted(times[-1] - self.keep_history_ms)) if len(times) else 0
         return View(times, self.table, chunks, hidden, self._cache, self.interval_ms, patience_ms)
 
     def stored_bytes(self) -> int:
@@ -260,15 +278,18 @@ class View:
         shape = (len(ids), ticks.stop - ticks.start)
         values: Floats = np.zeros(shape)
         present: Mask = np.zeros(shape, bool)
-        start, few = 0, list(enumerate(ids.tolist())) if len(ids) <= READ_SINGLY_MAX else None
-        for chunk, part in self._overlapping(ticks):
+        overlapping, start = list(self._overlapping(ticks)), 0
+        sealed = [chunk for chunk, _ in overlapping if isinstance(chunk, SealedChunk)]  # always the oldest ones
+        if len(ids) <= READ_SINGLY_MAX and len(sealed) > 1:
+            wanted = slice(overlapping[0][1].start, overlapping[0][1].start + shape[1])
+            for row, series in enumerate(ids.tolist()):
+                history, there = self._cache.history(sealed, series)
+                start = len(history[wanted])
+                values[row, :start], present[row, :start] = history[wanted], True if there is None else there[wanted]
+            del overlapping[: len(sealed)]
+        for chunk, part in overlapping if len(ids) else ():
             end = start + part.stop - part.start
-            if few and isinstance(chunk, SealedChunk):
-                for row, series in few:
-                    values[row, start:end], there = chunk.read_one(series, part, self._cache.read)
-                    present[row, start:end] = True if there is None else there
-            else:
-                self._read_chunk(chunk, ids, part, values[:, start:end], present[:, start:end])
+            self._read_chunk(chunk, ids, part, values[:, start:end], present[:, start:end])
             start = end
         return Samples(self._all_times[ticks], values, None if present.all() else present)
 
