@@ -167,6 +167,7 @@ def test_status_and_discovery_endpoints(agent):
     (found,) = agent.prometheus("targets/metadata", metric="node_forks_total", match_target='{job="node"}')
     assert (found["type"], found["target"]) == ("counter", {"job": "node", "instance": "node-1"})
     assert agent.prometheus("targets/metadata", match_target='{job="other"}') == []
+    assert wait_until(lambda: agent.raw("/federate?match[]=up")).endswith(b'up{instance="node-1",job="node"} 1\n')
     assert wait_until(lambda: agent.raw("/-/ready")) == b"cantal is Ready.\n"
     with pytest.raises(urllib.error.HTTPError, match="404"):
         agent.raw("/-/nothing")

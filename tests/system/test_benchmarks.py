@@ -18,6 +18,7 @@ NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def 
 
 
 SHOWS = {
+    "cantal_alerts": pytest.mark.slow,
     "pages_frames": pytest.mark.case("manor-13"),
     "lithos_many": pytest.mark.case("lithos-77"),
     "lithos_restart": pytest.mark.case("lithos-77"),

@@ -20,15 +20,18 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from manor import VERSION
+from manor.cantal import exposition
 from manor.cantal.fanout.cluster import Cluster, missing_nodes_warning
 from manor.cantal.fanout.messages import Missing, NodeRequest, QueryPart, TargetStatus
 from manor.cantal.fanout.split import may_match
 from manor.cantal.prometheus_json import encode_result, failure, go_duration, rfc3339, success
-from manor.cantal.promql.arrays import Labels, Vector
+from manor.cantal.promql.arrays import Labels, Vector, name_of
 from manor.cantal.promql.diagnostics import QueryFailed, QueryTimeout
 from manor.cantal.promql.engine import Steps
 from manor.cantal.promql.syntax import BadQuery, Expression, Selector, kind, parse, prettify, to_promql
+from manor.cantal.store.series import Metadata
 from manor.config.units import parse_duration
+from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.http.service import Service
@@ -80,6 +83,7 @@ class PrometheusApi:
             "{path*}": self.unknown,
         }
         add_routes(service, paths)
+        service.get("/federate", self.federate)
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -125,6 +129,24 @@ class PrometheusApi:
 
     async def format_query(self, arguments: Arguments, _path: Mapping[str, str]) -> bytes:
         return success(prettify(arguments.get("query", ("",))[0]))
+
+    async def federate(self, request: Request) -> Response:
+        """Expose the cluster's latest values for the `match[]` selectors, untyped as in Prometheus."""
+        now, found = self._now_ms(), dict[Labels, float]()
+        try:
+            for selector in [_selector(text) for name, text in parse_qsl(request.query_string) if name == "match[]"]:
+                outcome = await self._cluster.query(selector, Steps(now, now), timeout_s=self._query_timeout_s())
+                vector = outcome.answer.value
+                assert isinstance(vector, Vector)
+                found.update(zip(vector.labels, vector.values[:, 0].tolist(), strict=True))
+        except (ApiError, QueryFailed) as error:
+            raise HttpProblem(400 if isinstance(error, ApiError) else 503, str(error)) from error
+
+        def write() -> bytes:
+            untyped = dict.fromkeys(map(name_of, found), Metadata("untyped"))
+            return exposition.write(found.items(), untyped, openmetrics=False).encode()
+
+        return Response(body=await asyncio.to_thread(write), content_type=exposition.TEXT)
 
     def _size(self) -> int:
         return self._cluster.size

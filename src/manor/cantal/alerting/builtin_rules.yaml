@@ -20,7 +20,7 @@ groups:
       - alert: ManorProblem # the excluded kinds have rules of their own
         expr: >-
           max by (kind, role, node, severity)
-          (manor_problem{kind!~"node_dead|disk_full|disk_read_only|memory_low"}) == 1
+          (manor_problem{kind!~"node_dead|disk_full|memory_low"}) == 1
         for: 1m
         annotations:
           summary: >-
