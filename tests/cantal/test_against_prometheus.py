@@ -10,7 +10,6 @@ import threading
 import time
 import urllib.parse
 import urllib.request
-import zlib
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -45,17 +44,12 @@ QUERIES = (
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """What stands still is equal for both; counters rise evenly, so that their rates are.
-
-    Prometheus is told of which moment the numbers are. An agent stores them at its next tick, and gets those of that.
-    """
+    """Constant gauges, and counters that grow with the clock. Only Prometheus gets explicit timestamps."""
 
     def do_GET(self) -> None:
         age, at = time.time(), ""
         if self.headers["User-Agent"].startswith("Prometheus"):
             at = f" {age * 1000:.0f}"
-        else:
-            age = math.ceil(age)
         lines = ["# TYPE sent counter", "# TYPE took_seconds histogram"]
         for number, (disk, kind) in enumerate((("a", "ssd"), ("b", "ssd"), ("c", "hdd")), 1):
             lines += [
@@ -79,15 +73,9 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
 
-def _phase(port: int) -> float:
-    """How long after a second of the clock an agent scrapes this port: not so late that the next tick may be over."""
-    return zlib.crc32(f"http://127.0.0.1:{port}/metrics".encode()) / 2**32 * 2 % 1
-
-
 @pytest.fixture
 def target() -> Iterator[str]:
-    port = next(port for port in iter(free_port, 0) if 0.1 < _phase(port) < 0.4)
-    server = ThreadingHTTPServer(("127.0.0.1", port), _Handler)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), _Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield f"127.0.0.1:{server.server_address[1]}"
     server.shutdown()

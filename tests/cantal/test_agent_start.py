@@ -73,7 +73,7 @@ def test_a_bad_value_is_one_line_and_exit_status_two(tmp_path: Path) -> None:
         (("--port", "0"), "1 to 65535"),
         (("--interval", "199"), "200 to 60000"),
         (("--keep-history", "30s"), "1 minute to 24 hours"),
-        (("--keep-history", "soon"), "length"),
+        (("--keep-history", "soon"), "not a duration"),
         (("--cluster-name", "a b"), "not a valid name"),
         (("--join", "a:b:c"), "invalid port"),
         (("--frobnicate",), "unrecognized arguments"),

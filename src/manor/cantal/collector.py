@@ -251,9 +251,10 @@ class Collector:
         if due > wall:
             return due - wall
         began, interval = self._clocks.boot_ms(), self.options.interval_ms
-        pause = self._last_completed + interval // 2 - began
-        if self.last_tick is not None and pause > 0:  # samples taken moments apart would give erratic rates
-            return pause
+        if self.last_tick is not None:  # after a late scan, samples taken moments apart would give erratic rates
+            rest = max(interval // 2 - round(self.last_tick.duration_s * 1000), interval // 20)
+            if (pause := self._last_completed + rest - began) > 0:
+                return pause
         self.tick_clock.started(due)
         number = self.last_tick.number + 1 if self.last_tick else 1
         tick = Tick(self.store.table, number, due, lambda: wall + self._clocks.boot_ms() - began)

@@ -259,7 +259,7 @@ def test_a_strange_old_or_repeated_question_is_refused_and_a_good_one_shows_noth
             assert b"alpha" not in content
             assert b"instance" in keys.open(bytes.fromhex(good.split(":")[1]), content)
             refused = {
-                "came before": good,
+                "replayed": good,
                 "wrong signature": signed(strange),
                 "by our clock": signed(now=time.time() - 120),
                 "signed for": signed(to="00"),

@@ -287,7 +287,7 @@ def test_a_receiver_that_fails_at_first_gets_everything_once_and_in_order(tmp_pa
     )
     times = [time for _, time, _ in samples]
     assert times == sorted(set(times))
-    measured = {round(float(at) * 1000) for at, _ in stored}
+    measured = {round(at * 1000) // 200: round(at * 1000) for at, _ in stored}.values()  # the last of each interval
     assert len({at for at in measured if times[0] <= at <= times[-1]} - set(times)) == 1  # the dropped one
 
 

@@ -42,6 +42,7 @@ def test_numbers_come_out_of_a_container_and_hold_nothing_back(machine: Machine,
         [(found, value)] = agent.values("orders_of_container_total").items()
         assert ",".join(sorted(one for one in found.split(",") if not one.startswith("container="))) == labels
         assert value == 7
+        wait_until(lambda: agent.values('container_last_seen{name="shop:web.0",image="first"}'), "its image label")
         assert _open_numbers(agent)
         machine.processes({})
         machine.signal(signal.SIGHUP)

@@ -80,6 +80,7 @@ class RemoteWrite:
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Until cancelled."""
         interval_ms = int(self._config.interval * 1000)
+        self.sent_until -= self.sent_until % interval_ms + 1  # windows start at ticks, so a late scan stays in its own
         while True:
             self.sent_until += self._store.moved_ms - self._moved_ms  # follow clock steps
             self._moved_ms = self._store.moved_ms

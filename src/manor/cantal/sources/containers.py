@@ -297,7 +297,12 @@ class Containers:
             self._columns = Columns([labels_of(name, one.labels) for one in members for name in names])
             self._members = members
         values = [
-            (len(one.pids), tick.now() / 1000, NOT_A_NUMBER if one.started is None else one.started) for one in members
+            (
+                NOT_A_NUMBER if one is self._root else len(one.pids),
+                tick.now() / 1000,
+                NOT_A_NUMBER if one.started is None else one.started,
+            )
+            for one in members
         ]
         numbers = np.array(values, np.float64).ravel()
         self._general.put(tick, self._columns, numbers, ~np.isnan(numbers))
