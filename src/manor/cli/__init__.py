@@ -10,6 +10,8 @@ from typing import Final
 USAGE: Final = 2
 
 SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, summary
+    "init": ("manor.cli.init:main", "write a compose.yaml for the project in this directory"),
+    "up": ("manor.cli.up:main", "run a Compose project on this machine"),
     "setup": ("manor.cli.setup:main", "install, upgrade and configure the nodes of a cluster"),
     "deploy": ("manor.cli.deploy:main", "build, deliver and roll out what changed"),
     "status": ("manor.cli.status:main", "show problems, nodes and roles"),

@@ -23,7 +23,7 @@ SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 TMPFS_BYTES: Final = 2**30
 
-_TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
+TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 _INSTEAD_OF_DOCKER: Final = {
     "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
     "ofelia|cron": "write `x-manor: { schedule: … }`",
@@ -98,7 +98,7 @@ class Mounts:
             service.warn(path, "this mount is left out, because the image has the source; `manor up` applies it")
         elif source.is_relative_to(self._root):
             return self._project_path(path, source, read_only=mount.get("read_only", False))
-        elif str(source) not in _TIME_ZONE_FILES:
+        elif str(source) not in TIME_ZONE_FILES:
             line = f"{'readonly' if mount.get('read_only') else 'writable'}-paths: {{ {source}: {source} }}"
             service.require_sandbox(path, f"the host path {source}", line, "use a named volume")
             return (

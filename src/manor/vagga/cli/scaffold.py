@@ -7,7 +7,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -52,32 +52,44 @@ commands:
 """
 
 
-class _Command(NamedTuple):
+class ProposedCommand(NamedTuple):
     description: str
     run: str | list[str]
     directory: str | None = None
 
 
+class Proposal(NamedTuple):
+    """A detected project: what it is, and its container's name, steps and options as YAML text."""
+
+    description: str
+    container: str
+    steps: list[str]
+    commands: dict[str, ProposedCommand]
+    options: Sequence[str] = ()
+
+
+def detect(directory: Path) -> Proposal | None:
+    files = ProjectFiles(directory.resolve())
+    return next(filter(None, (detector(files) for detector in (_dockerfile, _python, _go, _node))), None)
+
+
 def propose(directory: Path) -> tuple[str, str]:
     """Return the text of a vagga.yaml, and a phrase that says what was detected."""
-    files = ProjectFiles(directory.resolve())
-    for detect in (_dockerfile, _python, _go, _node):
-        if found := detect(files):
-            return found[0], f"a vagga.yaml for a {found[1]}"
-    return PLAIN, "a minimal vagga.yaml"
+    found = detect(directory)
+    return (render(found), f"a vagga.yaml for a {found.description}") if found else (PLAIN, "a minimal vagga.yaml")
 
 
-def _dockerfile(files: ProjectFiles) -> tuple[str, str] | None:
+def _dockerfile(files: ProjectFiles) -> Proposal | None:
     if (name := next(filter(files.exists, ("Dockerfile", "Containerfile")), None)) is None:
         return None
     commands = {
-        "run": _Command("Run the image's entrypoint", ["$image"]),
-        "shell": _Command("Open a shell in the image, with the project at /work", ["/bin/sh"]),
+        "run": ProposedCommand("Run the image's entrypoint", ["$image"]),
+        "shell": ProposedCommand("Open a shell in the image, with the project at /work", ["/bin/sh"]),
     }
-    return _render("app", [f"!Dockerfile {name}"], commands), name
+    return Proposal(name, "app", [f"!Dockerfile {name}"], commands)
 
 
-def _python(files: ProjectFiles) -> tuple[str, str] | None:
+def _python(files: ProjectFiles) -> Proposal | None:
     pyproject = parse_toml(files.text("pyproject.toml"), "pyproject.toml") if files.exists("pyproject.toml") else {}
     has_project = "project" in pyproject or "poetry" in table(pyproject, "tool")  # not only settings of linters
     candidates = [name for name in (*LOCK_FILES, *REQUIREMENTS_FILES) if has_project or name != "pyproject.toml"]
@@ -104,27 +116,27 @@ def _python(files: ProjectFiles) -> tuple[str, str] | None:
     for column, step in enumerate(("!Install", "!BuildDeps")):
         if packages := dict.fromkeys(name for row in libraries for name in row[column].split()):
             steps.append(f"{step} [{', '.join(packages)}]")
-    commands.setdefault("test", _Command("Run the tests", ["python3", "-m", "pytest"]))
-    commands["python"] = _Command("Run Python", ["python3"])
+    commands.setdefault("test", ProposedCommand("Run the tests", ["python3", "-m", "pytest"]))
+    commands["python"] = ProposedCommand("Run Python", ["python3"])
     # Missing tools come first, so that the project's pinned versions win over their dependencies.
     if tools := [tool for tool in ("uvicorn", "pytest") if tool in str(commands) and tool not in names]:
         steps.append(f"!Py3Install [{', '.join(tools)}]")
     unlisted = "'-e .'" if files.exists("setup.py") else kind.lower()
     steps.append(f"!Py3Requirements {_scalar(source)}" if source else f"!Py3Install [{unlisted}]")
-    return _render(kind.lower(), steps, commands), f"{kind} project"
+    return Proposal(f"{kind} project", kind.lower(), steps, commands)
 
 
-def _python_application(root: Path) -> tuple[str, dict[str, _Command]]:
+def _python_application(root: Path) -> tuple[str, dict[str, ProposedCommand]]:
     """Find a web application, and return its framework and commands."""
-    sources = sorted(_source_files(root, ".py"), key=lambda path: (len(path.parts), path.name != "manage.py", path))
+    sources = sorted(source_files(root, ".py"), key=lambda path: (len(path.parts), path.name != "manage.py", path))
     for path in sources:
         if path.name == "manage.py":
             directory = os.path.dirname(path) or None
             run = "python3 manage.py migrate --noinput && exec python3 manage.py runserver"
             return "Django", {
-                "run": _Command("Development server", run, directory),
-                "test": _Command("Run the tests", "python3 manage.py test", directory),
-                "manage": _Command("Run manage.py", ["python3", "manage.py"], directory),
+                "run": ProposedCommand("Development server", run, directory),
+                "test": ProposedCommand("Run the tests", "python3 manage.py test", directory),
+                "manage": ProposedCommand("Run manage.py", ["python3", "manage.py"], directory),
             }
         text = decode_text((root / path).read_bytes())
         top = next((above for above in path.parents if not (root / above / "__init__.py").exists()), Path())
@@ -134,10 +146,10 @@ def _python_application(root: Path) -> tuple[str, dict[str, _Command]]:
         directory = str(top) if top.parts else None
         if found := re.search(r"(?m)^(\w+)(?:: *[\w.]+)? *= *(?:fastapi\.)?FastAPI\(", text):
             words = ["python3", "-m", "uvicorn", f"{module}:{found[1]}", "--reload"]
-            return "FastAPI", {"run": _Command("Development server", words, directory)}
+            return "FastAPI", {"run": ProposedCommand("Development server", words, directory)}
         if re.search(r"\bFlask\(", text):
             run = f"python3 -m flask --app {shlex.quote(module)} run --debug"
-            return "Flask", {"run": _Command("Development server", run, directory)}
+            return "Flask", {"run": ProposedCommand("Development server", run, directory)}
     return "Python", {}
 
 
@@ -154,33 +166,36 @@ def _python_base(text: str) -> list[str]:
     return ["!Debian trixie"]
 
 
-def _go(files: ProjectFiles) -> tuple[str, str] | None:
+def _go(files: ProjectFiles) -> Proposal | None:
     if not files.exists("go.mod"):
         return None
     steps = ["!Debian trixie", "!Install [golang-go, gcc, libc6-dev, git, ca-certificates]", "!Env { GOPATH: /go }"]
     steps += [f"!Depends {name}" for name in ("go.mod", "go.sum") if files.exists(name)]
     steps.append("!Sh go mod download  # and a newer toolchain, if go.mod asks for one")
-    commands = {"test": _Command("Run the tests", ["go", "test", "./..."]), "go": _Command("Run the go tool", ["go"])}
-    for path in _source_files(files.root, ".go"):
+    commands = {
+        "test": ProposedCommand("Run the tests", ["go", "test", "./..."]),
+        "go": ProposedCommand("Run the go tool", ["go"]),
+    }
+    for path in source_files(files.root, ".go"):
         if re.search(r"(?m)^func main\(", decode_text((files.root / path).read_bytes())):
-            commands["run"] = _Command("Build and run the program", ["go", "run", f"./{os.path.dirname(path)}"])
+            commands["run"] = ProposedCommand("Build and run the program", ["go", "run", f"./{os.path.dirname(path)}"])
             break
     options = [
         "environ: { GOPATH: /go, GOCACHE: /cache/build, GOTMPDIR: /cache }",
         "volumes: { /cache: !CacheDir go, /go: !Snapshot {} }",
     ]
-    return _render("go", [*steps, "!EnsureDir /go"], commands, options), "Go project"
+    return Proposal("Go project", "go", [*steps, "!EnsureDir /go"], commands, options)
 
 
-def _node(files: ProjectFiles) -> tuple[str, str] | None:
+def _node(files: ProjectFiles) -> Proposal | None:
     """The scripts of package.json and of its workspaces become commands."""
     if not files.exists("package.json"):
         return None
-    commands = {"node": _Command("Run Node", "node")}
+    commands = {"node": ProposedCommand("Run Node", "node")}
     try:
         project = NodeProject(files, "package.json")
     except ManorError:  # the build will report it
-        return _render("node", [*_node_base(""), "!NpmDependencies"], commands), "Node project"
+        return Proposal("Node project", "node", [*_node_base(""), "!NpmDependencies"], commands)
     for directory in (".", *project.workspaces):
         scripts = table(project.manifests[directory], "scripts")
         for name in (name for name in scripts if name not in INSTALL_SCRIPTS):
@@ -188,7 +203,7 @@ def _node(files: ProjectFiles) -> tuple[str, str] | None:
             script = " && ".join(f"({part})" for part in parts) if len(parts) > 1 else parts[0]
             called = re.sub(r"[^A-Za-z0-9._]+", "-", f"{os.path.basename(directory)}-{name}").lstrip(".-")
             if called and script:
-                commands.setdefault(called, _Command(f"`{scripts[name]}`", script, directory))
+                commands.setdefault(called, ProposedCommand(f"`{scripts[name]}`", script, directory))
     steps = _node_base(str(table(project.manifests["."], "engines").get("node", "")))
     used = {name for command in commands.values() for name in re.findall(r"\b(np[mx]|pnpm|yarn)\b", str(command.run))}
     if used & {"npm", "npx"} and steps[0].startswith("!Debian"):
@@ -196,7 +211,7 @@ def _node(files: ProjectFiles) -> tuple[str, str] | None:
     if project.manager.name in used - {"npm"}:
         steps.append(f"!NpmInstall [{project.manager.package}]")
     options = [f"environ: {{ HOME: /tmp, PATH: {json.dumps(f'node_modules/.bin:{PATH}')} }}"]
-    return _render("node", [*steps, "!NpmDependencies"], commands, options), "Node project"
+    return Proposal("Node project", "node", [*steps, "!NpmDependencies"], commands, options)
 
 
 def _node_base(engines: str) -> list[str]:
@@ -207,7 +222,7 @@ def _node_base(engines: str) -> list[str]:
     return [f"!Debian {DEBIAN_NODES[major]}" if major in DEBIAN_NODES else f"!Image docker://node:{major}"]
 
 
-def _source_files(root: Path, suffix: str) -> Iterator[Path]:
+def source_files(root: Path, suffix: str) -> Iterator[Path]:
     for directory, names, files in os.walk(root):
         inner = Path(directory).relative_to(root)
         deeper = names if len(inner.parts) < SEARCH_DEPTH else []
@@ -219,9 +234,14 @@ def _scalar(text: str) -> str:
     return text if re.fullmatch(r"[\w./][\w./-]*", text) else json.dumps(text, ensure_ascii=False)
 
 
-def _render(container: str, steps: list[str], commands: dict[str, _Command], options: Sequence[str] = ()) -> str:
-    lines = [PLAIN.partition("\n")[0], "containers:", f"  {container}:", "    setup:"]
-    lines += [*(f"    - {step}" for step in steps), *(f"    {option}" for option in options), "", "commands:"]
+def render(proposal: Proposal, more_containers: Mapping[str, Sequence[str]] = {}) -> str:
+    """Format a proposal as vagga.yaml, with further containers given by their steps."""
+    _, container, steps, commands, options = proposal
+    lines = [PLAIN.partition("\n")[0], "containers:"]
+    for name, setup in {container: steps, **more_containers}.items():
+        lines += [f"  {name}:", "    setup:", *(f"    - {step}" for step in setup)]
+        lines += [f"    {option}" for option in options if name == container]
+    lines += ["", "commands:"]
     for name, (description, run, directory) in commands.items():
         lines += [f"  {name}: !Command", f"    description: {json.dumps(description, ensure_ascii=False)}"]
         lines += [f"    container: {container}", *([f"    work-dir: {_scalar(directory)}"] if directory else [])]

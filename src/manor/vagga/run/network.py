@@ -194,7 +194,7 @@ def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Net
             netlink.create_veth(f"node{number}", "eth0", fd, "bridge")
             netlink.configure(fd, "eth0", f"{node.ip}/{NETWORK.prefixlen}")
         for listening, address, port in ports:
-            threading.Thread(target=_forward, args=(listening, address, port), daemon=True).start()
+            threading.Thread(target=forward_port, args=(listening, address, port), daemon=True).start()
         return ask([os.getpid(), made])
 
     def answer(question: Any) -> int:
@@ -221,7 +221,7 @@ def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Net
             os.close(listening)
 
 
-def _forward(listening: int, address: str, port: int) -> None:
+def forward_port(listening: int, address: str, port: int) -> None:
     """Forward connections from a listening socket on the host to a node's port."""
     with socket.socket(fileno=os.dup(listening)) as server:
         while True:

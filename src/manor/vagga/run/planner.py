@@ -27,6 +27,7 @@ from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import ConfigurationError, SetupError
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import LAST_USE, Image, in_cache, storage_problem
 from manor.vagga.inputs.file_digests import decode_text
 from manor.vagga.inputs.git_worktree import worktree_mounts
@@ -50,14 +51,22 @@ EMPTY: Final = "empty"  # the source of `!Empty` volumes
 class Planner:
     """Plans one command in a built image, and resolves the sources of its volumes."""
 
-    def __init__(self, images: Images, name: str, command: Command, lower: Sequence[Path] | None = None) -> None:
-        """`lower` gives layers to use instead of the image, topmost first."""
+    def __init__(
+        self,
+        images: Images,
+        name: str,
+        command: Command,
+        lower: Sequence[Path] | None = None,
+        image_config: RuntimeConfig | None = None,
+    ) -> None:
+        """`lower` gives layers to use instead of the image, topmost first. `image_config` replaces the image's own."""
         self._images = images
         self._store = images.store
         self._store.create()  # parts of it may have been deleted
         self._project = images.project
         self._name = name
         self._state = BuildState() if lower else _current_image(images, command.container).meta().state
+        self._image_config = image_config or self._state.image_config
         self._runs_entrypoint = command.run[:1] == (IMAGE_COMMAND,) and not lower
         self._command = command = self._with_image_config(command) if self._runs_entrypoint else command
         self._container = images.project.containers[command.container]
@@ -72,7 +81,7 @@ class Planner:
         self._views = 0
         self._in_use = [str(root.parent / LAST_USE) for root in self._roots]
         self.volumes = {
-            **({} if self._runs_entrypoint else DEFAULTS),
+            **({"/dev/shm": Tmpfs()} if self._runs_entrypoint else DEFAULTS),
             **{normal(path): volume for path, volume in self._container.volumes.items()},
             **{normal(path): volume for path, volume in command.volumes.items()},
         }
@@ -101,7 +110,7 @@ class Planner:
             "ids": self._maps.texts,
             "takes_words": words is None and command.takes_arguments,
             "directory": None if work_dir is None else os.path.normpath(os.path.join("/work", work_dir)),
-            "weakest": {"TERM": "dumb", "PATH": PATH, "HOME": self._home(), **self._state.image_config.variables},
+            "weakest": {"TERM": "dumb", "PATH": PATH, "HOME": self._home(), **self._image_config.variables},
             "fixed": {**self._environ_file(mounts), **self._container.environ, **command.environ},
             "patterns": list(self._project.settings.propagate_environ),
             "removed": [],
@@ -113,7 +122,7 @@ class Planner:
 
     def _with_image_config(self, command: Command) -> Command:
         """Resolve `run: [$image]` to the image's entrypoint, user and directory on a writable root, as Docker does."""
-        config = self._state.image_config
+        config = self._image_config
         if not (words := config.command(command.run[1:])):
             text = f"container `{command.container}` has no ENTRYPOINT or CMD for `{IMAGE_COMMAND}`"
             raise SetupError(f"{text}; name the program in `run`")
@@ -176,6 +185,9 @@ class Planner:
         places = {path: self._store.guarded(mounts) for path, mounts in places.items()}
         ordered = dict(sorted(places.items(), key=lambda item: item[0].split("/")))
         in_image = self._provide_mount_points(ordered)
+        directory = os.path.normpath(os.path.join("/work", self._command.work_dir or ""))
+        if self._runs_entrypoint and self._is_directory_in_image(directory) is None:
+            in_image[directory] = True  # as Docker creates it
         root = self._root_mount(in_image)
         return [root, *(mount for mounts in ordered.values() for mount in mounts)]
 

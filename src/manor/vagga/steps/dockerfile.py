@@ -139,7 +139,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         import_image(guest, job / "image", self.architecture)
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
-        args = {}
+        args: dict[str, str] = {}
         for side, name in (("BUILD", host_architecture()), ("TARGET", self.architecture or host_architecture())):
             args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
         parsed = ParsedDockerfile(self.text or files.text(self._file), self._file, self.target, args | self.args)

@@ -53,13 +53,13 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     ready_port: int | Literal["exposed"] | None = None
 
     def build(self, guest: BuildRoot) -> None:
-        config = self._applied_to(guest.state.image_config, guest.state.environ)
+        config = self.applied_to(guest.state.image_config, guest.state.environ)
         if not config.command():
             raise PreparationError("the image has no default command; set `command`")
         text = lithos_config(guest.root, config, groups=self.groups, ready_port=self._ready_port(config))
         guest.write(self.path, text.encode())
 
-    def _applied_to(self, base: RuntimeConfig, environ: dict[str, str]) -> RuntimeConfig:
+    def applied_to(self, base: RuntimeConfig, environ: dict[str, str]) -> RuntimeConfig:
         if self.entrypoint is not None:
             base = replace(base, entrypoint=list(self.entrypoint), cmd=None)
         environ = environ | ({"PATH": self.search_path} if self.search_path else {})

@@ -1,0 +1,218 @@
+"""Validate a Compose project for a local run, build its images with vagga, and plan one container per service."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import graphlib
+import os
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from manor.compose.compiler import SERVICES_MAX
+from manor.compose.container import extension_command, image_overrides
+from manor.compose.images import base_containers, project_root
+from manor.compose.local.network import assign_addresses, publish_ports, resolver_files, with_network
+from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Process, Supervisor
+from manor.compose.local.volumes import LocalMounts, volume_directory
+from manor.compose.parser.model import Diagnostics, Project
+from manor.compose.parser.readers import suggest
+from manor.compose.service import Service
+from manor.compose.support import check_keys
+from manor.compose.yaml_output import Tagged, dump
+from manor.config.dialect import VAGGA
+from manor.config.errors import ManorError
+from manor.config.loader import load
+from manor.kernel.files import remove_tree
+from manor.vagga.build.build_order import BuildOptions, build
+from manor.vagga.build.garbage_collection import ALL_IDS, remove_paths, widest_maps
+from manor.vagga.build.image_lookup import Images
+from manor.vagga.build.user_namespace import run_in_user_namespace
+from manor.vagga.id_ranges import maps_for
+from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.image_store.store import Image, locked
+from manor.vagga.project.config import IMAGE_COMMAND, Command
+from manor.vagga.run.planner import Planner
+from manor.vagga.session import Flags, Session
+from manor.vagga.steps.image_config import resolve_user
+from manor.vagga.steps.image_overrides import ImageConfig
+from manor.vagga.warm_start.runner import lock_in_use
+
+if TYPE_CHECKING:
+    from manor.vagga.warm_start.runner import CommandPlan
+
+NOT_ENFORCED: Final = (
+    "read_only", "cap_add", "cap_drop", "ulimits", "mem_limit", "cpus", "cpu_shares", "pids_limit", "deploy.resources",
+)  # fmt: skip
+CHECK_INTERVAL_MAX_S: Final = 5.0  # Docker's `start_interval`
+
+
+def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics, *, pull: bool = False) -> int:
+    """Run the named services with their dependencies, or all, and return the exit status. Changes directory."""
+    services = _select(project, names, diagnostics)
+    with _exclusive(project), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
+        scratch = Path(temporary)
+        images, containers = _load_images(project, services)
+        mounts = [LocalMounts(one, images.project, scratch, resolver_files(one, services)) for one in services]
+        ports = [port for service in services for port in publish_ports(service)]
+        diagnostics.raise_errors()
+        for warning in diagnostics.warnings:
+            print(warning, file=sys.stderr)
+        built = build(images, sorted(set(containers.values())), BuildOptions(refresh_before=time.time() * pull))
+        addresses, processes = assign_addresses(services), list[Process]()
+        for service, its_mounts in zip(services, mounts, strict=True):
+            processes += _plan(service, images, built[containers[service.name]], its_mounts, set(addresses))
+        diagnostics.raise_errors()
+        for listener, name, target in ports:
+            host, port, *_ = listener.getsockname()
+            print(f"manor up: {name}:{target} is published on {host}:{port}", file=sys.stderr)
+        try:
+            return with_network(
+                widest_maps(images),
+                addresses,
+                ports,
+                lambda net: asyncio.run(Supervisor(processes, net, scratch).run()),
+            )
+        finally:
+            remove_paths(images, images.store.leftovers(recent=True))  # what other users wrote to the roots
+
+
+def remove_volumes(project: Project) -> None:
+    """Delete the project's local volumes, whose files may belong to subordinate ids."""
+    with _exclusive(project):
+        run_in_user_namespace(maps_for(ALL_IDS, ALL_IDS), lambda _: remove_tree(volume_directory(project.name)))
+
+
+@contextlib.contextmanager
+def _exclusive(project: Project) -> Iterator[None]:
+    """Two databases must never share a volume."""
+    (directory := volume_directory(project.name)).mkdir(0o700, parents=True, exist_ok=True)
+    with contextlib.ExitStack() as held:
+        try:
+            held.enter_context(locked(directory.with_name(f".{project.name}.lock"), wait=False))
+        except BlockingIOError:
+            raise ManorError(f"{project.name} is already running; stop it, or choose another name with `-p`") from None
+        yield
+
+
+def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) -> list[Service]:
+    """Choose and check the services, and sort them by their dependencies."""
+    known = {str(name): Service(str(name), project, diagnostics) for name in project.data["services"]}
+    for name in (name for name in names if name not in known):
+        raise ManorError(f"there is no active service `{name}`; {suggest(name, known)}")
+    pending = list(names) or [
+        name
+        for name, one in known.items()
+        if "schedule" not in one.extension and one.get("scale", "deploy.replicas") != 0
+    ]
+    graph: dict[str, list[str]] = {}
+    while pending:
+        if (name := pending.pop()) not in graph:
+            graph[name] = [other for other in known[name].get("depends_on") or () if other in known]
+            pending += graph[name]
+    if not 1 <= len(graph) <= SERVICES_MAX:
+        raise ManorError(f"{len(graph)} services are selected, and 1 to {SERVICES_MAX} can run; check `--profile`")
+    services = [known[name] for name in graphlib.TopologicalSorter(graph).static_order()]
+    for service in services:
+        check_keys(service)
+        for key in filter(service.get, NOT_ENFORCED):
+            service.warn(tuple(key.split(".")), f"`{key}` applies on a cluster, but not in `manor up`")
+    return services
+
+
+def _load_images(project: Project, services: Sequence[Service]) -> tuple[Images, dict[str, str]]:
+    """Load the services' containers on top of the project's vagga.yaml. Returns each service's container too."""
+    root, diagnostics = project_root(project), services[0].diagnostics
+    everything = [Service(str(name), project, diagnostics) for name in project.data["services"]]
+    known_errors = len(diagnostics.errors)
+    containers, names = base_containers(everything, root)
+    if len(diagnostics.errors) > known_errors:
+        diagnostics.raise_errors()
+    os.chdir(root)
+    with tempfile.NamedTemporaryFile("w", dir=root, prefix=".manor-up-", suffix=".yaml") as file:
+        file.write(dump({"containers": containers}))
+        file.flush()
+        images = Session(Flags(files=[os.path.basename(file.name)])).images
+    for service in services:
+        images.check_name(names[service.name])
+    return images, {service.name: str(names[service.name]) for service in services}
+
+
+def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, selected: set[str]) -> Iterator[Process]:
+    """Yield the service's process, after that of its `before-deploy` command."""
+    state = image.meta().state
+    step = dump(Tagged("ImageConfig", image_overrides(service)))
+    overrides = load(step.encode(), service.project.file, ImageConfig, VAGGA).value
+    config = overrides.applied_to(state.image_config, state.environ)
+    if not config.command():
+        service.error((), f"the image of `{service.name}` has no default command; set `command`")
+        return
+    hostname = service.get("hostname") or service.name
+    environment = {name: value for name, value in (service.get("environment") or {}).items() if value is not None}
+    groups = [*resolve_user(image.root, config.user).groups]
+    groups += [resolve_user(image.root, f":{name}").gid for name in overrides.groups]
+    command = Command(
+        container=image.name,
+        run=(IMAGE_COMMAND,),
+        environ={"HOSTNAME": hostname, **environment},
+        supplementary_gids=tuple(groups),
+        volumes=mounts.prepare(image.root, config.volumes or (), images.maps(image.name)),
+    )
+
+    def plan(config: RuntimeConfig) -> CommandPlan:
+        planned = Planner(images, service.name, command, image_config=config).plan()
+        planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": hostname})
+        for path in planned["in_use"]:
+            lock_in_use(path)
+        return planned
+
+    awaited = {name: how for name, how in (service.get("depends_on") or {}).items() if name in selected}
+    depends_on = {name: how["condition"] for name, how in awaited.items()}
+    optional = frozenset(name for name, how in awaited.items() if not how["required"])
+    if "before-deploy" in service.extension:
+        try:
+            first = plan(replace(config, cmd=extension_command(service.extension["before-deploy"])))
+        except ValueError as error:
+            service.error(("x-manor", "before-deploy"), str(error))
+            return
+        name = f"{service.name}:before"
+        yield Process(name=name, service=service.name, plan=first, depends_on=depends_on, optional=optional)
+        depends_on = {name: COMPLETED}
+    grace_s = service.get("stop_grace_period")
+    yield Process(
+        name=service.name,
+        service=service.name,
+        plan=plan(config),
+        depends_on=depends_on,
+        optional=optional,
+        health_check=_health_check(service, config) if HEALTHY in service.awaited_as else None,
+        restart="no" if service.is_command else service.get("restart") or "no",
+        stop_signal=_stop_signal(service, config.stop_signal or "TERM"),
+        grace_s=Process.grace_s if grace_s is None else grace_s,
+    )
+
+
+def _health_check(service: Service, config: RuntimeConfig) -> HealthCheck | None:
+    check = config.healthcheck
+    if check is None or len(test := check.test or []) < 2:
+        service.error((), f"another service waits for `{service.name}` to be healthy; add a `healthcheck`")
+        return None
+    shell = (config.shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
+    interval, timeout = (ns / 1e9 or 30.0 for ns in (check.interval, check.timeout))
+    deadline = check.start_period / 1e9 + (check.retries or 3) * interval
+    return HealthCheck([*shell, *test[1:]], min(interval, CHECK_INTERVAL_MAX_S), timeout, deadline)
+
+
+def _stop_signal(service: Service, text: str) -> int:
+    for number in signal.Signals:
+        if number < signal.SIGSYS and text.upper().removeprefix("SIG") in (number.name[3:], str(number.value)):
+            return number
+    service.error(("stop_signal",), f"the stop signal `{text}` is not supported; set `stop_signal: SIGTERM`")
+    return signal.SIGTERM

@@ -1,0 +1,160 @@
+"""The mounts of a local service: live project files, named volumes, tmpfs, secrets and configs.
+
+Volumes are stored in the user's data directory, so that neither `git clean` nor `vagga _clean` deletes a database.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import subprocess
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+
+from manor.compose.mounts import SHM_BYTES, TIME_ZONE_FILES, TMPFS_BYTES
+from manor.compose.parser.model import Data
+from manor.compose.parser.resolve import lookup
+from manor.compose.service import KeyPath, Service
+from manor.config.errors import ManorError
+from manor.container.plan import Mount
+from manor.kernel import rooted_paths
+from manor.vagga.build.user_namespace import run_in_user_namespace
+from manor.vagga.id_ranges import Maps
+from manor.vagga.image_store.store import Store
+from manor.vagga.inputs.path_rules import normal
+from manor.vagga.project.loader import Project
+from manor.vagga.project.volumes import BindRO, BindRW, Sources, Tmpfs, Volume
+from manor.vagga.settings import expanded
+
+
+class _OwnPath(Volume, frozen=True, kw_only=True):
+    """A file or directory that `manor up` has created on the host."""
+
+    path: Path
+    read_only: bool = False
+
+    def mounts(self, at: str, sources: Sources) -> list[Mount]:
+        return [("read-only" if self.read_only else "writable", (str(self.path), ""), at, 0, 0)]
+
+
+def volume_directory(project_name: str) -> Path:
+    return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share", "manor/volumes", project_name)
+
+
+class LocalMounts:
+    """A service's mounts. They are validated at once, and created by `prepare` when the image is built.
+
+    `files` maps paths in the container to generated content, which is written to the private directory `scratch`.
+    """
+
+    def __init__(self, service: Service, project: Project, scratch: Path, files: dict[str, str]) -> None:
+        self._service, self._project, self._scratch = service, project, scratch
+        self._volumes: dict[str, Volume] = {"/dev/shm": Tmpfs(size=int(service.get("shm_size") or SHM_BYTES))}
+        self._stored: dict[str, Data] = {}
+        self._missing: list[Path] = []
+        for target, text in files.items():
+            self._add_file(target, text.encode(), 0o644)
+        for index, mount in enumerate(service.get("volumes") or ()):
+            self._add_mount(("volumes", index), _absolute(mount["target"]), mount)
+        for text in service.get("tmpfs") or ():
+            self._volumes[_absolute(text.partition(":")[0])] = Tmpfs(size=TMPFS_BYTES)
+        for kind, directory in (("secrets", "/run/secrets"), ("configs", "/")):
+            for index, use in enumerate(service.get(kind) or ()):
+                content = self._content((kind, index), service.project.data[kind][use["source"]])
+                self._add_file(os.path.join(directory, use.get("target") or use["source"]), content, use.get("mode", 0))
+
+    def prepare(self, image: Path, declared: Iterable[str], maps: Maps) -> dict[str, Volume]:
+        """Create what is missing, with a volume for each path that the image declares, and return all mounts."""
+        for path in self._missing:
+            os.close(rooted_paths.make_directories_inside(self._project.root, path))
+        volumes = {_resolve(image, target): volume for target, volume in self._volumes.items()}
+        stored: dict[str, Data] = {_resolve(image, _absolute(target)): {} for target in declared}
+        stored |= {_resolve(image, target): mount for target, mount in self._stored.items()}
+        seeds = {}
+        for target, mount in stored.items():
+            if target not in volumes:
+                anonymous = f"{self._service.name}+{hashlib.sha256(os.fsencode(target)).hexdigest()[:12]}"
+                place = volume_directory(self._service.project.name) / (mount.get("source") or anonymous)
+                volumes[target] = _OwnPath(path=place, read_only=mount.get("read_only", False))
+                seeds[place] = None if lookup(mount, "volume.nocopy") else target
+        if seeds:
+            run_in_user_namespace(maps, lambda _: _seed_volumes(image, seeds))
+        return volumes
+
+    def _add_mount(self, key: KeyPath, target: str, mount: Data) -> None:
+        if mount["type"] == "tmpfs":
+            self._volumes[target] = Tmpfs(size=int(lookup(mount, "tmpfs.size") or TMPFS_BYTES))
+        elif mount["type"] == "bind":
+            if mount["source"] not in TIME_ZONE_FILES and (path := self._allowed(key, mount["source"])):
+                self._volumes[target] = (BindRO if mount.get("read_only") else BindRW)(path=path)
+                if path.startswith("/work/") and not os.path.lexists(mount["source"]):
+                    self._missing.append(Path(path).relative_to("/work"))
+        elif mount["type"] != "volume" or lookup(mount, "volume.subpath") or mount.get("source", "").startswith("."):
+            self._service.error(key, "this mount is not supported; use a path or a whole named volume")
+        else:
+            self._stored[target] = mount
+
+    def _allowed(self, key: KeyPath, source: str) -> str | None:
+        """Return vagga's name for a host path. As in vagga, a project reaches only what the user's settings allow."""
+        external = {
+            f"/volumes/{name}": expanded(path) for name, path in self._project.settings.external_volumes.items()
+        }
+        real = Path(os.path.realpath(source))
+        for name, directory in {"/work": str(self._project.root), **external}.items():
+            if real.is_relative_to(directory := os.path.realpath(directory)):
+                return str(name / real.relative_to(directory))
+        remedy = f"allow it with `external-volumes: {{ NAME: {real} }}` in ~/.config/vagga/settings.yaml"
+        self._service.error(key, f"{source} is outside of the project; {remedy}")
+        return None
+
+    def _content(self, key: KeyPath, declared: Data) -> bytes:
+        if "file" in declared:
+            try:
+                return Path(declared["file"]).read_bytes() if self._allowed(key, declared["file"]) else b""
+            except OSError as error:
+                self._service.error(key, f"cannot read {declared['file']}: {error.strerror}; create it")
+                return b""
+        text = declared.get("content", self._service.project.variables.get(declared.get("environment", "")))
+        if text is None:
+            self._service.error(key, "this has no local value; give it a `file`, or set its variable in .env")
+        return os.fsencode(text or "")
+
+    def _add_file(self, target: str, content: bytes, mode: int) -> None:
+        with tempfile.NamedTemporaryFile(dir=self._scratch, delete=False) as file:
+            file.write(content)
+            os.fchmod(file.fileno(), 0o555 if mode & 0o100 else 0o444)
+        self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=True)
+
+
+def _seed_volumes(image: Path, seeds: dict[Path, str | None]) -> None:
+    """Fill each new or empty volume with the image's directory, including its owner and mode, atomically."""
+    for place, target in seeds.items():
+        if place.exists() and any(place.iterdir()):
+            continue
+        source = target and image.resolve() / _resolve(image, target).lstrip("/")
+        if not source or source.resolve() != source or not source.is_dir():
+            place.mkdir(exist_ok=True)
+            continue
+        with Store.unfinished(place.parent) as temporary:
+            result = subprocess.run(
+                ["cp", "-a", source, temporary / "new"], capture_output=True, text=True, check=False
+            )
+            if result.returncode != 0:
+                raise ManorError(f"cannot create the volume {place}: {result.stderr.partition(chr(10))[0]}")
+            os.rename(temporary / "new", place)
+
+
+def _resolve(image: Path, target: str) -> str:
+    """Follow the image's symlinks, such as /var/run, in the part of a path that exists."""
+    for existing in (Path(target), *Path(target).parents):
+        with contextlib.suppress(OSError), contextlib.ExitStack() as held:
+            held.callback(os.close, fd := rooted_paths.open_inside(image, existing, os.O_PATH))
+            real = os.path.relpath(os.readlink(f"/proc/self/fd/{fd}"), image.resolve())
+            return normal(f"{real}/{Path(target).relative_to(existing)}")
+    return target
+
+
+def _absolute(target: str) -> str:
+    return normal(os.path.normpath(f"/{target}"))

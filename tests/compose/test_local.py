@@ -1,0 +1,228 @@
+"""`manor up` with real rootless containers, and `manor init`."""
+
+import contextlib
+import os
+import shutil
+import socket
+import subprocess
+import urllib.request
+
+import pytest
+import yaml
+
+from manor.cli import init
+from manor.vagga.project.loader import read_project
+from tests.vagga.cli import test_scaffold as shapes
+from tests.vagga.conftest import own_network, project, users_project  # noqa: F401
+from tests.vagga.oci_images import busybox_layer, layer, write_layout
+from tests.vagga.projects import VAGGA, processes_in, wait_for
+
+# ruff: noqa: F811
+
+COMPOSE = """\
+services:
+  db:
+    image: oci:image
+    user: app
+    command: |
+      sh -c 'trap "echo stopped > /dev/stderr; exit 0" QUIT
+      echo run >> /data/rows; sleep 0.5; busybox httpd -h /data; touch /dev/shm/ready
+      while :; do sleep 0.1; done'
+    stop_signal: SIGQUIT
+    stop_grace_period: 2m
+    volumes: ["data:/data"]
+    healthcheck: { test: "test -e /dev/shm/ready", interval: 100ms, start_period: 2m }
+  web:
+    image: oci:image
+    command: busybox httpd -f -h /app
+    ports: ["8000:80"]
+    secrets: [token]
+    depends_on: { db: { condition: service_healthy } }
+    x-manor: { before-deploy: "echo $$(busybox wget -qO- http://db/rows) $$(cat /run/secrets/token)" }
+volumes: { data: }
+secrets: { token: { environment: TOKEN } }
+"""
+
+
+@pytest.fixture
+def prepare(own_network):
+    def prepare(project, text):
+        project.network, project.settings = own_network, "{}"
+        files = layer(("data/", b"", 0o700, 999), ("data/rows", b"seed\n", 0o600, 999))
+        write_layout(project.root / "image", [busybox_layer(), files])
+        project.write("compose.yaml", text)
+        return project
+
+    return prepare
+
+
+def command(project, *words):
+    return [str(VAGGA.with_name("manor")) if word == str(VAGGA) else word for word in project.words(*words)]
+
+
+def manor(project, *words):
+    options = {"cwd": project.root, "env": project.environment(), "capture_output": True, "text": True}
+    return project.in_network(lambda: subprocess.run(command(project, *words), timeout=280, **options))
+
+
+def page(project):
+    with contextlib.suppress(OSError):
+        return project.in_network(lambda: urllib.request.urlopen("http://127.0.0.1:8000/", timeout=60).read().decode())
+
+
+@contextlib.contextmanager
+def up(project):
+    """Run `manor up` on a terminal until its page is served, and press Ctrl-C afterwards. Yields the log file."""
+    log, (keyboard, terminal) = project.home / "log", os.openpty()
+    with open(log, "w") as output:
+        options = {"cwd": project.root, "env": project.environment(), "stdout": output, "stderr": output}
+        words = ["setsid", "--ctty", *command(project, "up")]
+        process = project.in_network(lambda: subprocess.Popen(words, stdin=terminal, **options))
+    try:
+        wait_for(lambda: process.poll() is not None or page(project), 200)
+        assert process.poll() is None, log.read_text()
+        yield log
+        os.write(keyboard, b"\x03")
+        assert process.wait(200) == 130, log.read_text()
+    finally:
+        process.kill()
+        process.wait()
+        os.close(keyboard)
+        os.close(terminal)
+
+
+@pytest.mark.system
+@pytest.mark.case("svc-11")
+def test_services_run_without_root_and_keep_their_data(users_project, prepare):
+    project = prepare(users_project, COMPOSE)
+    project.write("compose.override.yaml", 'services: { web: { volumes: [".:/app"] } }')
+    project.write(".env", "TOKEN=secret")
+    project.write("index.html", "one")
+    with up(project) as log:
+        assert page(project) == "one"
+        project.write("index.html", "two")
+        assert page(project) == "two"
+        assert "already running" in manor(project, "up", "--remove-volumes").stderr
+    assert "web:before | seed run secret\n" in log.read_text()
+    assert log.read_text().splitlines()[-3:] == [
+        "manor up: web exited with status 143",
+        "db         | stopped",
+        "manor up: db exited with status 0",
+    ]
+    assert processes_in(project.root) == [] and os.listdir(project.root / ".vagga/.transient") == []
+    with up(project) as log:
+        assert "seed run run secret" in log.read_text()
+    assert manor(project, "up", "--remove-volumes").returncode == 0
+    assert os.listdir(project.home / ".local/share/manor/volumes") == [".project.lock"]
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_restart_policies_and_failed_dependencies(project, prepare):
+    prepare(
+        project,
+        """\
+        services:
+          flaky: { image: "oci:image", command: "sh -c 'pwd; exit 3'", working_dir: /new, restart: "on-failure:2" }
+          db: { image: "oci:image", command: busybox sleep 600, healthcheck: { test: exit 1, interval: 10ms } }
+          web: { image: "oci:image", command: busybox echo ran, depends_on: { db: { condition: service_healthy } } }
+    """,
+    )
+    result = manor(project, "up", "flaky")
+    assert (result.returncode, result.stdout) == (1, "flaky | /new\n" * 3), result.stderr
+    result = manor(project, "up", "web")
+    assert (result.returncode, result.stdout) == (1, "") and "cannot start web: db is not healthy" in result.stderr
+
+
+@pytest.mark.system
+def test_mistakes_are_reported_together_before_anything_is_built(project, prepare):
+    prepare(
+        project,
+        f"""\
+        services:
+          web:
+            image: oci:image
+            privileged: true
+            volumes: ["{project.home}:/home"]
+            ports: ["8000:80"]
+    """,
+    )
+    with project.in_network(lambda: socket.create_server(("127.0.0.1", 8000))):
+        lines = manor(project, "up").stderr.splitlines()
+    assert [line.split(":")[1] for line in lines] == ["4", "5", "6"] and project.roots == []
+    assert "`external-volumes" in lines[1] and "Address already in use" in lines[2]
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.skipif(not os.access("/dev/net/tun", os.W_OK), reason="slirp4netns needs /dev/net/tun")
+def test_a_service_reaches_other_machines_and_the_host(project, prepare):
+    script = "for host in 192.0.2.1 host.docker.internal; do busybox wget -qO- http://$$host:8000/; done"
+    prepare(project, f"services: {{ client: {{ image: 'oci:image', command: [sh, -c, '{script}'] }} }}")
+    project.write("index.html", "outside\n")
+    serve = f"ip address add 192.0.2.1/32 dev lo && exec {shutil.which('busybox')} httpd -f -p 8000"
+    with project.in_network(lambda: subprocess.Popen(serve, shell=True, cwd=project.root)) as server:
+        try:
+            wait_for(lambda: project.answers(8000))
+            result = manor(project, "up")
+        finally:
+            server.kill()
+    assert (result.returncode, result.stdout) == (0, "client | outside\n" * 2), result.stderr
+
+
+WSGI = """\
+    import os, django.core.wsgi
+    os.environ["DJANGO_SETTINGS_MODULE"] = "shop"
+    application = django.core.wsgi.get_wsgi_application()
+"""
+NODE_SERVER = "require('http').createServer((_, response) => response.end('hello')).listen(process.env.PORT)"
+GO_SERVER = """\
+    package main
+    import "net/http"
+    func hello(w http.ResponseWriter, _ *http.Request) { w.Write([]byte("hello")) }
+    func main() { http.ListenAndServe(":8000", http.HandlerFunc(hello)) }
+"""
+PROJECTS = {
+    "gunicorn wsgi:application --bind=0.0.0.0:8000": shapes.DJANGO | {"wsgi.py": WSGI},
+    "gunicorn app:app --bind=0.0.0.0:8000": shapes.MONOREPO,
+    "uvicorn app.main:api --host=0.0.0.0 --port=8000": shapes.FASTAPI,
+    "node main.js": {"package.json": '{"scripts": {"start": "node main.js"}}', "main.js": NODE_SERVER},
+    "web": shapes.GO | {"cmd/app/main.go": GO_SERVER},
+}
+each_project = pytest.mark.parametrize("server", PROJECTS, ids=["django", "flask", "fastapi", "node", "go"])
+
+
+def initialise(project, monkeypatch, files):
+    for name, text in files.items():
+        project.write(name, text)
+    monkeypatch.chdir(project.root)
+    assert init.main([]) == 0
+    return yaml.safe_load((project.root / "compose.yaml").read_text())["services"]["web"]
+
+
+@each_project
+def test_init_writes_a_production_server_and_its_image(project, monkeypatch, server):
+    service = initialise(project, monkeypatch, PROJECTS[server])
+    assert (service["image"], service["command"]) == ("vagga:web", server)
+    [copy] = [step for step in read_project().containers["web"].setup if step.name == "Copy"]
+    assert [copy.selection.takes(name, is_directory=False) for name in (".env", "main.py")] == [False, True]
+
+
+def test_init_uses_a_dockerfile_and_replaces_nothing(project, monkeypatch):
+    service = initialise(project, monkeypatch, {"Dockerfile": "FROM a\r\nexpose 80/tcp\r\n"})
+    assert service == {"build": ".", "ports": ["8000:80"]} and not (project.root / "vagga.yaml").exists()
+    mine = project.write("compose.yaml", "mine")
+    assert init.main([]) == 1 and mine.read_text() == "mine"
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(not os.environ.get("MANOR_TEST_SHAPES"), reason="installs five toolchains; set MANOR_TEST_SHAPES=1")
+@each_project
+def test_what_init_writes_runs_unchanged(project, monkeypatch, own_network, server):
+    initialise(project, monkeypatch, PROJECTS[server])
+    project.out("-q", "_build", "web")
+    project.network = own_network
+    with up(project):
+        assert page(project).strip('"') == "hello"
