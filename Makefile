@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-slow test-machines test-machines-quick test-install test-targets simulate lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -16,6 +16,9 @@ deb: web
 test:
 	@scripts/setup demo test
 	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not slow" $(ARGS)
+
+test-quick: venv
+	.venv/bin/python -m pytest -q -n auto --dist worksteal -m "not (system or slow or simulate)" $(ARGS)
 
 test-slow:
 	@scripts/setup demo test slow

@@ -40,6 +40,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         return (yield)
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """A test that uses one of these fixtures starts containers, so it is a system test."""
+    if {"machine", "containers", "tiny", "users_project"}.intersection(item.fixturenames):
+        item.add_marker("system")
+
+
+@pytest.hookimpl(trylast=True)  # after `-m` and `-k` have deselected tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Each worker begins with an equal part of the list, so each part begins with its share of the longest tests.
 

@@ -18,6 +18,8 @@ import pytest
 
 from tests.cantal.agent_runner import Agent, free_port, running, wait_until
 
+pytestmark = pytest.mark.system
+
 LASTS_S = 12.0  # instead of five minutes
 QUERIES = (
     "free_bytes",

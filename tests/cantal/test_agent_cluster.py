@@ -16,6 +16,8 @@ import pytest
 
 from tests.cantal.agent_runner import Agent, free_port, introduce, running, wait_until
 
+pytestmark = pytest.mark.system
+
 NOBODY = {"unconfirmed": 0, "alive": 0, "suspect": 0, "dead": 0, "left": 0}
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, free_port, own_network_namespace, running
 
+pytestmark = pytest.mark.system
+
 
 def _sockets_of(pid: int) -> tuple[set[str], set[str]]:
     """Local addresses of a process: listening TCP, UDP; as `IP:PORT`."""

@@ -21,6 +21,8 @@ from manor.trust.requests import sign
 from manor.trust.tokens import make_token
 from tests.cantal.agent_runner import Agent, own_network_namespace, running, wait_until
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def namespace() -> Iterator[str]:

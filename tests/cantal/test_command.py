@@ -26,7 +26,7 @@ from tests.cantal.agent_runner import (
 )
 
 CANTAL = str(Path(sys.executable).with_name("cantal"))
-pytestmark = pytest.mark.case("cantal-86")
+pytestmark = [pytest.mark.system, pytest.mark.case("cantal-86")]
 
 
 @pytest.fixture(scope="module")

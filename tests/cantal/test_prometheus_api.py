@@ -19,6 +19,8 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from manor.cantal.query_client import BlockingClient, QueryRefused
 from tests.cantal.agent_runner import Agent, running, wait_until
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:

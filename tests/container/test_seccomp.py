@@ -16,6 +16,8 @@ from manor.container.seccomp import filter_file, read_profile, resolve_profile
 from manor.kernel import namespaces
 from tests.container.container_starts import Containers
 
+pytestmark = pytest.mark.system
+
 NEWEST_KNOWN = 450  # set_mempolicy_home_node: the newest call of libseccomp 2.5.4
 
 ATTEMPT = """

@@ -16,6 +16,8 @@ from manor.delivery.receiver import Place, Receiver
 from manor.delivery.rsync import Way
 from manor.delivery.source import find_source
 
+pytestmark = pytest.mark.system
+
 USER_ID = 23_456  # in no real user database
 SUBORDINATE = 723_456
 

@@ -12,6 +12,8 @@ from manor.delivery.manifest import build
 from manor.trust.keys import generate_key
 from tests.verwalter.cluster import Cluster, until, with_sandbox
 
+pytestmark = pytest.mark.system
+
 
 def make_image(root: Path, files: int, text: str = "") -> Path:
     for number in range(files):

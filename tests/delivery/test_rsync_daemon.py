@@ -15,6 +15,8 @@ import pytest
 from manor.delivery.rsync_daemon import daemon_command, fetch_command, write_config
 from manor.trust.keys import ClusterKeys
 
+pytestmark = pytest.mark.system
+
 NOBODY = 65534
 DEADLINE_S = 60.0
 

@@ -11,8 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import lupa.lua54
+import pytest
 import yaml
 from pyrage import decrypt, x25519
+
+pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 SCHEDULERS = ROOT / "docs/howto/schedulers"

@@ -14,6 +14,8 @@ from manor.kernel import cgroups
 from manor.kernel.mounts import parse_mount
 from tests.kernel.own_namespaces import wait_for
 
+pytestmark = pytest.mark.system
+
 V1 = """
 31 23 0:28 / /sys/fs/cgroup rw - tmpfs tmpfs rw,mode=755
 32 31 0:29 / /sys/fs/cgroup/cpu,cpuacct rw shared:9 - cgroup cgroup rw,cpu,cpuacct

@@ -26,6 +26,8 @@ from manor.kernel.id_map import (
     to_outside,
 )
 
+pytestmark = pytest.mark.system
+
 ranges = st.lists(st.tuples(st.integers(0, 10_000), st.integers(1, 50)), max_size=6).map(
     lambda gaps_and_counts: [
         (sum(g + c for g, c in gaps_and_counts[:n]) + gap, count) for n, (gap, count) in enumerate(gaps_and_counts)

@@ -11,6 +11,8 @@ import pytest
 from manor.kernel import mounts, namespaces
 from tests.kernel.own_namespaces import in_own_namespaces
 
+pytestmark = pytest.mark.system
+
 
 def test_a_line_of_the_mount_table_is_taken_apart() -> None:
     line = r"36 35 98:0 /mnt1 /mnt\0402\134x rw,noatime shared:1 master:2 - ext3 /dev/root rw,errors=continue" "\n"

@@ -13,6 +13,8 @@ import pytest
 from manor.kernel import mounts, namespaces, netlink
 from tests.kernel.own_namespaces import in_own_namespaces
 
+pytestmark = pytest.mark.system
+
 T = TypeVar("T")
 
 

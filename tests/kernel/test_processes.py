@@ -14,6 +14,8 @@ import pytest
 from manor.kernel import pidfds, process
 from tests.kernel.own_namespaces import wait_for
 
+pytestmark = pytest.mark.system
+
 
 def test_the_status_of_our_child_is_collected_once() -> None:
     child = subprocess.Popen(["/bin/sh", "-c", "read x; exit 7"], stdin=subprocess.PIPE)

@@ -18,6 +18,8 @@ from manor.trust.requests import sign
 from manor.trust.tokens import make_token
 from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, running_cluster, until
 
+pytestmark = pytest.mark.system
+
 THREE = ("alpha", "beta", "gamma")
 
 

@@ -14,7 +14,7 @@ from tests.cantal.agent_runner import Agent, introduce, running, wait_until
 from tests.web.browser_tests import run
 from tests.web.real_agents import one_machine
 
-pytestmark = pytest.mark.timeout(1200)  # each step has a deadline of its own
+pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # each step has a deadline of its own
 
 
 def test_what_the_pages_compute() -> None:

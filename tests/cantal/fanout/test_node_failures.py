@@ -17,6 +17,8 @@ import pytest
 
 from tests.cantal.agent_runner import INTERVAL_S, Agent, introduce, own_network_namespace, running, wait_until
 
+pytestmark = pytest.mark.system
+
 LASTS_S = 10.0  # the expensive queries; a minute has been tried
 ROUNDS = 6  # a busy machine may keep an agent waiting as well: what is wrong with us shows in every one of so many
 

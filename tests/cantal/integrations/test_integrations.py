@@ -30,6 +30,8 @@ from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from tests.cantal.agent_runner import AGENT, Agent, free_port, running, wait_until
 from tests.cantal.fanout.cluster_of_stores import filled
 
+pytestmark = pytest.mark.system
+
 METRICS = b"""# HELP jobs_total Jobs.
 # TYPE jobs_total counter
 jobs_total{queue="mail",instance="x"} 7

@@ -20,6 +20,8 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from manor.cantal.sources.app_metrics import Limits
 from tests.cantal.sources.manual_scanner import Scanned, open_descriptors
 
+pytestmark = pytest.mark.system
+
 WORKER = """
 import os, sys, time
 from prometheus_client import Counter, Gauge, Histogram, Summary

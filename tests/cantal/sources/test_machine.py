@@ -18,6 +18,8 @@ from manor.cantal.sources.readers import SLOW
 from tests.cantal.agent_runner import free_port, wait_until
 from tests.cantal.sources.manual_scanner import Scanned
 
+pytestmark = pytest.mark.system
+
 Sample = tuple[str, tuple[tuple[str, str], ...]]
 Readings = dict[Sample, float]
 READINGS_MAX = 30

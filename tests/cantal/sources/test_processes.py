@@ -16,6 +16,8 @@ from manor.cantal.sources.readers import SLOW
 from tests.cantal.agent_runner import Agent, running
 from tests.cantal.sources.manual_scanner import Scanned
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def sleepers(request: pytest.FixtureRequest) -> Iterator[list[int]]:

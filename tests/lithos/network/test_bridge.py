@@ -16,6 +16,8 @@ from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network.bridge import make_bridge
 from tests.lithos.machine import PATIENCE_S, Machine, shell, wait_until
 
+pytestmark = pytest.mark.system
+
 OUTSIDE, HOST = "192.0.2.2", "192.0.2.1"
 PATH = {"PATH": "/bin"}
 

@@ -12,6 +12,8 @@ import pytest
 from manor.trust.keys import generate_key
 from tests.verwalter.cluster import ALONE, SITE, Cluster, until
 
+pytestmark = pytest.mark.system
+
 
 def with_lithos(cluster: Cluster) -> Path:
     """One sandbox, `site`; nothing runs in it. The image directory."""

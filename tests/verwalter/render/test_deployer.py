@@ -15,6 +15,8 @@ import pytest
 
 from tests.verwalter.cluster import ALONE, SITE, Cluster, running_cluster, until
 
+pytestmark = pytest.mark.system
+
 SETTINGS = ALONE + "render: {retry: 1s}\n"
 AS_WRITTEN = "def scheduler(input):\n  return input['runtime'].get('made', {}).get('v1') or {}\n"
 

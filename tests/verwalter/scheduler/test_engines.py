@@ -20,6 +20,8 @@ from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.settings import Scheduler
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, simulate, site
 
+pytestmark = pytest.mark.system
+
 T = TypeVar("T")
 
 ENTRY = "return {scheduler=function(input) %s end}"
