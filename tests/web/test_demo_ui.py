@@ -16,7 +16,7 @@ import pytest
 from tests.web.browser_tests import run
 
 MANOR = Path(sys.executable).with_name("manor")
-READY = re.compile(r"the cluster +(http://\S+?)/?\n")
+READY = re.compile(r"the web UI +(http://\S+?)/?\n")
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def demo(tmp_path: Path) -> Iterator[str]:
     finally:
         process.kill()
         process.wait()
-    assert "nothing is left behind" in told.read_text()
+    assert process.returncode == 0 and "removing the cluster" in told.read_text()
 
 
 @pytest.mark.system
