@@ -113,6 +113,7 @@ def remove_node(cluster: Cluster, login: str, display: Display, *, dry_run: bool
         display.node(host.login, "stopping its daemons")
         cluster.remote(host).run(
             "systemctl disable --now --quiet verwalter lithos cantal\n"
+            "rm -f /var/lib/manor-ingress/plan.json /var/lib/verwalter/services.json\n"
             "rm -f /etc/manor/cluster.key /etc/manor/tokens.yaml /etc/default/cantal /etc/default/verwalter"
         )
     if others.file.hosts:  # so that it no longer counts towards the quorum

@@ -33,6 +33,7 @@ from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
+from manor.verwalter.ingress.publisher import IngressPublisher
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
@@ -91,6 +92,7 @@ class Daemon:
         self.errors = Errors()
         self.errors.set("config", warning, "security")
         self._secrets = secrets
+        self.ingress = IngressPublisher(options.settings, self.errors, lambda: self.deployer.machine)
         self.service_map = ServiceMapWriter(options.storage_dir, options.identity.hostname, self.errors)
 
     # election.network.Listener
@@ -98,6 +100,7 @@ class Daemon:
     def adopted(self, envelope: Envelope) -> None:
         if not self.options.dry_run:
             self.service_map.want(envelope)
+            self.ingress.want(envelope)
         self.deployer.want(envelope)
         self.delivered.want(envelope)
         self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
@@ -250,6 +253,7 @@ class Daemon:
         yield "scheduler retry", self.rounds.retry_loads()
         yield "metrics", self.rounds.ask_metrics()
         yield "deployer", self.deployer.run()
+        yield "ingress", self.ingress.run()
         yield "service map", self.service_map.run()
         yield "health", self.health.run()
         yield "reporter", self.reporter.run()

@@ -130,6 +130,12 @@ class Delivery(_Options, frozen=True, kw_only=True):
     clean: bool = True
 
 
+class Ingress(_Options, frozen=True, kw_only=True):
+    label: str | None = None  # serve only on nodes that have it
+    plan_dir: str = "/var/lib/manor-ingress"
+    runtime_dir: str = "/run/manor-ingress"
+
+
 class Tls(_Options, frozen=True, kw_only=True):
     cert: AbsolutePath | None = None
     key: AbsolutePath | None = None
@@ -166,6 +172,7 @@ class Settings(_Options, frozen=True, kw_only=True):
     logs: Logs = Logs()
     delivery: Delivery = Delivery()
     tls: Tls = Tls()
+    ingress: Ingress = Ingress()
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self.node_suspect > self.node_dead:

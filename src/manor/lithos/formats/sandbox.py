@@ -36,6 +36,7 @@ used-images-list: /var/lib/verwalter/used-images/{ROLE_PLACEHOLDER}.txt
 volumes-dir: /var/lib/manor/volumes/{ROLE_PLACEHOLDER}
 own-ids: true
 network: routed
+allow-published-ports: [80, 443, 1024-32767]
 secrets-private-key: {DEFAULT_SANDBOX_KEY}
 role-bound-secrets: true
 # Limits of each instance
@@ -65,6 +66,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     gid_map: tuple[IdMapEntry, ...] = ()
     allow_tcp_ports: PortRanges = ()
     network: Literal["host", "bridged", "routed"] = "host"
+    allow_published_ports: PortRanges = ()
     allow_networks: tuple[str, ...] = ()
     resolv_conf: AbsolutePath = "/etc/resolv.conf"
     hosts_file: AbsolutePath = "/etc/hosts"

@@ -21,6 +21,7 @@ import msgspec
 
 from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
+from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes
 from manor.verwalter.schedule import count_of, entries, found_at
 
 PORTS_PER_ROLE_MAX: Final = 256  # so that one role cannot use up the node ports
@@ -43,6 +44,7 @@ class _Declared(msgspec.Struct, frozen=True):
     sandbox: str
     ports: list[str]
     aliases: tuple[str, ...]
+    routes: list[Route]
 
 
 def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,7 +90,11 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         for host, node in (document.get("nodes") or {}).items()
     }
     result = lithos.ServiceMap(version=1, nodes=nodes, networks=networks, services=services)
-    return {**msgspec.json.decode(msgspec.json.encode(result)), **({"errors": errors} if errors else {})}
+    held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
+    routes, refused = grant((route for name in services for route in declared[name].routes), held)
+    errors |= {route.service: reason for route, reason in refused.items()}
+    extra = {"ingress": msgspec.to_builtins(routes), "errors": errors}
+    return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
 
 
 def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _Declared]:
@@ -96,10 +102,13 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
     found = {}
     for daemon, service in sorted(services.items()) if isinstance(services, Mapping) else ():
         listen = found_at(service, "listen")
-        if isinstance(listen, list | tuple) and listen:
+        if not isinstance(listen, list | tuple):
+            continue
+        routes = declared_routes(f"{role}/{daemon}", service)
+        if listen := [*listen, *(route.target_port for route in routes)]:
             ports = sorted({"{}/{}".format(*lithos.parse_service_port(str(port))) for port in listen})
             name = "/".join(_host_names([role, daemon]))
-            found[name] = _Declared(sandbox, ports, _host_names(service.get("aliases") or ()))
+            found[name] = _Declared(sandbox, ports, _host_names(service.get("aliases") or ()), routes)
     if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
     return found

@@ -14,6 +14,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.config.units import Check, Duration, Parse, Pattern, Range, Size, parse_duration, parse_int
+from manor.verwalter.ingress.routes import Domain, PublishedPort
 from manor.verwalter.schedule import ADDRESS_OF, COUNT_MAX, LITHOS
 from manor.verwalter.scheduler.roles.cron import schedule_problem
 from manor.verwalter.scheduler.services import HostName, ListenPort
@@ -173,6 +174,8 @@ class Daemon(_Options, frozen=True, kw_only=True):
     volumes: tuple[Name, ...] = ()
     listen: tuple[ListenPort, ...] | None = None  # None: the ports that its container config exposes
     aliases: tuple[HostName, ...] = ()
+    domains: tuple[Domain, ...] = ()
+    publish: tuple[PublishedPort, ...] = ()
     after: tuple[Name, ...] = ()  # daemons of the role that must be ready before its first start
 
 

@@ -1,0 +1,155 @@
+"""Generate nginx.conf for the ingress. No I/O.
+
+Upstreams are virtual IPs, so deployments and failures need no reload. Every value that reaches the text is a number or
+was matched against a pattern when the plan was decoded, so no user text can add a directive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from manor.verwalter.ingress.routes import Route
+
+PLAN_FILE: Final = "plan.json"
+STATUS_FILE: Final = "status.json"
+STREAM_MODULE: Final = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
+TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
+
+
+class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """What one node serves. `addresses`: service -> virtual IP. `certificates`: domain -> key and chain as PEM."""
+
+    routes: list[Route] = []
+    addresses: dict[str, Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]] = {}
+    certificates: dict[str, str] = {}
+    thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None
+
+
+class Listener(NamedTuple):
+    address: str
+    port: int
+    udp: bool = False
+
+    def __str__(self) -> str:
+        return f"{'[::]' if self.address == '::' else self.address}:{self.port}{' udp' * self.udp}"
+
+
+def listeners_of(route: Route) -> list[Listener]:
+    addresses = ["127.0.0.1"] if route.loopback else ["0.0.0.0", "::"]
+    return [
+        Listener(one, port, route.udp) for port in ((80, 443) if route.domain else (route.port,)) for one in addresses
+    ]
+
+
+_MAIN: Final = """\
+daemon off;
+pid nginx.pid;
+error_log stderr error;
+worker_processes auto;
+worker_shutdown_timeout 24h;  # WebSockets and TCP connections outlive a reload
+events { worker_connections 8192; }
+"""
+_HTTP: Final = """\
+server_tokens off;
+server_names_hash_bucket_size 512;
+server_names_hash_max_size 65536;
+client_body_temp_path body;
+proxy_temp_path proxy;
+fastcgi_temp_path unused;
+uwsgi_temp_path unused;
+scgi_temp_path unused;
+access_log off;
+client_max_body_size 1g;
+ssl_protocols TLSv1.2 TLSv1.3;
+ssl_ciphers ECDHE+AESGCM:ECDHE+CHACHA20;
+ssl_session_cache shared:sessions:10m;
+ssl_session_tickets off;
+map $http_upgrade $connection_header { default upgrade; "" ""; }
+map $http_host $host_header { default $http_host; "" $host; }
+proxy_http_version 1.1;
+proxy_request_buffering off;
+proxy_max_temp_file_size 0;
+proxy_buffer_size 16k;
+proxy_buffers 16 16k;
+proxy_connect_timeout 1s;
+proxy_next_upstream_timeout 10s;
+proxy_set_header Host $host_header;
+proxy_set_header Upgrade $http_upgrade;
+proxy_set_header Connection $connection_header;
+proxy_set_header X-Real-IP $remote_addr;
+proxy_set_header X-Forwarded-For $remote_addr;
+proxy_set_header X-Forwarded-Proto $scheme;
+proxy_set_header X-Forwarded-Host $host_header;
+""" + "".join(
+    f'proxy_set_header {name} "";\n'
+    for name in (
+        "Forwarded",
+        "Proxy",
+        *map("X-Forwarded-{}".format, ("Port", "Prefix", "Protocol", "Scheme", "Server", "Ssl")),
+    )
+)
+# Reused connections end well within the drain delay, and before a server's own idle timeout.
+_KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
+_PROXY: Final = """
+    access_log requests {name} buffer=4k flush=1s;  # a pipe keeps writes of this size whole
+    location / {{ error_page 418 = @websocket; if ($http_upgrade) {{ return 418; }} proxy_pass http://{name}; }}
+    location @websocket {{ proxy_read_timeout 24h; proxy_pass http://{name}; }}
+"""
+
+
+def render(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> str:
+    """The whole file, using only the available listeners. Paths are relative to nginx's prefix."""
+    http, streams = "\n".join(_http(plan, available, certificate_files)), "\n".join(_streams(plan, available))
+    text = f"{_MAIN}http {{\n{_HTTP}{http}\n}}\n"
+    return f"load_module {STREAM_MODULE};\n{text}stream {{\n{streams}\n}}\n" if streams else text
+
+
+def _servers(plan: IngressPlan, route: Route) -> str:
+    return f"server {plan.addresses[route.service]}:{route.target} max_fails=0; " * TRIES
+
+
+def _http(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> Iterator[str]:
+    routes = [route for route in plan.routes if route.is_http]
+    listeners = sorted({one for route in routes for one in listeners_of(route) if one in available})
+
+    def server(port: int, domain: str | None, body: str) -> str:
+        options = "" if domain else f" default_server backlog=4096{' ssl http2' * (port == 443)}"
+        listen = "".join(f"listen {one}{options}; " for one in listeners if one.port == port)
+        return f"server {{ {listen}server_name {domain or '_'}; {body} }}" if listen else ""
+
+    challenge = ""
+    if plan.thumbprint:
+        path = r'"^/\.well-known/acme-challenge/([A-Za-z0-9_-]+)$"'
+        challenge = f'location ~ {path} {{ default_type text/plain; return 200 "$1.{plan.thumbprint}"; }}'
+    fallback = "return 404;"
+    for index, route in enumerate(routes):
+        name = f"route{index}"
+        yield f"upstream {name} {{ {_servers(plan, route)}{_KEEPALIVE} }}"
+        yield f'log_format {name} "{route.service} $status $request_time";'
+        proxy = _PROXY.format(name=name)
+        if route.domain is None:
+            fallback = proxy
+            continue
+        file = certificate_files.get(route.domain)
+        if file and (
+            secure := server(443, route.domain, f"ssl_certificate {file}; ssl_certificate_key {file};{proxy}")
+        ):
+            yield secure
+            proxy = "location / { return 308 https://$host$request_uri; }"
+        yield server(80, route.domain, f"{challenge} {proxy}")
+    yield server(80, None, fallback)
+    yield server(443, None, "ssl_reject_handshake on; return 404;")
+
+
+def _streams(plan: IngressPlan, available: Collection[Listener]) -> Iterator[str]:
+    for index, route in enumerate(plan.routes):
+        # With reuseport, all datagrams of a client reach the same worker.
+        listen = "".join(f"listen {one}{' reuseport' * one.udp}; " for one in listeners_of(route) if one in available)
+        if listen and not route.is_http:
+            timeouts = f"proxy_connect_timeout 1s; proxy_timeout {'30s' if route.udp else '24h'};"
+            yield f"upstream route{index} {{ {_servers(plan, route)}}}"
+            yield f"server {{ {listen}{timeouts} proxy_pass route{index}; }}"

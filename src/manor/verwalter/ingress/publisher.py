@@ -1,0 +1,115 @@
+"""verwalter's side of the ingress: write this node's plan, and report what the ingress cannot serve."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import time
+from collections.abc import Callable, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from manor.kernel.files import write_whole
+from manor.lithos import process_config as lithos
+from manor.verwalter.errors import Errors
+from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
+from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
+from manor.verwalter.schedule import Envelope, found_at
+from manor.verwalter.settings import Settings
+
+CHECK_INTERVAL_S: Final = 5.0  # for changed sandboxes and labels, and for the ingress' status
+START_WITHIN_S: Final = 30.0
+
+
+class CertificateSource(Protocol):
+    @property
+    def thumbprint(self) -> str | None: ...
+
+    def pem_for(self, domain: str) -> str | None: ...
+
+
+class IngressPublisher:
+    """systemd starts the ingress when the plan appears, and the ingress exits when it is removed."""
+
+    def __init__(self, settings: Settings, errors: Errors, machine: Callable[[], Mapping[str, Any]]) -> None:
+        self.certificates: CertificateSource | None = None
+        self._settings, self._errors, self._machine = settings, errors, machine
+        self._schedule: Mapping[str, Any] | None = None
+        self._changed = asyncio.Event()
+        self._missing_since: float | None = None
+
+    def want(self, envelope: Envelope) -> None:
+        """Take the schedule that is now in force."""
+        self._schedule = envelope.data
+        self.refresh()
+
+    def refresh(self) -> None:
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Until cancelled. The stored plan stays in force until there is a schedule."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(
+                    CHECK_INTERVAL_S if found_at(self._schedule, "network", "ingress") else None
+                ):
+                    await self._changed.wait()
+            self._changed.clear()
+            if self._schedule is None:
+                continue
+            try:
+                plan, problems = await asyncio.to_thread(self._plan, self._schedule)
+                problems += await asyncio.to_thread(self._publish, self._with_certificates(plan))
+            except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
+                problems = [str(error).splitlines()[0]]
+            self._errors.set("config", f"ingress: {'; '.join(problems[:5])}" if problems else None, "ingress")
+
+    def _plan(self, schedule: Mapping[str, Any]) -> tuple[IngressPlan, list[str]]:
+        plan, routes, label = IngressPlan(), scheduled_routes(schedule), self._settings.ingress.label
+        if not routes or (label and found_at(self._machine(), "labels", label) in (None, False, "false")):
+            return plan, []
+        master = Path(self._settings.lithos.master)
+        config = lithos.read_master(master).value
+        sandbox_of = cache(lambda name: lithos.sandbox_of(lithos.Places.of(config, master), name).value)
+        services, problems = msgspec.convert(schedule["network"], lithos.ServiceMap).services, []
+        for route in (one for one in routes if one.service in services):
+            service = services[route.service]
+            try:
+                problem = sandbox_problem(route, sandbox_of(service.sandbox))
+            except lithos.ConfigError as error:
+                problem = str(error).splitlines()[0]
+            if problem is None:
+                plan.routes.append(route)
+                plan.addresses[route.service] = str(ipaddress.IPv4Network(config.service_addresses)[service.number])
+            else:
+                problems.append(f"{route.service}: {problem}")
+        return plan, problems
+
+    def _with_certificates(self, plan: IngressPlan) -> IngressPlan:
+        if (source := self.certificates) is None:
+            return plan
+        found = {one.domain: pem for one in plan.routes if one.domain and (pem := source.pem_for(one.domain))}
+        return msgspec.structs.replace(plan, certificates=found, thumbprint=source.thumbprint)
+
+    def _publish(self, plan: IngressPlan) -> list[str]:
+        """Write the plan if it has changed, and return the problems that the ingress reports."""
+        path, text = Path(self._settings.ingress.plan_dir, PLAN_FILE), msgspec.json.encode(plan)
+        missing_since, self._missing_since = self._missing_since, None
+        if not plan.routes:
+            with contextlib.suppress(FileNotFoundError, PermissionError):  # the latter: another user's verwalter has it
+                path.unlink()
+            return []
+        if not path.exists() or path.read_bytes() != text:
+            write_whole(path, text, mode=0o640, durable=True)
+        try:
+            return msgspec.json.decode(
+                Path(self._settings.ingress.runtime_dir, STATUS_FILE).read_bytes(), type=list[str]
+            )
+        except FileNotFoundError:
+            self._missing_since = missing_since or time.monotonic()
+            is_late = time.monotonic() - self._missing_since > START_WITHIN_S
+            return ["it is not running; see `systemctl status manor-ingress` there"] if is_late else []

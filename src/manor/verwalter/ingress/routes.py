@@ -1,0 +1,143 @@
+"""Domains and published ports: their syntax, who owns each, and what a sandbox allows. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from manor.config.units import Check
+from manor.lithos import process_config as lithos
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.verwalter.schedule import found_at
+
+HTTP_PORTS: Final = (80, 443)
+DOMAIN_PATTERN: Final = r"(?=.{1,253}\Z)(\*\.)?([a-z0-9][a-z0-9-]{0,62}\.)*[a-z0-9][a-z0-9-]{0,62}"
+ROUTES_PER_DAEMON_MAX: Final = 256
+_RESERVED_PORTS: Final = (CANTAL_PORT, VERWALTER_PORT, VERWALTER_PORT - 1)  # the last is for image transfers
+
+Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
+
+
+class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A domain or a port of every node, and the port `target` of the service `ROLE/DAEMON` that it leads to."""
+
+    service: Annotated[str, msgspec.Meta(pattern=rf"\A{lithos.HOST_NAME}/{lithos.HOST_NAME}\Z")]
+    target: Port
+    domain: Annotated[str, msgspec.Meta(pattern=rf"\A{DOMAIN_PATTERN}\Z")] | None = None
+    port: Port = 80
+    udp: bool = False
+    loopback: bool = False
+
+    def __str__(self) -> str:
+        return f"domain {self.domain}" if self.domain else f"port {self.port}{'/udp' * self.udp}"
+
+    @property
+    def role(self) -> str:
+        return self.service.partition("/")[0]
+
+    @property
+    def target_port(self) -> str:
+        return f"{self.target}/{'udp' if self.udp else 'tcp'}"
+
+    @property
+    def is_http(self) -> bool:
+        """A published port 80 is proxied as HTTP: it gets the requests that match no domain."""
+        return self.port == 80 and not self.udp and not self.loopback
+
+
+def parse_domain(text: str, service: str = "") -> Route:
+    """Parse `HOST:TARGET_PORT`. Raises ValueError."""
+    host, _, target = text.lower().partition(":")
+    if not re.fullmatch(DOMAIN_PATTERN, host) or not target.isdecimal():
+        raise ValueError(f"{text[:80]!r} is not a domain and port; write `example.com:8000` (in Punycode if not ASCII)")
+    return Route(service=service, domain=host, target=lithos.parse_service_port(target)[0])
+
+
+def parse_published(text: str, service: str = "") -> Route:
+    """Parse `[127.0.0.1:]PORT:TARGET_PORT[/udp]`. Raises ValueError."""
+    match = re.fullmatch(r"(127\.0\.0\.1:)?([0-9]+):([0-9]+(?:/.*)?)", text)
+    if match is None:
+        raise ValueError(f"{text[:80]!r} is not a port mapping; write `8080:80`, `127.0.0.1:8080:80` or `53:53/udp`")
+    port, (target, protocol) = lithos.parse_service_port(match[2])[0], lithos.parse_service_port(match[3])
+    if port in _RESERVED_PORTS or port in lithos.NODE_PORTS:
+        raise ValueError(f"manor itself uses port {port}; publish another")
+    return Route(service=service, port=port, target=target, udp=protocol == "udp", loopback=bool(match[1]))
+
+
+def _check(parse: Callable[[str], Route]) -> Check:
+    def problem(text: str) -> str | None:
+        try:
+            parse(text)
+        except ValueError as error:
+            return str(error)
+        return None
+
+    return Check(problem)
+
+
+Domain = Annotated[str, _check(parse_domain)]
+PublishedPort = Annotated[str, _check(parse_published)]
+
+
+def declared_routes(service: str, options: object) -> list[Route]:
+    """The routes in a mapping with `domains` and `publish`; the first of each domain or port. Raises ValueError."""
+    found: dict[str, Route] = {}
+    for key, parse in (("domains", parse_domain), ("publish", parse_published)):
+        for text in msgspec.convert(found_at(options, key) or (), tuple[str, ...]):
+            route = parse(text, service)
+            found.setdefault(str(route), route)
+            if len(found) > ROUTES_PER_DAEMON_MAX:
+                raise ValueError(f"a daemon can have at most {ROUTES_PER_DAEMON_MAX} domains and published ports")
+    return list(found.values())
+
+
+def scheduled_routes(data: object) -> list[Route]:
+    """The routes that a schedule has granted."""
+    try:
+        return msgspec.convert(found_at(data, "network", "ingress") or [], list[Route])
+    except msgspec.ValidationError:  # a custom scheduler's own `network`
+        return []
+
+
+def served_domains(data: Mapping[str, Any]) -> dict[str, str]:
+    """Domain -> role."""
+    return {route.domain: route.role for route in scheduled_routes(data) if route.domain}
+
+
+def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], dict[Route, str]]:
+    """Return the granted routes, and the reason for each refused one. A role keeps what it already holds."""
+    incumbents = {(route.role, str(route)) for route in held}
+    granted: dict[str, Route] = {}
+    below: dict[str, dict[str, Route]] = defaultdict(dict)  # wildcard -> role -> a domain that it would cover
+    any_domain, refused = None, {}
+    for route in sorted(wanted, key=lambda one: (one.role, str(one)) not in incumbents):
+        labels = (route.domain or "").split(".")
+        wildcards = [".".join(["domain *", *labels[start:]]) for start in range(1, len(labels))]
+        overlapping = [*map(granted.get, wildcards), *below[str(route)].values()]
+        rivals = [granted.get(str(route)), *(one for one in overlapping if one and one.role != route.role)]
+        if route.domain:
+            rivals += [one for port in HTTP_PORTS if (one := granted.get(f"port {port}")) and not one.is_http]
+        elif route.port in HTTP_PORTS and not route.udp and not route.is_http:
+            rivals.append(any_domain)
+        if rival := next(filter(None, rivals), None):
+            refused[route] = f"{route} is taken: {rival.service} has {rival}; remove one of the two"
+            continue
+        granted[str(route)] = route
+        any_domain = route if route.domain else any_domain
+        for wildcard in wildcards:
+            below[wildcard][route.role] = route
+    return sorted(granted.values(), key=str), refused
+
+
+def sandbox_problem(route: Route, sandbox: lithos.SandboxConfig) -> str | None:
+    """Why the sandbox does not allow the route, with the line that would."""
+    allowed = sandbox.allow_published_ports
+    needed = HTTP_PORTS if route.domain else (route.port,)
+    if missing := [port for port in needed if not any(port in span for span in allowed)]:
+        line = f"allow-published-ports: [{', '.join(map(str, [*allowed, *missing]))}]"
+        return f"the sandbox does not allow {route}; an administrator can set `{line}` in it"
+    return None

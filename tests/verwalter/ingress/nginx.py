@@ -1,0 +1,62 @@
+"""The real ingress runner and nginx in a network namespace of the test."""
+
+import contextlib
+import http.client
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import msgspec
+
+from manor.kernel import namespaces, netlink
+from manor.kernel.files import write_whole
+from manor.verwalter.ingress.nginx import IngressPlan
+from tests.lithos.machine import PATIENCE_S
+from tests.lithos.network.lan import Namespace
+
+
+class Ingress(contextlib.ExitStack):
+    """Every service's address is 127.0.0.2."""
+
+    def __init__(self):
+        super().__init__()
+        self.network, self.process = Namespace(namespaces.new_network_namespace()), None
+        self.callback(os.close, self.network.handle)
+        netlink.configure(self.network.handle, "lo")
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="ingress")))
+        self.directory.chmod(0o755)
+
+    def spawn(self, *command, **options):
+        process = self.enter_context(self.network.call(subprocess.Popen, command, **options))
+        self.callback(process.terminate)
+        return process
+
+    def serve(self, routes, **options):
+        plan = IngressPlan(routes=routes, addresses={one.service: "127.0.0.2" for one in routes}, **options)
+        write_whole(self.directory / "plan.json", msgspec.json.encode(plan))
+        if self.process is None:
+            environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(self.directory)}
+            module = "manor.verwalter.ingress.runner"
+            self.process = self.spawn(sys.executable, "-m", module, self.directory, self.directory, env=environment)
+
+    def problems(self):
+        """None until the first plan was applied."""
+        file = self.directory / "status.json"
+        return json.loads(file.read_text()) if file.exists() else None
+
+    def request(self, host, path="/", *, port=80, body=None, headers=(), tls=None):
+        """Status and text; status 0 if the connection or the handshake fails."""
+        with contextlib.closing(http.client.HTTPConnection(host, timeout=PATIENCE_S)) as connection:
+            try:
+                connection.sock = self.network.socket()
+                connection.sock.connect(("127.0.0.1", 443 if tls else port))
+                if tls:
+                    connection.sock = tls.wrap_socket(connection.sock, server_hostname=host)
+                connection.request("POST" if body else "GET", path, body, dict(headers))
+                response = connection.getresponse()
+                return response.status, response.getheader("Location") or response.read().decode()
+            except OSError as error:
+                return 0, str(error)

@@ -1,0 +1,93 @@
+"""The ingress with a real nginx."""
+
+import json
+import socket
+import ssl
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from prometheus_client import CollectorRegistry
+from prometheus_client.multiprocess import MultiProcessCollector
+
+from manor.verwalter.ingress.routes import declared_routes
+from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.verwalter.ingress.nginx import Ingress
+
+pytestmark = pytest.mark.system
+
+SHOP = declared_routes("shop/web", {"domains": ["shop.test:8000", "*.shop.test:8000"]})
+
+
+class Echo(BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.headers["Upgrade"] and self.headers["Connection"] == "upgrade":
+            self.wfile.write(b"HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n")
+            self.wfile.write(self.rfile.readline())
+            return
+        size = len(self.rfile.read(int(self.headers["Content-Length"] or 0)))
+        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps({**self.headers, "size": size}).encode())
+
+    do_POST = do_GET
+
+
+@pytest.fixture
+def ingress():
+    with Ingress() as ingress, ingress.network.call(ThreadingHTTPServer, ("127.0.0.2", 8000), Echo) as server:
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        try:
+            ingress.serve(SHOP)
+            wait_until(lambda: ingress.problems() is not None)
+            assert ingress.problems() == []
+            yield ingress
+        finally:
+            server.shutdown()
+
+
+def test_http_defaults_and_metrics(ingress):
+    forged = dict.fromkeys(["X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Forwarded-Ssl"], "forged")
+    status, text = ingress.request("shop.test", body=b"x" * 3_000_000, headers=forged)
+    assert status == 200 and "forged" not in text
+    assert json.loads(text).items() >= {"size": 3_000_000, "Host": "shop.test", "X-Forwarded-For": "127.0.0.1"}.items()
+    assert [ingress.request(host)[0] for host in ("a.shop.test", "a.shop.test", "other.test")] == [200, 200, 404]
+    registry, labels = CollectorRegistry(), {"role": "shop", "daemon": "web"}
+    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
+    MultiProcessCollector(registry, str(ingress.directory))
+    wait_until(lambda: registry.get_sample_value("manor_ingress_request_duration_seconds_count", labels) == 3)
+    assert registry.get_sample_value("manor_ingress_requests_total", labels | {"code": "200"}) == 3
+    (ingress.directory / "plan.json").unlink()
+    assert ingress.process.wait(PATIENCE_S) == 0 and ingress.request("shop.test")[0] == 0
+
+
+def test_a_certificate_enables_https_and_a_websocket_survives_the_reload(ingress):
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout - -subj /CN=shop.test"
+    pem = subprocess.check_output(command.split(), text=True)
+    tls = ssl.create_default_context(cadata=pem[pem.index("-----BEGIN CERT") :])
+    assert "UNRECOGNIZED_NAME" in ingress.request("shop.test", tls=tls)[1]
+    with ingress.network.socket() as websocket:
+        websocket.connect(("127.0.0.1", 80))
+        websocket.sendall(b"GET / HTTP/1.1\r\nHost: shop.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n")
+        assert websocket.recv(1000).startswith(b"HTTP/1.1 101")
+        ingress.serve(SHOP, certificates={"shop.test": pem, "*.shop.test": "damaged"}, thumbprint="print")
+        wait_until(lambda: '"X-Forwarded-Proto": "https"' in ingress.request("shop.test", tls=tls)[1])
+        wait_until(lambda: ingress.request("shop.test", "/a?b") == (308, "https://shop.test/a?b"))
+        wait_until(lambda: ingress.request("shop.test", "/.well-known/acme-challenge/token") == (200, "token.print"))
+        websocket.sendall(b"still here\n")
+        assert websocket.recv(100) == b"still here\n"
+    assert "*.shop.test is unusable" in wait_until(ingress.problems)[0]
+
+
+def test_published_ports_work_although_one_is_in_use(ingress):
+    ports = declared_routes("blog/web", {"publish": ["80:8000", "127.0.0.1:81:8000", "82:8000", "53:5353/udp"]})
+    with ingress.network.call(socket.create_server, ("", 82)):
+        ingress.serve(SHOP + ports)
+        assert "blog/web: cannot open port 82" in wait_until(ingress.problems)[0]
+        wait_until(lambda: ingress.request("other.test")[0] == ingress.request("any", port=81)[0] == 200)
+        assert ingress.network.fetch("127.0.0.3", 81) == "refused"
+        with ingress.network.socket(socket.SOCK_DGRAM) as server, ingress.network.socket(socket.SOCK_DGRAM) as client:
+            server.bind(("127.0.0.2", 5353))
+            client.sendto(b"ping", ("127.0.0.1", 53))
+            server.sendto(*server.recvfrom(10))
+            assert client.recv(10) == b"ping"
+    wait_until(lambda: ingress.request("any", port=82)[0] == 200 and ingress.problems() == [])
