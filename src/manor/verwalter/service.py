@@ -92,7 +92,9 @@ class Daemon:
         self.errors = Errors()
         self.errors.set("config", warning, "security")
         self._secrets = secrets
-        self.ingress = IngressPublisher(options.settings, self.errors, lambda: self.deployer.machine)
+        self.ingress = IngressPublisher(
+            options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
+        )
         self.service_map = ServiceMapWriter(options.storage_dir, options.identity.hostname, self.errors)
 
     # election.network.Listener

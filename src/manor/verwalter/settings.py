@@ -132,7 +132,7 @@ class Delivery(_Options, frozen=True, kw_only=True):
 
 class Ingress(_Options, frozen=True, kw_only=True):
     label: str | None = None  # serve only on nodes that have it
-    plan_dir: str = "/var/lib/manor-ingress"
+    plan_dir: str = "../manor-ingress"  # relative to the storage directory
     runtime_dir: str = "/run/manor-ingress"
 
 

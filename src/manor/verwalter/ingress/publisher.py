@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import os
 import time
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -35,9 +36,12 @@ class CertificateSource(Protocol):
 class IngressPublisher:
     """systemd starts the ingress when the plan appears, and the ingress exits when it is removed."""
 
-    def __init__(self, settings: Settings, errors: Errors, machine: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(
+        self, settings: Settings, storage_dir: Path, errors: Errors, machine: Callable[[], Mapping[str, Any]]
+    ) -> None:
         self.certificates: CertificateSource | None = None
         self._settings, self._errors, self._machine = settings, errors, machine
+        self._path = Path(os.path.normpath(storage_dir / settings.ingress.plan_dir / PLAN_FILE))
         self._schedule: Mapping[str, Any] | None = None
         self._changed = asyncio.Event()
         self._missing_since: float | None = None
@@ -97,11 +101,10 @@ class IngressPublisher:
 
     def _publish(self, plan: IngressPlan) -> list[str]:
         """Write the plan if it has changed, and return the problems that the ingress reports."""
-        path, text = Path(self._settings.ingress.plan_dir, PLAN_FILE), msgspec.json.encode(plan)
+        path, text = self._path, msgspec.json.encode(plan)
         missing_since, self._missing_since = self._missing_since, None
         if not plan.routes:
-            with contextlib.suppress(FileNotFoundError, PermissionError):  # the latter: another user's verwalter has it
-                path.unlink()
+            path.unlink(missing_ok=True)
             return []
         if not path.exists() or path.read_bytes() != text:
             write_whole(path, text, mode=0o640, durable=True)

@@ -119,7 +119,8 @@ class Nginx:
 
     def _available_listeners(self, plan: IngressPlan, problems: list[str]) -> set[Listener]:
         available = set()
-        for listener, route in {one: route for route in plan.routes for one in listeners_of(route)}.items():
+        wanted = {one: route for route in plan.routes for one in listeners_of(route)}
+        for listener, route in wanted.items():
             try:
                 if listener not in self._bound:
                     _try_to_bind(listener)

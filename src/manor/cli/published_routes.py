@@ -1,0 +1,46 @@
+"""Check the domains and published ports of releases before `manor deploy` changes anything."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from manor.cli.release import DeployFailed, Release, fetch_default_sandbox
+from manor.config.dialect import LITHOS
+from manor.config.loader import load
+from manor.http.client import Client
+from manor.lithos.process_config import SandboxConfig
+from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
+
+
+def check_routes(agent: Client, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
+    """Return the URLs of the releases. Raises DeployFailed with every conflict and everything the sandbox forbids."""
+    declaring = [one for one in releases if not _is_in_roles_file(roles.get(one.name) or {})]
+    wanted = [route for release in declaring for route in _routes(release)]
+    if not wanted:
+        return []
+    envelope, names = agent.get("/v1/schedule"), {one.name for one in declaring}
+    held = [one for one in scheduled_routes(envelope.get("schedule") or envelope.get("data")) if one.role not in names]
+    problems = grant([*held, *wanted], held)[1]
+    default = fetch_default_sandbox(agent)
+    if default.config is not None:
+        sandbox = load(default.config.encode(), "default-sandbox.yaml", SandboxConfig, LITHOS).value
+        for route in wanted:
+            if route.role not in default.own_sandboxes and (problem := sandbox_problem(route, sandbox)):
+                problems[route] = problem
+    if problems:
+        raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
+    return [f"https://{route.domain}" for route in wanted if route.domain and "*" not in route.domain]
+
+
+def _is_in_roles_file(role: Mapping[str, Any]) -> bool:
+    return bool(role.get("version")) and role.get("declared_by") != "release"
+
+
+def _routes(release: Release) -> list[Route]:
+    role = release.metadata.get("role")
+    daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
+    try:
+        return [route for name, one in daemons.items() for route in declared_routes(f"{release.name}/{name}", one)]
+    except ValueError as error:
+        raise DeployFailed(f"{release.name}: {error}") from error
