@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
@@ -222,6 +223,35 @@ def test_checking_new_files_changes_none(etc: Path, tmp_path: Path, monkeypatch:
     (etc / "lithos/dangling.yaml").symlink_to("nowhere")
     assert on_node.check(wanted(etc={"lithos/master.yaml": (b"new", False)})) == []
     assert (tmp_path / "real.yaml").read_text() == "old"
+
+
+def test_cantal_files_that_may_hold_passwords_are_private(etc, tmp_path):
+    modes = dict.fromkeys(["alerts.yaml", "db.scrape.yaml", "secrets/token"], 0o600)
+    modes |= dict.fromkeys(["agent.yaml", "rules/shop.yaml"], 0o644)
+    for name in modes:
+        file = tmp_path / "source/cantal" / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(name)
+    on_node.replace_etc(wanted(etc=setup.etc_files(tmp_path / "source")), on_node.Result())
+    assert {name: (etc / "cantal" / name).stat().st_mode & 0o777 for name in modes} == modes
+
+
+def test_receivers_and_rules_are_validated_by_the_agent(etc, monkeypatch):
+    def run_only_cantal(command, run=subprocess.run, **options):
+        if command[0] != "/usr/bin/cantal-agent":
+            return SimpleNamespace(returncode=0)
+        return run([sys.executable, "-m", "manor.cantal.agent", *command[1:]], **options)
+
+    def invalid_files(alerts, rules):
+        files = {"cantal/alerts.yaml": (alerts, False), "cantal/rules/a.yaml": (rules, False)}
+        return {problem.partition(":")[0] for problem in on_node.check(wanted(etc=files))}
+
+    monkeypatch.setattr(subprocess, "run", run_only_cantal)
+    alerts = b"receivers: [{webhook: 'http://127.0.0.1/', bearer-token-file: /etc/cantal/secrets/not-yet}]"
+    rules = b"groups: [{name: a, rules: [{alert: A, expr: '%s'}]}]"
+    assert invalid_files(alerts, rules % b"up == 0") == set()
+    assert invalid_files(b"receivers: 3", rules % b"up ==") == {"/etc/cantal/alerts.yaml", "/etc/cantal/rules/a.yaml"}
+    assert not (etc / "cantal").exists()
 
 
 def test_delete_keeps_the_files_of_the_package_and_keys_in_any_place(etc):

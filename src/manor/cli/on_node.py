@@ -94,20 +94,23 @@ def apply(wanted: Request, told: Result) -> None:
 
 
 def check(wanted: Request) -> list[str]:
-    """Make the changes in a copy of /etc, and return the problems that lithos and verwalter find there."""
+    """Make the changes in a copy of /etc, and return the problems that the daemons find there."""
     if wanted.etc is None and wanted.default_sandbox_key is None:
         return []
     problems: list[str] = []
     with tempfile.TemporaryDirectory(prefix="manor-etc-") as name:
         copy = Path(name)
-        for tool in ("lithos", "verwalter"):
+        commands = {
+            "lithos": ["/usr/bin/lithos_check", "-C", str(copy / "lithos/master.yaml")],
+            "verwalter": ["/usr/bin/verwalter", "--check", "--config-dir", str(copy / "verwalter")],
+        }
+        if any(path.startswith("cantal/") for path in wanted.etc or ()):
+            commands["cantal"] = ["/usr/bin/cantal-agent", "--check-config", "--config-dir", str(copy / "cantal")]
+        for tool in commands:
             if (ETC / tool).is_dir():
                 shutil.copytree(ETC / tool, copy / tool, ignore_dangling_symlinks=True)  # copies what links point to
         replace_etc(wanted, Result(), copy)
-        for command in (
-            ["/usr/bin/lithos_check", "-C", str(copy / "lithos/master.yaml")],
-            ["/usr/bin/verwalter", "--check", "--config-dir", str(copy / "verwalter")],
-        ):
+        for command in commands.values():
             try:
                 done = subprocess.run(command, capture_output=True, text=True, timeout=CHECK_TIMEOUT_S)
             except subprocess.TimeoutExpired:
@@ -156,7 +159,8 @@ def replace_etc(wanted: Request, told: Result, root: Path | None = None) -> None
         files |= {path: (text, False) for path, text in default_sandbox_files(wanted.default_sandbox_key, read).items()}
     for path, (content, executable) in files.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
-        replace(root / path, content, told, mode=0o755 if executable else 0o644)
+        mode = 0o755 if executable else 0o644
+        replace(root / path, content, told, mode=mode & stat.S_IRWXU if may_hold_secrets(path) else mode)
     keep = {*files, *packaged_paths(), *(os.path.relpath(key, ETC) for key in wanted.keys)}
     keep |= {str(parent) for path in keep for parent in Path(path).parents}  # they may be symbolic links
     for tool in pruned:
@@ -171,6 +175,11 @@ def replace_etc(wanted: Request, told: Result, root: Path | None = None) -> None
             else:
                 file.rmdir()
             told.changed.append(str(relative))
+
+
+def may_hold_secrets(path: str) -> bool:
+    """cantal's receivers and integrations have credentials in their URLs, or in files next to them."""
+    return path.startswith("cantal/") and path != "cantal/agent.yaml" and not path.startswith("cantal/rules/")
 
 
 def packaged_paths() -> set[str]:
