@@ -4,8 +4,9 @@ import json
 import struct
 
 import pytest
+from prometheus_client.utils import floatToGoString
 
-from manor.cantal.sources.multiprocess_files import Entries, Merged, kind_of
+from manor.cantal.sources.multiprocess_files import Entries, Merged, format_bucket_bound, kind_of
 from manor.cantal.store.series import labels_of
 
 
@@ -22,3 +23,9 @@ def test_layout_is_detected_and_kept_as_the_file_grows(help_, timestamp, initial
             assert merged.learn(entries, data) == []
             entries.gather(data)
             assert merged.total([entries])[0].tolist() == list(range(1, count + 1))
+
+
+def test_bucket_bounds_are_formatted_like_the_client_library():
+    bounds = [digits * 10.0**power for power in range(-9, 25) for digits in (0, 1, -1, 2.5, 9.9999999, 4 / 3)]
+    bounds += map(float, ("inf", "-inf", "nan"))
+    assert list(map(format_bucket_bound, bounds)) == list(map(floatToGoString, bounds))

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from manor.cantal.exposition import format_float
 from manor.cantal.promql.arrays import Floats, Labels, Mask, Places
 from manor.cantal.store.series import Metadata, labels_of
 
@@ -162,6 +163,13 @@ def parse_key(data: bytes) -> Key:
     return Key(metric, sample, clean, help_[:TEXT_BYTES_MAX])
 
 
+def format_bucket_bound(bound: float) -> str:
+    """Format `le` as `prometheus_client` exposes it: `1.0`, `2.5e+06`, `+Inf`. Importing the library costs memory."""
+    if not np.isfinite(bound):
+        return format_float(bound)
+    return np.format_float_scientific(bound, trim="-") if bound >= 1e6 else repr(bound)
+
+
 # -- several files as one ----------------------------------------------------------------------------------------------
 
 
@@ -207,11 +215,9 @@ class Merged:
         if mode is Mode.EACH:
             key = key._replace(labels={**key.labels, "pid": kind.writer})
         if kind.type == "histogram" and "le" in key.labels:
-            from prometheus_client.utils import floatToGoString  # 2 MB that most agents never need
-
             mode = Mode.BUCKET
             try:
-                key = key._replace(labels={**key.labels, "le": str(floatToGoString(key.labels["le"]))})
+                key = key._replace(labels={**key.labels, "le": format_bucket_bound(float(key.labels["le"]))})
             except ValueError as error:
                 raise BadKey(f"`{key.sample}` has a bucket that is not a number") from error
         labels = self._admit(key)
