@@ -12,7 +12,7 @@ import numpy as np
 
 from manor.cantal.exposition import format_float
 from manor.cantal.fanout.cluster import ClusterResult, missing_nodes_warning
-from manor.cantal.promql.arrays import Floats, Labels, Mask, Times, Vector
+from manor.cantal.promql.arrays import Floats, Mask, Times, Vector
 from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.engine import QueryResult, Steps
 
@@ -40,7 +40,7 @@ def encode_result(outcome: ClusterResult, steps: Steps, instant: bool, limit: in
     type_, result, cut = _result(answer, steps, instant, limit)
     if cut:
         warnings.append("results truncated due to limit")
-    data = {"resultType": type_, "result": msgspec.Raw(result)}
+    data = {"resultType": type_, "result": result}
     document: dict[str, Any] = {"status": "success", "data": data}
     document |= {"warnings": warnings} if warnings else {}
     document |= {"infos": list(answer.notes.infos)} if answer.notes.infos else {}
@@ -48,37 +48,32 @@ def encode_result(outcome: ClusterResult, steps: Steps, instant: bool, limit: in
     return msgspec.json.encode(document)
 
 
-def _result(answer: QueryResult, steps: Steps, instant: bool, limit: int | None) -> tuple[str, bytes, bool]:
-    """Type and JSON of the result, and whether the limit cut something."""
+def _result(answer: QueryResult, steps: Steps, instant: bool, limit: int | None) -> tuple[str, list[Any], bool]:
+    """Return the result type, the encodable result, and whether the limit truncated it."""
     value, moment = answer.value, format_float(steps.start / 1000)
     if isinstance(value, str):
-        return "string", f"[{moment},{msgspec.json.encode(value).decode()}]".encode(), False
+        return "string", [msgspec.Raw(moment), value], False
     if isinstance(value, np.ndarray):
         if instant:
-            return "scalar", f'[{moment},"{format_float(value[0])}"]'.encode(), False
+            return "scalar", [msgspec.Raw(moment), format_float(value[0])], False
         value = Vector([()], value[None], np.ones((1, len(value)), bool), np.zeros(1, bool))
-    rows: Iterable[tuple[Labels, str]]
+    type_, field = ("vector", "value") if instant and isinstance(value, Vector) else ("matrix", "values")
     if isinstance(value, Vector):
-        _check_size(len(value.labels), int(np.count_nonzero(value.present)))
+        labels = value.labels
+        _check_size(len(labels), int(np.count_nonzero(value.present)))
         if instant:
-            numbers = format_floats(value.values[:, 0])
-            rows = [
-                (labels, f'"value":[{moment},"{text}"]') for labels, text in zip(value.labels, numbers, strict=True)
-            ]
+            texts = [f'[{moment},"{text}"]'.encode() for text in format_floats(value.values[:, 0])]
         else:
-            points = zip(value.labels, _points(steps.times(), value.values, value.present), strict=True)
-            rows = sorted((labels, f'"values":[{text}]') for labels, text in points if text)
+            texts = list(_points(steps.times(), value.values, value.present))
     else:
         labels, blocks = value
         _check_size(len(labels), sum(block.values.size for block in blocks))
         texts = [text for block in blocks for text in _points(block.times, block.values, block.present)]
-        rows = sorted((one, f'"values":[{text}]') for one, text in zip(labels, texts, strict=True) if text)
-    shown = list(rows)
-    body = ",".join(
-        f'{{"metric":{msgspec.json.encode(dict(labels)).decode()},{text}}}' for labels, text in shown[: limit or None]
-    )
-    type_ = "vector" if instant and isinstance(value, Vector) else "matrix"
-    return type_, f"[{body}]".encode(), limit is not None and len(shown) > limit
+    rows = [(one, text) for one, text in zip(labels, texts, strict=True) if text]
+    if type_ == "matrix":
+        rows.sort()
+    result = [{"metric": dict(one), field: msgspec.Raw(text)} for one, text in rows[: limit or None]]
+    return type_, result, limit is not None and len(rows) > limit
 
 
 def _check_size(series: int, values: int) -> None:
@@ -88,19 +83,27 @@ def _check_size(series: int, values: int) -> None:
         )
 
 
-def _points(times: Times, values: Floats, present: Mask | None) -> Iterable[str]:
-    """Yield each series as `[time,"value"],[time,"value"]`, by filling its values into a template of the times."""
+def _points(times: Times, values: Floats, present: Mask | None) -> Iterable[bytes]:
+    """Yield each series as `[[time,"value"],[time,"value"]]`, or as empty bytes if it has no points.
+
+    The values are encoded as one JSON array, whose commas are then replaced. That avoids a string per value.
+    """
     for row, numbers in enumerate(values):
         stamps = times
         if present is not None and not present[row].all():
             stamps, numbers = times[present[row]], numbers[present[row]]
-        yield _template(stamps.tobytes()) % tuple(format_floats(numbers)) if len(stamps) else ""
+        if len(stamps):
+            template = _ENCODER.encode(_encodable(numbers))[1:-1].replace(b",", b"%b")
+            yield (b"%b" + template + b'"]]') % _value_prefixes(stamps.tobytes())
+        else:
+            yield b""
 
 
-@lru_cache(8)  # the series of a result, and the panels of a dashboard, share their times
-def _template(times: bytes) -> str:
-    seconds = _ENCODER.encode(_encodable(np.frombuffer(times, np.int64) / 1000)).decode()
-    return seconds[:-1].replace(",", ',"%s"],[') + ',"%s"]'
+@lru_cache(2)  # the series of a result, and the panels of a dashboard, share their times
+def _value_prefixes(times: bytes) -> tuple[bytes, ...]:
+    """Return the text before each value: `[[time,"` for the first, then `"],[time,"`."""
+    seconds = _ENCODER.encode(_encodable(np.frombuffer(times, np.int64) / 1000))[1:-1]
+    return tuple((b'[[%b,"' % seconds.replace(b",", b',"\n"],[')).split(b"\n"))
 
 
 def _encodable(values: Floats) -> list[Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from http.cookies import CookieError, SimpleCookie
 from typing import Final
 from urllib.parse import urlsplit
@@ -18,6 +19,7 @@ from manor.http.limits import FAILING_ADDRESSES_MAX, FAILURES_MAX, FAILURES_WITH
 from manor.trust.tokens import Identity
 
 COOKIE: Final = "manor"
+PARSED_ADDRESSES_MAX: Final = 32  # every request repeats one of a few hosts and client addresses
 
 
 def check_host(host: str | None, allowed: Collection[str]) -> None:
@@ -44,6 +46,7 @@ def check_origin(origin: str | None, host: str | None, *, cookie: bool) -> None:
         raise HttpProblem(403, "cross-origin requests may not change anything")
 
 
+@lru_cache(PARSED_ADDRESSES_MAX)
 def host_name(host: str) -> str | None:
     """The lower-case name in a `Host` value, without the port; None if it is malformed."""
     try:
@@ -55,6 +58,7 @@ def host_name(host: str) -> str | None:
     return parts.hostname if plain else None
 
 
+@lru_cache(PARSED_ADDRESSES_MAX)
 def is_loopback(remote: str) -> bool:
     try:
         address = ipaddress.ip_address(remote.partition("%")[0])
@@ -128,6 +132,7 @@ class FailureLimit:
             self._failures.popitem(last=False)
 
 
+@lru_cache(PARSED_ADDRESSES_MAX)
 def _is_address(name: str) -> bool:
     try:
         ipaddress.ip_address(name.partition("%")[0])

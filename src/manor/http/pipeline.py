@@ -218,7 +218,7 @@ async def send(request: web.Request, response: web.StreamResponse) -> None:
 
 
 def _etag_of(body: bytes) -> str:
-    return f'"{hashlib.blake2b(body, digest_size=12).hexdigest()}"'
+    return f'"{hashlib.sha256(body).hexdigest()[:24]}"'  # most CPUs have instructions for SHA-256
 
 
 def _listed(header: str) -> list[str]:
