@@ -68,6 +68,7 @@ def as_layer(directory: Path) -> Layer:
     return Layer(directory, directory / "diff", directory.name, BuildState())
 
 
+@pytest.mark.system
 def test_layers_become_the_merged_view(tmp_path: Path) -> None:
     if os.getuid() != 0:
         pytest.fail("whiteouts need root")

@@ -24,7 +24,7 @@ roles:
   c: {update: {health: {metric: 'sum(errors{process=~"$new"})', max: 1}}}
 """)
     syntax, kind = find_problems(tmp_path)
-    assert "roles.yaml:3:55: invalid PromQL: parse error" in syntax
+    assert "roles.yaml:3:55: invalid PromQL: 1:7: parse error" in syntax
     assert "roles.yaml:4:33: invalid PromQL: it returns a range vector" in kind
 
 

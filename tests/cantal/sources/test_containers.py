@@ -174,6 +174,7 @@ def test_a_container_that_is_gone_has_no_numbers(tmp_path: Path) -> None:
     assert len(scanned.ask("container_memory_usage_bytes")) == 5
 
 
+@pytest.mark.system
 def test_a_users_own_group_is_no_container_of_lithos_whatever_its_name(tmp_path: Path) -> None:
     """Else his numbers would count as those of a site, which is scaled by them."""
     scanned, user = made_up(tmp_path, "v2"), "/user.slice/user@1000.service"

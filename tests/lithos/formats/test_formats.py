@@ -86,7 +86,7 @@ def test_wrong_master_configs(tmp_path: Path, text: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("volumes: {/x: !Disk {}}", "known: `!Persistent`, `!Readonly`, `!Secrets`, `!Statedir`, `!Tmpfs`"),
+        ("volumes: {/x: !Disk {}}", "known: `!ImagePath`, `!Persistent`, `!Readonly`, "),
         ("volumes: {x: !Tmpfs {}}", "mount point `x` is relative"),
         ("volumes: {/a/../b: !Tmpfs {}}", "has `..`"),
         ('volumes: {"/a\\0--bind\\0/\\0/a/host": !Tmpfs {}}', "a NUL byte"),

@@ -26,6 +26,8 @@ from manor.lithos.process_config import Line
 from tests.lithos.desired_state import limits
 from tests.lithos.machine import BIN, PATIENCE_S, Machine, shell, wait_until
 
+pytestmark = pytest.mark.system
+
 SMALL = limits(output_size=65_536, output_count=2)
 
 

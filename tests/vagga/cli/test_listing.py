@@ -86,6 +86,7 @@ def test_output_that_cannot_be_written_is_told_in_one_line(project: ProjectFolde
 
 
 @pytest.mark.parametrize("stream", [0, 1, 2])
+@pytest.mark.system
 def test_a_closed_stream_is_no_hindrance(project: ProjectFolder, stream: int) -> None:
     project.config("containers: { c: { setup: [!Text { /a: b }] } }")
     with project.start("_build", "c", preexec_fn=lambda: os.close(stream)) as process:

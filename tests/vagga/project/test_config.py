@@ -65,7 +65,7 @@ def test_a_tab_in_the_indentation_is_one_clear_line(project: ProjectFolder) -> N
 
 
 @pytest.mark.case("vagga-05")
-def test_integers_take_units_and_bases_and_bare_octal_is_refused(project: ProjectFolder) -> None:
+def test_integers_take_units_and_bases_and_modes_are_octal(project: ProjectFolder) -> None:
     project.config("""\
         containers:
           c:
@@ -78,9 +78,7 @@ def test_integers_take_units_and_bases_and_bare_octal_is_refused(project: Projec
     for piece in ('"size":10485760,"mode":448', '"size":16,', '"size":1000,'):
         assert piece in dumped
     project.config("containers: { c: { volumes: { /a: !Tmpfs { mode: 0755 } } } }\n")
-    result = project.run("_list")
-    assert result.returncode == 126
-    assert b"0o755" in result.stderr
+    assert '"mode":493' in "".join(project.out("_dump_config").split())
 
 
 @pytest.mark.case("vagga-06")

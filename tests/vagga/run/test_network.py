@@ -59,6 +59,7 @@ def test_a_bridge_command_that_reads_no_answer_ends_nobody(tmp_path: Path, monke
     os.close(network.answer)
 
 
+@pytest.mark.system
 def test_a_port_is_forwarded_again_when_there_were_too_many_connections() -> None:
     program = """if True:
         import os, resource, sys, time

@@ -94,6 +94,7 @@ class Node:
         return dict(document.value)
 
 
+@pytest.mark.system
 def test_every_node_starts_the_instances_the_schedule_gives_it(tmp_path: Path, schedule: dict[str, Any]) -> None:
     web = 0
     for host in HOSTS:
@@ -145,6 +146,7 @@ def upstream(text: str) -> list[list[str]]:
     return next(one[1] for one in http if one[0] == ["upstream", "site"])
 
 
+@pytest.mark.system
 def test_nginx_gets_every_node_with_workers_and_is_told_only_of_changes(
     tmp_path: Path, schedule: dict[str, Any]
 ) -> None:
@@ -165,6 +167,7 @@ def test_nginx_gets_every_node_with_workers_and_is_told_only_of_changes(
     assert (tmp_path / "reloads").read_text() == "reloaded a\nreloaded b\n" * 2
 
 
+@pytest.mark.system
 def test_without_any_worker_the_balancer_still_has_a_valid_upstream(tmp_path: Path, schedule: dict[str, Any]) -> None:
     for part in schedule["nodes"].values():
         part["roles"]["site"]["daemons"] = {}

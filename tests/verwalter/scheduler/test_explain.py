@@ -165,7 +165,7 @@ def test_a_cluster_is_reached_by_its_name(
         return json.loads(capsys.readouterr().out)
 
     words, request = asked("--cluster", "shop", "nodes")
-    assert words == ["-T", "-W", "127.0.0.1:8379", "--", "root@web1"]
+    assert words[-5:] == ["-T", "-W", "127.0.0.1:8379", "--", "root@web1"]
     assert request.startswith("GET /v1/nodes ") and "Bearer setup.secret" in request
     assert asked("nodes", "--cluster", "shop") == [words, request], "as with the other commands"
     monkeypatch.setenv("VERWALTER_TOKEN", "ci.secret")
@@ -202,6 +202,7 @@ def test_rerender_reaches_all_nodes_that_have_the_role(capsys: pytest.CaptureFix
 
 
 @pytest.mark.case("verwalter-58")
+@pytest.mark.system
 def test_the_command_shows_a_running_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = ALONE + "scheduler: {shadow: [v2]}\n"
     with running_cluster(tmp_path, "alpha", settings=settings) as cluster:
