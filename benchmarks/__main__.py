@@ -25,6 +25,7 @@ BENCHMARKS = (
     "gossip_simulated",
     "verwalter_failover",
     "verwalter_round",
+    "volume_move",
     "service_network",
     "delivery",
     "pages_frames",

@@ -1,13 +1,16 @@
 """A project that declares its own role, deployed to real nodes by an unprivileged login with a `deployer` token."""
 
+import contextlib
 import hashlib
 import http.client
+import itertools
+import json
 import os
 import shutil
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from ipaddress import IPv4Address
 from pathlib import Path
 
@@ -29,6 +32,9 @@ useradd --create-home --password '*' deploy
 cp -r /root/.ssh /home/deploy/ && chown -R deploy: /home/deploy
 echo 'deploy ALL=(verwalter) NOPASSWD: /usr/bin/rsync' > /etc/sudoers.d/deploy
 """
+DATABASE = r"""cd /data; echo $PASSWORD >> starts; /bin/busybox mkdir -p cgi-bin
+printf '#!/bin/sh\necho $QUERY_STRING >> ../rows; echo; echo committed\n' > cgi-bin/add
+/bin/busybox chmod +x cgi-bin/add"""
 RELEASE = """
 role:
   update: {batch: 2}
@@ -49,7 +55,8 @@ def server(script, port, **options):
 
 
 class Project:
-    def __init__(self, cluster, directory, token):
+    def __init__(self, cluster, directory, token, admin):
+        self._admin = admin
         self.cluster, self.directory = cluster, directory
         self.agent = cluster.agent("node1", VERWALTER_PORT, token, answer_within_s=60)
         ssh = [*cluster.ssh, "-o", f"ControlPath={cluster.directory}/deploy-%h"]  # not root's shared connection
@@ -59,13 +66,34 @@ class Project:
         (directory / "release.yaml").write_text(RELEASE)
         secret = self.manor("encrypt", "shop", "--cluster", "deploy@node1", input="hunter2")
         assert secret.returncode == 0, secret.stderr
-        db = server("cd /data; echo $PASSWORD >> starts", 5432, **{"secret-environ": {"PASSWORD": secret.stdout}})
+        db = server(DATABASE, 5432, **{"secret-environ": {"PASSWORD": secret.stdout}})
         self.db = self.image(db=db + "volumes: {/data: !Volume {name: data}}\n")
 
     def manor(self, *words, input=""):
         return subprocess.run(
             [MANOR, *words], cwd=self.directory, env=self.environment, input=input, capture_output=True, text=True
         )
+
+    def volumes(self, *words):
+        """`manor volumes`, as the administrator."""
+        done = subprocess.run([MANOR, "volumes", *words], cwd="/", env=self._admin, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def succeed(self, *words):
+        done = self.manor(*words)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def problems(self):
+        return "\n".join(problem["message"] for problem in self.agent.get("/v1/problems")["problems"])
+
+    def read(self, path):
+        """A file of the database, once that is up."""
+        return wait_until("the database responds", lambda: self.client("node1", "db", 5432)(path), within_s=180)[0]
+
+    def holders(self):
+        alive = filter(self.cluster.is_alive, self.cluster.names)
+        return [name for name in alive if self.cluster.file(name, "/var/lib/manor/volumes/shop/data").exists()]
 
     def image(self, **configs):
         root = self.directory / f"image.{hashlib.sha256(repr(configs).encode()).hexdigest()[:8]}"
@@ -111,7 +139,7 @@ class Project:
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
-    with machines(2) as cluster:
+    with machines(3) as cluster:
         config_home = tmp_path_factory.mktemp("admin")
         (admin_token, admin_entry), (token, entry) = make_token("admin", "admin"), make_token("ci", "deployer")
         stored = config_home / "manor/clusters/default"
@@ -121,7 +149,7 @@ def project(tmp_path_factory):
         admin = {"XDG_CONFIG_HOME": str(config_home), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
         subprocess.run([MANOR, "setup", *cluster.names], env=os.environ | admin, check=True)
         cluster.run("node1", "sh", "-ec", ACCOUNT)
-        project = Project(cluster, tmp_path_factory.mktemp("shop"), token)
+        project = Project(cluster, tmp_path_factory.mktemp("shop"), token, os.environ | admin)
         first = project.deploy("first")
         assert first.returncode == 0, first.stdout + first.stderr
         yield project
@@ -129,11 +157,10 @@ def project(tmp_path_factory):
 
 @pytest.mark.case("svc-08")
 def test_a_new_project_runs_in_the_default_sandbox_which_refuses_host_paths(project):
-    role, cluster = project.role(), project.cluster
+    role = project.role()
     assert (role["declared_by"], role["ready"]) == ("release", 4)
     assert project.client("node2", "db", 5432)("/starts") == "hunter2\n"
-    holders = [name for name in cluster.names if cluster.file(name, "/var/lib/manor/volumes/shop/data").exists()]
-    assert holders == [role["volumes"]["data"]]
+    assert project.holders() == [role["volumes"]["data"]]
     refused = project.deploy("host path", more="volumes: {/srv: !Persistent {path: /uploads}}\n")
     assert refused.returncode == 1
     assert "writable-paths: { /uploads: " in refused.stderr and "/etc/lithos/sandboxes/shop.yaml" in refused.stderr
@@ -163,7 +190,7 @@ def test_a_deploy_under_load_fails_no_request_and_leaves_the_database_running(pr
             wait_until("the old instances have exited", old_instances_are_gone, within_s=120)
         finally:
             stop.set()
-    assert [one.result() for one in loads] == [{before, "second"}] * 2
+    assert [one.result() for one in loads] == [{before, "second"}] * 3
     assert project.client("node1", "db", 5432)("/starts") == "hunter2\n"
     assert project.migrations().count("done") == migrations + 1
     assert "nothing has changed" in project.manor("deploy").stdout
@@ -180,3 +207,61 @@ def test_a_crashing_worker_rolls_everything_back_and_a_fix_succeeds_at_once(proj
     assert f"shop: back on {good}" in str(project.agent.get("/v1/logs/changes"))
     wait_until("only the fix serves", lambda: {fetch() for _ in range(20)} == {"fixed"}, within_s=120)
     assert project.role()["rollback_to"] == good
+
+
+@pytest.mark.case("svc-07", "svc-12")
+def test_a_volume_moves_with_every_row_and_survives_the_death_of_its_node(project):
+    target = "node2" if project.holders() == ["node3"] else "node3"
+    fetch, committed = project.client("node1", "db", 5432), set()
+    with ThreadPoolExecutor() as pool:
+        move = pool.submit(project.volumes, "move", "data", target)
+        for row in itertools.takewhile(lambda _: not wait([move], 0.1).done, itertools.count()):
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                if "committed" in fetch(f"/cgi-bin/add?{row}"):
+                    committed.add(str(row))
+    move.result()
+    rows = project.read("/rows")
+    assert committed and committed <= set(rows.split()) and project.holders() == [target]
+
+    project.cluster.kill_node(target)
+    wait_until(
+        "the problem names the node",
+        lambda: f"`data` is on {target}, which is dead" in project.problems(),
+        within_s=180,
+    )
+    assert project.holders() == []
+    project.cluster.start_node(target)
+    assert project.read("/rows") == rows and project.holders() == [target]
+
+
+def test_volume_backups_reach_a_second_node_and_restore_after_the_project_was_removed(project, tmp_path):
+    def declare(command):
+        backups = f"  backups: {{data: {{schedule: every 10s, command: {command}}}}}"
+        (project.directory / "release.yaml").write_text(RELEASE.replace("before-deploy: true, ", "") + backups)
+        project.succeed("deploy", "--no-follow")
+
+    def copied(suffix):
+        pin = project.agent.get("/v1/schedule")["data"]["state"]["_cluster"]["volumes"]["shop/data"]
+        return next((one for one in pin.get("backups", ()) if one["file"].endswith(suffix) and one["hosts"][1:]), None)
+
+    declare("[/bin/sh, -c, 'echo disk full >&2; exit 3']")
+    wait_until("the failure is a problem", lambda: "disk full" in project.problems(), within_s=180)
+    declare("[/bin/busybox, seq, 500000]")
+    backup, _ = wait_until("a dump is copied", lambda: copied(".dump"), within_s=180)
+    project.volumes("save", "data", tmp_path / "dump")
+    copy = project.cluster.file(backup["hosts"][1], f"/var/lib/verwalter/backups/shop/data/{backup['file']}")
+    assert copy.read_text() == (tmp_path / "dump").read_text() == "".join(f"{n}\n" for n in range(1, 500_001))
+    project.succeed("restart", "shop/worker")
+    declare("[]")
+    wait_until("an archive is copied", lambda: copied(".tar.gz"), within_s=180)
+
+    project.succeed("remove", "shop")
+    project.volumes("save", "data", tmp_path / "data.tar.gz", "--last-backup")
+    starts = project.cluster.file(project.holders()[0], "/var/lib/manor/volumes/shop/data/starts")
+    starts.unlink()
+    project.volumes("load", "data", tmp_path / "data.tar.gz")
+    assert starts.read_text().startswith("hunter2")
+    (listed,) = json.loads(project.volumes("--json"))
+    assert listed["size"] > 0 and listed["users"] == [] and "shop/data" in project.volumes()
+    project.volumes("remove", "data", "--yes")
+    assert project.holders() == []

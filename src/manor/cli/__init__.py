@@ -23,6 +23,9 @@ SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, su
     "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
     "demo": ("manor.demo.main:main", "run a demo cluster on this machine"),
     "package": ("manor.cli.build_package:main", "build the Debian package for nodes"),
+    "restart": ("manor.cli.lifecycle:restart", "replace the instances of a service, in a rolling update"),
+    "remove": ("manor.cli.lifecycle:remove", "stop a whole project; its volumes are kept"),
+    "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
     "encrypt": ("manor.cli.encrypt:main", "encrypt a secret for a role in the default sandbox"),
 }
 

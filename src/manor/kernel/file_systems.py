@@ -18,3 +18,10 @@ def sync_file_system(path: str | Path) -> None:
         syscalls.check(syscalls.libc.syncfs(fd), path)
     finally:
         os.close(fd)
+
+
+def exchange(first: Path, second: Path) -> None:
+    """Swap two directory entries atomically (renameat2(2) with RENAME_EXCHANGE). Raises OSError."""
+    at_fdcwd, rename_exchange = -100, 2
+    result = syscalls.libc.renameat2(at_fdcwd, os.fsencode(first), at_fdcwd, os.fsencode(second), rename_exchange)
+    syscalls.check(result, second)

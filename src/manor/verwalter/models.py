@@ -242,6 +242,7 @@ class RoleInfo(Struct, kw_only=True):
     missing_daemons: dict[str, str] = {}
     update: Update | None = None
     jobs: dict[str, JobInfo] = {}
+    restart_error: str | None = None  # why the last restart was rolled back
     declared_by: str | None = None
     with_: list[str] = field(name="with", default_factory=list)
     volumes: dict[str, str] = {}

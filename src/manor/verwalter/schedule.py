@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -67,6 +67,20 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def key(self) -> tuple[str, int]:
         return self.hash, self.timestamp
+
+
+_FileName = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,127}\Z")]
+
+
+class BackupJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The `backup` of an entry in `jobs`: write a volume's backup, or with `source` copy it from that node."""
+
+    volume: _FileName
+    file: _FileName
+    keep: Annotated[int, msgspec.Meta(ge=1)]
+    command: list[str] = []  # empty: archive the volume
+    instance: str = ""  # PROCESS.N, in which the command runs
+    source: str | None = None
 
 
 def canonical(data: Any) -> bytes:

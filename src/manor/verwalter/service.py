@@ -26,6 +26,7 @@ from manor.verwalter import service_manager
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.routes import Parts, routes
+from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.daemon_metrics import DaemonMetrics
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Network, Peers, open_port
@@ -154,6 +155,7 @@ class Daemon:
         )
         self.network.node = self.node
         self.deployer = Deployer(options, self.storage, errors, lambda: self.reporter.woken.set())
+        self.backups = self.deployer.backups = BackupStore(options.storage_dir / "backups", self.node, peers)
         self.node.errors_counted = lambda: len(errors) + len(self.deployer.failed)
         history = History(options.storage_dir / "history", settings.history)
         self.rounds = Rounds(
@@ -200,6 +202,7 @@ class Daemon:
             cantal_url=self.options.cantal_url,
         )
         service.add(*routes(parts, self.health), *self.delivered.routes(Forwarding(self.node, self.peers)))
+        service.add(self.backups.route())
         service.pages(single_page_application(APPLICATION))
         return service
 

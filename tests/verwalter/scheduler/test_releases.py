@@ -213,3 +213,72 @@ def test_a_command_runs_on_the_node_of_its_volume(play):
     settle(play)
     assert "volume `data` is on n2" in answer_to(play, role="site", action="run", command="migrate", node="n1")["error"]
     assert [host for host, machine in play.machines.items() if machine.jobs] == ["n2"]
+
+
+def volume_action(play, action, id="mine", **fields):
+    return answer_to(play, role="_cluster", action=action, volume="site/data", id=id, **fields)
+
+
+def pin(play):
+    return play.schedule["state"]["_cluster"]["volumes"]["site/data"]
+
+
+def test_a_lock_stops_the_users_until_its_lease_expires(play):
+    settle(play)
+    assert volume_action(play, "lock_volume")["ok"] and not pin(play)["lock"].get("stopped")
+    assert after(play, 1).ready == {"site/web": 3} and pin(play)["lock"]["stopped"]
+    assert "is locked" in volume_action(play, "lock_volume", id="other")["error"]
+    assert after(play, 1).ready["site/db"] == 1
+    assert "has expired" in volume_action(play, "renew_volume_lock")["error"]
+    assert "is used by site/db" in volume_action(play, "forget_volume")["error"]
+
+
+@pytest.mark.case("svc-07")
+def test_a_dead_node_that_returns_does_not_take_a_restored_volume_back(play, disks):
+    settle(play)
+    play.machines["n2"].off_since = play.now
+    play.machines["n2"].instances.clear()
+    assert "manor volumes load site/data" in role(after(play, 1))["unplaced_reasons"]["db"]
+    disks["n1"].add("data")
+    volume_action(play, "unlock_volume", node="n1")
+    play.machines["n2"].off_since = None
+    assert role(after(play, 1))["volumes"] == {"data": "n1"} and [host for host, _ in database(play)] == ["n1"]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("command", [[], ["dump"]])
+def test_a_backup_is_written_then_copied_and_stops_the_daemon_only_without_a_command(play, command, fails):
+    def fail_backups(document):
+        for id, job in document["nodes"]["n2"]["report"]["jobs"].items():
+            job["status"] = "failed" if fails and "backup" in id else job["status"]
+
+    edit_input(play, fail_backups)
+    deploy(play, "v1", DECLARATION | {"backups": {"data": {"schedule": "17 9 * * *", "command": command}}})
+    settle(play)
+    seen = {}
+    for round in play.rounds(5):
+        for host, (job,) in round.outcome.data["jobs"].items():
+            seen[job["command"]] = host
+            assert bool(database(play)) == bool(command or "source" in job["backup"])
+    assert seen["backup-data"] == "n2" != seen.get("backup-copy-data") and round.ready["site/db"] == 1
+    assert [one["hosts"] for one in pin(play).get("backups", [])] == (
+        [] if fails else [["n2", seen["backup-copy-data"]]]
+    )
+
+
+def test_one_daemon_restarts_without_migrations(play):
+    settle(play)
+    before = running(play)
+    play.act(role="site", action="restart", daemon="web")
+    settle(play)
+    assert {key for key, one in running(play).items() if before.get(key) is one} == database(play).keys()
+    assert len(migrations(play)) == 1
+
+
+def test_a_removed_role_stays_stopped_and_a_new_release_finds_its_volume(play, disks):
+    settle(play)
+    assert answer_to(play, role="site", action="remove")["ok"]
+    assert role(after(play, 2))["version"] is None and not running(play)
+    deploy(play, "v2")
+    assert settle(play).ready == {"site/db": 1, "site/web": 3}
+    assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}

@@ -362,6 +362,7 @@ export type RoleInfo = {
   missing_daemons: Record<string, string>
   update: Update | null
   jobs: Record<string, JobInfo>
+  restart_error: string | null
   declared_by: string | null
   with: Array<string>
   volumes: Record<string, string>

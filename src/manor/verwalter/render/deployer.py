@@ -28,6 +28,8 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.config.errors import ManorError
+from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.logs import DeploymentLogs
 from manor.verwalter.render.protocol import (
@@ -40,7 +42,7 @@ from manor.verwalter.render.protocol import (
     template_place,
     template_problem,
 )
-from manor.verwalter.schedule import Envelope
+from manor.verwalter.schedule import BackupJob, Envelope
 from manor.verwalter.settings import Options
 from manor.verwalter.storage import Deployed, JobRun, Storage, StorageError
 
@@ -152,6 +154,7 @@ class Deployer:
             log.warning("state.unreadable reason=%s", text)
         self.orphaned: tuple[str, ...] = ()
         self.number_of_roles = 0
+        self.backups: BackupStore | None = None
         self.machine: dict[str, Any] = {}
         self.logs = DeploymentLogs(options.log_dir)
         self.noted: Callable[[str, str], None] = lambda _role, _result: None  # for the metrics
@@ -421,7 +424,7 @@ class Deployer:
                 for role, part in (envelope.data.get("roles") or {}).items()
                 if isinstance(part, Mapping) and part.get("sandbox", role) == sandbox
             ]
-            if any(
+            if "backup" not in job and any(
                 role in self._busy or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
             ):
                 continue
@@ -442,15 +445,19 @@ class Deployer:
                 command=command,
                 args=tuple(job.get("args", ())),
             )
-            self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order))
+            self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order, job.get("backup")))
 
-    async def _run_job(self, id: str, sandbox: str, order: RenderRequest) -> None:
+    async def _run_job(self, id: str, sandbox: str, order: RenderRequest, backup: object) -> None:
         last_line = ""
         try:
-            async with self._job_places:
-                with self.logs.open_role(sandbox if ROLE_NAME.fullmatch(sandbox) else "jobs", id) as (output, name):
-                    done = await self._renderer.perform(order, output)
-                    last_line = done.error or self.logs.last_line(name)
+            if backup is not None:  # never queued: the volume's users may be stopped for it
+                done = await self._back_up(order, backup)
+                last_line = done.error or ""
+            else:
+                async with self._job_places:
+                    with self.logs.open_role(sandbox if ROLE_NAME.fullmatch(sandbox) else "jobs", id) as (output, name):
+                        done = await self._renderer.perform(order, output)
+                        last_line = done.error or self.logs.last_line(name)
             status = "done" if done.status == 0 else "failed"
             exit_status: int | None = done.status
         except OSError as error:
@@ -467,6 +474,24 @@ class Deployer:
             self._storage.write_jobs(self.jobs)
         self._wake.set()
         self._changed()
+
+    async def _back_up(self, order: RenderRequest, backup: object) -> RenderResult:
+        assert self.backups is not None, "the daemon sets it"
+        done = RenderResult(number=0)
+        try:
+            job = msgspec.convert(backup, BackupJob)
+            async with self.backups.creating(order.sandbox, job) as file:
+                if job.source is not None:
+                    await self.backups.download(order.sandbox, job, file)
+                else:
+                    done = await self._renderer.perform(
+                        msgspec.structs.replace(order, kind="backup", backup=job), file.fileno()
+                    )
+                if done.status != 0:
+                    raise ManorError(done.error or "")
+        except (ManorError, OSError, msgspec.ValidationError) as error:
+            return RenderResult(number=0, status=done.status or 1, error=str(error))
+        return done
 
     async def clean(self) -> None:
         """Have lithos remove images that nobody uses."""

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor import VERSION
-from manor.verwalter.schedule import ADDRESS_OF, LITHOS
+from manor.verwalter.schedule import ADDRESS_OF, LITHOS, BackupJob
 
 RENDER_SUFFIX: Final = ".render.yaml"
 REMOVE_SUFFIX: Final = ".remove.yaml"
@@ -21,9 +21,9 @@ BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to render a role, run a job, or garbage-collect images."""
+    """A request to render a role, run a job or a backup, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean"]
+    kind: Literal["render", "job", "clean", "backup"]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -40,6 +40,8 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     sandbox: str = ""
     command: str = ""
     args: tuple[str, ...] = ()
+    # backup, of `sandbox`; it is written in place of the log
+    backup: BackupJob | None = None
 
 
 class RenderResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,9 +13,12 @@ import json
 import os
 import re
 import select
+import shutil
 import signal
 import socket
+import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,6 +33,7 @@ from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_d
 from manor.verwalter.render.pipeline import Work, check_names, render_role
 from manor.verwalter.render.protocol import RenderRequest, RenderResult, template_place
 from manor.verwalter.render.templates import ScheduleLookups
+from manor.verwalter.schedule import BackupJob
 
 INPUT_BYTES_MAX: Final = 256 << 20
 MESSAGE_BYTES_MAX: Final = 60_000
@@ -195,6 +199,8 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
         if order.version != VERSION:
             raise BadInput(f"this program is v{VERSION}, the daemon v{order.version}; restart verwalter")
         config_dir = trusted_config_dir(Path(order.config_dir))
+        if order.backup is not None:
+            return _write_backup(order, order.backup, number)
         if order.kind != "render":
             return RenderResult(number=number, status=_run_lithos(order))
         check_names(order.variables)
@@ -216,7 +222,8 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
         )
     except (ManorError, OSError) as error:
         said = str(error).strip().encode(errors="backslashreplace").decode()  # a file's name may be no text
-        os.write(2, f"ERROR: {said}\n".encode())
+        with contextlib.suppress(OSError):  # the error may be that this disk is full
+            os.write(2, f"ERROR: {said}\n".encode())
         status = error.exit_status if isinstance(error, ManorError) else 1
         return RenderResult(number=number, status=status, error=said[:ERROR_CHARACTERS_MAX], asked=_questions(asked))
     return RenderResult(number=number, text=text, asked=_questions(asked))
@@ -226,6 +233,44 @@ def _questions(asked: ScheduleLookups) -> tuple[str, ...]:
     """The schedule lookups that templates made; `full_schedule` if they do not fit into a message."""
     found = tuple(sorted(asked.questions))
     return found if len(msgspec.json.encode(found)) < MESSAGE_BYTES_MAX // 2 else ("full_schedule",)
+
+
+def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderResult:
+    """Write a volume's archive, or the output of its backup command, to standard output."""
+    master = [] if by_sudo() else [f"--master={order.lithos_master}"]
+    if not job.command:
+        words = [
+            sys.executable,
+            "-Im",
+            "manor.verwalter.volume_files",
+            *master,
+            "--",
+            "archive",
+            f"{order.sandbox}/{job.volume}",
+        ]
+    elif not job.instance or job.command[0].startswith("-"):  # it would be an option of lithos_cmd
+        raise BadInput(f"there is no instance that could run `{job.command[0]}`")
+    else:
+        words = [_program("lithos_cmd"), *master, f"--in={order.sandbox}/{job.instance}", *job.command]
+    with (
+        tempfile.TemporaryFile() as errors,
+        subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as child,
+    ):
+        assert child.stdout is not None
+        try:  # through a pipe, so that nothing in the container can write to the file afterwards
+            with open(1, "wb", closefd=False) as output:
+                shutil.copyfileobj(child.stdout, output)
+            status = child.wait()
+        finally:
+            child.kill()
+        errors.seek(max(0, errors.seek(0, os.SEEK_END) - ERROR_CHARACTERS_MAX))
+        last_line = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+    return RenderResult(number=number, status=status, error=last_line if status else None)
+
+
+def _program(name: str) -> str:
+    beside = Path(sys.executable).with_name(name)
+    return str(beside) if beside.exists() else name
 
 
 def _run_lithos(order: RenderRequest) -> int:
@@ -244,10 +289,7 @@ def _run_lithos(order: RenderRequest) -> int:
             order.command,
             *order.args,
         ]
-    program = Path(sys.executable).with_name(words[0])
-    child = os.posix_spawnp(
-        str(program) if program.exists() else words[0], words, {"PATH": os.environ.get("PATH", os.defpath)}
-    )
+    child = os.posix_spawnp(_program(words[0]), words, {"PATH": os.environ.get("PATH", os.defpath)})
     try:
         _, status = os.waitpid(child, 0)
     except SystemExit:

@@ -263,6 +263,10 @@ class Backup(_Options, frozen=True, kw_only=True):
     command: tuple[str, ...] = ()
     keep: Annotated[int, Range(1, 100)] = 7
 
+    def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        if self.command and self.command[0].startswith("-"):
+            yield ("command",), "the first item must be a program"
+
 
 class Role(_Options, frozen=True, kw_only=True):
     template: str = LITHOS

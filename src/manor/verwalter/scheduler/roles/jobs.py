@@ -146,6 +146,7 @@ def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
                 "command": run.command,
                 "args": run.args,
                 "deadline": run.deadline_ts,
+                **({"backup": run.backup} if run.backup is not None else {}),
             }
             found.setdefault(run.host, []).append(job)
     return found

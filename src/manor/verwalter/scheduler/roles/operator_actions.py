@@ -10,10 +10,10 @@ import msgspec
 
 from manor.config.units import parse_duration
 from manor.verwalter.schedule import COUNT_MAX
-from manor.verwalter.scheduler.roles import jobs, rollback, slots
+from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, Update
+from manor.verwalter.scheduler.roles.state import ClusterState, Failure, Mode, Override, RoleState, Update
 
 Action = Mapping[str, Any]
 
@@ -62,7 +62,9 @@ def _force_version(this: RoleRound, action: Action) -> str:
         abandoned = Failure(ts=this.now, reason=f"replaced by {version}", manual=True)
         slots.reject(this, state.slots[state.update.target].version, abandoned)
     state.preparing_ts, state.preparing_run = None, None
-    slots.replace(this, slot, version, restart=version == state.version and state.update is None)
+    slots.replace(
+        this, slot, version, restart=this.role.daemons if version == state.version and state.update is None else ()
+    )
     return f"version set to {version} at once"
 
 
@@ -142,12 +144,25 @@ def _scale(this: RoleRound, action: Action) -> str:
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
 
 
-def _restart(this: RoleRound, _action: Action) -> str:
-    state = this.state
+def _restart(this: RoleRound, action: Action) -> str:
+    state, daemon = this.state, action.get("daemon")
+    if daemon is not None and daemon not in this.role.daemons:
+        raise ActionRefused(f"unknown daemon `{daemon}`; known are {', '.join(this.role.daemons) or 'none'}")
     if state.update is not None:
-        raise ActionRefused("an update is running; its instances are new anyway")
-    slots.begin(this, state.version, restart=True)
-    return f"restart of {state.version}"
+        raise ActionRefused("an update is running; wait until it ends")
+    slots.begin(this, state.version, restart=this.role.daemons if daemon is None else (daemon,))
+    if daemon is not None and (update := this.state.update) is not None:
+        update.step = len(this.role.steps)  # the same code needs no migration and no canary
+    return f"restart of {daemon or state.version}"
+
+
+def _remove(this: RoleRound, _action: Action) -> str:
+    state = this.state
+    for volume in state.backups:
+        backups.unlock(this, f"{this.sandbox}/{volume}")
+    versions = list(dict.fromkeys([*this.versions.newest_first, *(slot.version for slot in state.slots.values())]))
+    this.state = RoleState(version=state.version, version_ts=this.now, slots={}, hosts=state.hosts, removed=versions)
+    return "removed"
 
 
 def _run(this: RoleRound, action: Action) -> str:
@@ -183,6 +198,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "auto_update": _auto_update,
     "scale": _scale,
     "restart": _restart,
+    "remove": _remove,
     "run": _run,
 }
 

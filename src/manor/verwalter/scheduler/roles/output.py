@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles import pacing, rollout, volumes
+from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.placement import Placed
@@ -66,6 +66,19 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
     return Part(part, nodes, plain(state), sorted(images), _reasons(this, placed, newest), metric_queries(this))
 
 
+def removed_part(this: RoleRound) -> Part:
+    """A removed role stays listed: nodes that were down must still stop it, and its version names stay taken."""
+    state = this.state
+    role = {
+        **this.role.vars, "template": this.role.template, "sandbox": this.sandbox, "version": None, "rollback_to": None,
+        "versions": (state.removed or [])[: this.role.keep_versions], "unplaced": {},
+        "info": {"title": f"{this.name} (removed)"}, **({"declared_by": "release"} if this.from_release else {}),
+    }  # fmt: skip
+    return Part(
+        role, {host: {"daemons": {}, "commands": {}, "active": state.slot} for host in state.hosts}, plain(state)
+    )
+
+
 def metric_queries(this: RoleRound) -> dict[str, str]:
     """The PromQL queries for autoscaling and for the health of an update, by name."""
     return health_query(this) | {
@@ -79,6 +92,8 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
     """Fields of the role that are left out of the schedule when empty."""
     role, state = this.role, this.state
     current = this.versions.usable.get(state.version) or state.slots[state.slot]
+    schedules = {name: command.schedule for name, command in role.commands.items()}
+    schedules |= {name: one.schedule for volume, one in role.backups.items() for name in backups.job_names(volume)}
     contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
     return {
         "bad_versions": dict(this.versions.bad),
@@ -92,10 +107,13 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             for key in role.daemons
             if all(key not in slot.daemons for slot in state.slots.values())
         },
-        "jobs": {
-            name: {"schedule": command.schedule, "next_at": this.next_runs.get(name)}
-            for name, command in role.commands.items()
+        "jobs": {name: {"schedule": text, "next_at": this.next_runs.get(name)} for name, text in schedules.items()},
+        "backup_commands": {
+            volume: {"node": found[0], "instance": found[1], "command": list(one.command)}
+            for volume, one in role.backups.items()
+            if one.command and (found := backups.backup_instance(this, volume, one))
         },
+        "restart_error": state.restart_error,
         "declared_by": "release" if this.from_release else None,
         "with": list(role.with_),
         "volumes": volumes.pinned_hosts(this),

@@ -43,6 +43,9 @@ def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[s
             yield (option,), f"a release may not set `{option}`; an administrator can declare the role in roles.yaml"
     if isinstance(role.version, Pin):
         yield ("version",), "a release may not pin a version; write `manual` or `latest`"
+    mounted = {name for one in (*release.daemons.values(), *release.commands.values()) for name in one.named_volumes}
+    for name in sorted(role.backups.keys() - mounted.union(*(daemon.volumes for daemon in role.daemons.values()))):
+        yield ("backups", name), f"nothing in the release mounts a volume `{name}`"
     for kind in ("daemons", "commands"):
         contained = getattr(release, kind)
         for name in sorted(getattr(role, kind).keys() - contained.keys()):

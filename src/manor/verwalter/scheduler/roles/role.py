@@ -43,7 +43,7 @@ class RoleRound:
     from_release: bool = False  # `role` comes from the releases in the slots, not from roles.yaml
     partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
     complete: bool = False  # its update only waits for those of its partners
-    pins: Mapping[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
+    pins: dict[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
     unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
 
     @property
@@ -158,7 +158,7 @@ class RoleRound:
             if self.sandbox is None or node.instances is None:
                 total += count if self._is_old(since, min_age) else 0
                 continue
-            for name in self._names(daemon, slot, host, count):
+            for name in self.instance_names(daemon, slot, host, count):
                 one = node.instances.get(f"{self.sandbox}/{name}")
                 if one is not None and one["state"] == READY and one["image"] in ("", setup.image):
                     total += self._is_old(one["since"], min_age)
@@ -205,7 +205,7 @@ class RoleRound:
         self.wake(since + min_age)
         return False
 
-    def _names(self, daemon: str, slot: str, host: str, count: int) -> list[str]:
+    def instance_names(self, daemon: str, slot: str, host: str, count: int) -> list[str]:
         indexes = self.state.ports.get(daemon, {}).get(slot, {}).get(host)
         entry = self.entry(daemon, slot)
         if indexes is None:

@@ -73,7 +73,7 @@ def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     assert update is not None
     source, target = state.slots[update.source], state.slots[update.target]
     if source.version == target.version:
-        state.rejected_setups = target.daemons
+        state.rejected_setups, state.restart_error = target.daemons, why or "by an operator"
     elif why is not None or not update.rollback:
         reason = why or "rolled back by an operator"
         slots.reject(this, target.version, Failure(ts=this.now, reason=reason, entries=list(entries), manual=not why))

@@ -20,7 +20,16 @@ from manor.config.errors import ManorError
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, Sources
-from manor.verwalter.scheduler.roles import auto_update, jobs, operator_actions, rollout, slots, volumes
+from manor.verwalter.scheduler.roles import (
+    auto_update,
+    backups,
+    jobs,
+    operator_actions,
+    rollout,
+    slots,
+    volume_actions,
+    volumes,
+)
 from manor.verwalter.scheduler.roles.allocation import Allocator
 from manor.verwalter.scheduler.roles.declaration import (
     Declaration,
@@ -30,7 +39,7 @@ from manor.verwalter.scheduler.roles.declaration import (
 )
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
-from manor.verwalter.scheduler.roles.output import Part, part_of
+from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.releases import declaring_versions
@@ -102,7 +111,7 @@ class _Round:
                 found.add(name)
         for parent in self.parents:
             for name, role in (parent.data.get("roles") or {}).items():
-                if role.get("declared_by") == "release" and found_at(parent.state(name), "place"):
+                if role.get("declared_by") == "release" and parent.state(name) is not None:
                     found.add(name)
         roles = self.declaration.roles
         taken = {
@@ -189,16 +198,24 @@ class _Round:
         versions = read_versions(self.runtime.get(role.runtime or name))
         if from_release:
             versions = declaring_versions(versions)
-        state = self._merged_state(name)
+        state, hosts = self._merged_state(name), []
+        newest = [one for one in versions.newest_first if state is None or one not in (state.removed or ())]
+        if state is not None and state.removed is not None and newest:
+            hosts = state.hosts
+            state = None
         pin = role.version.pin if isinstance(role.version, Pin) else None
-        first = pin or next(iter(versions.newest_first), "")
+        first = pin or next(iter(newest), "")
         this = RoleRound(
             name=name, role=role, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
             state=state or RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0, unproven=True),
             values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
             from_release=from_release, pins=self.cluster.volumes,
         )  # fmt: skip
+        if this.state.removed is not None:
+            self.parts[name] = removed_part(this)
+            return
         if state is None:
+            this.state.hosts = hosts
             if first not in versions.usable:
                 self.parts[name] = self._empty(
                     this, f"version {pin} is missing" if pin else "no version that can be used"
@@ -230,19 +247,31 @@ class _Round:
         if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):
             raise ActionRefused('an action is an object such as {"role": "site", "action": "restart"}')
         name, by = action["role"], f" (by {action['by']})" if action.get("by") else ""
-        if name == CLUSTER:
+        if name == CLUSTER and action.get("action") in volume_actions.ACTIONS:
+            if not self.majority:
+                raise ActionRefused("this side of the partition has no majority; nothing is decided here")
+            text = self._volume_actions().apply(action)
+            if action["action"] in ("check_volume_move", "renew_volume_lock"):
+                return text  # not worth a line in the change log
+        elif name == CLUSTER:
             text = operator_actions.apply_to_cluster(self.cluster, self.nodes, action, self.now)
         else:
             if name in self.parts:
-                raise ActionRefused(f"role `{name}`: {self.parts[name].role['info']['error']}")
+                raise ActionRefused(f"role `{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
             if name not in self.rounds:
                 raise ActionRefused(f"unknown role `{name}`; known are {', '.join(f'`{role}`' for role in self.names)}")
             this = self.rounds[name]
             if not self.majority and this.role.in_minority == "keep":
                 raise ActionRefused("this side of the partition has no majority; nothing is decided here")
             text = operator_actions.apply(this, action)
+            if this.state.removed is not None:
+                self.parts[name] = removed_part(self.rounds.pop(name))
+                auto_update.link_partners(self.rounds)
         self.changes.append(f"{name}: {text}{by}")
         return text
+
+    def _volume_actions(self) -> volume_actions.VolumeActions:
+        return volume_actions.VolumeActions(self.cluster.volumes, self.rounds, self.nodes, self.now)
 
     # The roles.
 
@@ -254,9 +283,11 @@ class _Round:
         only_parent = self.parents[0].hash if len(self.parents) == 1 else None
         members = self.document["partition"].get("total", len(self.nodes))
         volumes.confirm_pins(self.cluster.volumes, self.nodes, only_parent, members)
+        self._volume_actions().update_locks(self.wake)
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
+            backups.advance,
             jobs.forget_ended,
             auto_update.follow_policy,
             auto_update.follow_partners,

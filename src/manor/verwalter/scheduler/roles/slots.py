@@ -7,6 +7,7 @@ lithos sees no change and does not restart it.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -19,9 +20,10 @@ from manor.verwalter.scheduler.versions import version_key
 HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
 
 
-def begin(this: RoleRound, version: str, *, auto: bool = False, restart: bool = False) -> None:
-    """Start an update to a version, possibly the current one. With `restart`, unchanged daemons are replaced too."""
+def begin(this: RoleRound, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
+    """Start an update to a version, possibly the current one. Daemons in `restart` are replaced even if unchanged."""
     state, target = this.state, other_slot(this.state.slot)
+    state.restart_error = None
     served = has_served(this, any_age=True)  # a script may deploy again within `min-age`
     state.place = {
         daemon: {state.slot: slots[state.slot]} for daemon, slots in state.place.items() if state.slot in slots
@@ -43,7 +45,7 @@ def begin(this: RoleRound, version: str, *, auto: bool = False, restart: bool = 
     this.refresh_role()
 
 
-def replace(this: RoleRound, slot: str, version: str, *, auto: bool = False, restart: bool = False) -> None:
+def replace(this: RoleRound, slot: str, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
     """Switch to a version at once, without an update."""
     state = this.state
     if slot not in state.slots or state.slots[slot].version != version:
@@ -81,17 +83,17 @@ def activate(this: RoleRound, slot: str, *, auto: bool) -> None:
         _record(this, state.slots[slot].version, auto=auto)
 
 
-def _fill(this: RoleRound, slot: str, version: str, *, restart: bool) -> None:
+def _fill(this: RoleRound, slot: str, version: str, *, restart: Container[str]) -> None:
     state = this.state
     old, new = state.slots[state.slot], this.new_slot(version)
     # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
-    restart = restart or any(node.outdated for node in this.nodes.values())
+    outdated = any(node.outdated for node in this.nodes.values())
     before, after = this.role_of(old).daemons, this.role_of(new).daemons
     suffixes = {}
     for name in sorted(old.daemons.keys() & new.daemons.keys() & after.keys()):
         same = old.daemons[name] == new.daemons[name] and before[name].placement == after[name].placement
         suffix = this.suffix(name, state.slot)
-        suffixes[name] = suffix if same and not restart else other_slot(suffix)
+        suffixes[name] = suffix if same and not outdated and name not in restart else other_slot(suffix)
     suffixes = {name: suffix for name, suffix in suffixes.items() if suffix != slot}
     state.slots = {state.slot: old, slot: msgspec.structs.replace(new, suffixes=suffixes)}
 

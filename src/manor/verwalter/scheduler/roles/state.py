@@ -118,6 +118,7 @@ class Run(_Fixed, frozen=True, kw_only=True):
     deadline_ts: int
     args: list[str] = []
     slot: str = "a"
+    backup: dict[str, Any] | None = None  # a `BackupJob`, in place of a command of the image
 
 
 class Cron(_Fixed, frozen=True, kw_only=True):
@@ -137,6 +138,7 @@ class RoleState(_State, kw_only=True):
     unproven: bool = False  # this version was installed without an update and has not come up yet
     retired_ts: int | None = None  # when the last slot was dropped; the next update reuses its entry names
     rejected_setups: dict[str, Setup] = {}  # a change of the declaration that was rolled back
+    restart_error: str | None = None  # why the last update, if it kept the version, was rolled back
     pin: str | None = None  # as last seen in the declaration
     served: bool = False  # whether an instance was ever ready: then there is something to go back to
     update: Update | None = None
@@ -152,6 +154,8 @@ class RoleState(_State, kw_only=True):
     ports: Ports = {}
     runs: dict[str, Run] = {}
     cron: dict[str, Cron] = {}
+    backups: dict[str, Cron] = {}  # by volume
+    removed: list[str] | None = None  # the versions it had when it was removed; any other one brings it back
     hosts: list[str] = []  # where the role has, or ever had, something
     renewed_ts: int = 0  # when the last node got a changed template
 
@@ -164,6 +168,21 @@ class Mode(_Fixed, frozen=True, kw_only=True):
     drained: bool = False
 
 
+class VolumeLock(_Fixed, frozen=True, kw_only=True):
+    """A lease that keeps a volume's users stopped. If its holder dies, it expires and they start again."""
+
+    id: str
+    reason: str
+    until_ts: int
+    stopped: bool = False  # the node reports none of them any more
+
+
+class StoredBackup(_Fixed, frozen=True, kw_only=True):
+    ts: int
+    file: str
+    hosts: list[str]
+
+
 class VolumePin(_Fixed, frozen=True, kw_only=True):
     """The node of a named volume."""
 
@@ -172,6 +191,8 @@ class VolumePin(_Fixed, frozen=True, kw_only=True):
     confirmed: bool = False  # a majority has stored the choice, or the volume exists
     stored_by: list[str] = []  # until then: the nodes that have
     exists: bool = False  # the node has reported it
+    lock: VolumeLock | None = None
+    backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
 
 
 class ClusterState(_State, kw_only=True):
@@ -254,6 +275,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         overrides=_best((state.overrides for state in every), lambda one: (one.ts, -(one.count or 0), one.by)),
         scaling=_best((state.scaling for state in every), lambda one: (one.count, one.changed_ts)),
         cron=_best((state.cron for state in every), lambda one: (one.last_ts, one.run or "")),
+        backups=_best((state.backups for state in every), lambda one: (one.last_ts, one.run or "")),
         runs=_best((state.runs for state in every), lambda one: (one.started_ts, one.host)),
         hosts=sorted({host for state in every for host in state.hosts}),
     )

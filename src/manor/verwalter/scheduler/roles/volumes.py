@@ -33,11 +33,14 @@ def locate(this: RoleRound, setup: Setup | None) -> Location | None:
         if pin is None or not pin.confirmed:
             why = this.unpinned.get(name, "waiting for a majority of the nodes to store the choice")
             return Location(None, f"volume `{name}` has no node yet: {why}")
-        node = this.nodes.get(pin.host)
+        if pin.lock is not None:
+            return Location(None, f"volume `{name}` is locked for {pin.lock.reason}")
+        node, load = this.nodes.get(pin.host), f"`manor volumes load {this.sandbox}/{name} FILE --node NODE`"
         if node is None or _is_lost(this, name, pin):
-            return Location(None, f"volume `{name}` was on {pin.host} and is gone; restore its directory on any node")
+            remedy = f"repeat an interrupted `manor volumes move`, or restore it with {load}"
+            return Location(None, f"volume `{name}` was on {pin.host} and is gone; {remedy}")
         if node.state == "dead":
-            remedy = "wait for it, or forget the node and restore the volume's directory on another"
+            remedy = f"wait for it, or restore a backup elsewhere with {load}"
             return Location(None, f"volume `{name}` is on {pin.host}, which is dead; {remedy}")
         hosts[name] = pin.host
     where = ", ".join(f"volume `{name}` is on {host}" for name, host in hosts.items())
@@ -48,7 +51,7 @@ def locate(this: RoleRound, setup: Setup | None) -> Location | None:
 
 def pinned_hosts(this: RoleRound) -> dict[str, str]:
     """Volume -> node, for the volumes that the role uses."""
-    pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in _groups(this) for name in group}
+    pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
     return {name: pin.host for name, pin in pins.items() if pin is not None and pin.confirmed}
 
 
@@ -67,7 +70,7 @@ def confirm_pins(pins: dict[str, VolumePin], nodes: Mapping[str, Node], parent_h
 
 def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *, majority: bool) -> None:
     """Record where the role's volumes are reported, and choose a node for new ones."""
-    for group in _groups(this):
+    for group in volume_groups(this):
         keys = {name: f"{this.sandbox}/{name}" for name in group}
         for name, key in keys.items():
             _follow_reports(this, pins, name, key)
@@ -85,16 +88,24 @@ def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *,
             this.wake(this.now + CONFIRM_EVERY_MS)
 
 
+def moved(pin: VolumePin | None, host: str, now: int, *, exists: bool) -> VolumePin:
+    """The pin of a volume whose data is on `host` now."""
+    lock, backups = (None, []) if pin is None else (pin.lock, pin.backups)
+    return VolumePin(host=host, ts=now, confirmed=True, exists=exists, lock=lock, backups=backups)
+
+
 def _follow_reports(this: RoleRound, pins: dict[str, VolumePin], name: str, key: str) -> None:
     holders, pin = [host for host, node in this.nodes.items() if name in (_reported(this, node) or ())], pins.get(key)
     if pin is not None and pin.host in holders:
-        pins[key] = VolumePin(host=pin.host, ts=pin.ts, confirmed=True, exists=True)
+        pins[key] = msgspec.structs.replace(pin, confirmed=True, stored_by=[], exists=True)
     elif pin is None or not pin.confirmed or pin.host not in this.nodes or _is_lost(this, name, pin):
         if len(holders) == 1:
-            pins[key] = VolumePin(host=holders[0], ts=this.now, confirmed=True, exists=True)
+            pins[key] = moved(pin, holders[0], this.now, exists=True)
             this.say(f"volume {name} is on {holders[0]}")
         elif holders:
-            this.unpinned[name] = f"it exists on {' and '.join(holders)}; move the stale copies away"
+            this.unpinned[name] = (
+                f"it exists on {' and '.join(holders)}; `manor volumes remove --node` deletes a stale copy"
+            )
 
 
 def _choose(
@@ -107,7 +118,7 @@ def _choose(
         return None, f"{silent[0]} has not reported its volumes"
     if known:
         return known[0].host, ""
-    users = {name: setup for name, setup in _setups(this) if set(setup.volumes) & set(group)}
+    users = {name: setup for name, setup in setups_of(this) if set(setup.volumes) & set(group)}
     require = [
         rule for name in users if name in this.role.daemons for rule in this.role.daemons[name].placement.require
     ]
@@ -131,18 +142,18 @@ def _choose(
     return max(suitable, key=rank).host, ""
 
 
-def _groups(this: RoleRound) -> list[list[str]]:
+def volume_groups(this: RoleRound) -> list[list[str]]:
     """The role's volumes, grouped by having to share a node."""
     groups: list[set[str]] = []
     per_node = _per_node_volumes(this)
-    for _, setup in _setups(this):
+    for _, setup in setups_of(this):
         if names := set(setup.volumes) - per_node:
             merged = names.union(*(group for group in groups if group & names))
             groups = [*(group for group in groups if not group & names), merged]
     return sorted(map(sorted, groups))
 
 
-def _setups(this: RoleRound) -> Iterator[tuple[str, Setup]]:
+def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
     for _, slot in sorted(this.state.slots.items()):
         yield from sorted(slot.commands.items())
         yield from sorted(slot.daemons.items())
@@ -150,7 +161,7 @@ def _setups(this: RoleRound) -> Iterator[tuple[str, Setup]]:
 
 def _per_node_volumes(this: RoleRound) -> set[str]:
     per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
-    return {volume for name, setup in _setups(this) if name in per_node for volume in setup.volumes}
+    return {volume for name, setup in setups_of(this) if name in per_node for volume in setup.volumes}
 
 
 def _reported(this: RoleRound, node: Node) -> Sequence[str] | None:

@@ -1,0 +1,198 @@
+"""Save, load and move named volumes over SSH, so that killing the command at any step loses no data.
+
+The scheduler stops a volume's users while this process holds a lease on it; `verwalter/volume_files.py` does the work
+on the nodes. In a move the source is hidden before the target appears, and deleted last. The scheduler follows the one
+visible copy, so whether or not the final action reaches it, the service never resumes on stale data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import shlex
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import IO, Any, Final
+
+import msgspec
+
+from manor.cli.clusters import Cluster, act
+from manor.cli.remote import Remote
+from manor.config.errors import ManorError
+from manor.delivery.retry import retrying
+from manor.http.client import Client
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.state import VolumePin
+
+ON_NODE: Final = "/usr/lib/manor/bin/python3 -Im manor.verwalter.volume_files"
+RENEW_EVERY_S: Final = 20.0
+STOP_WITHIN_S: Final = 300.0
+POLL_S: Final = 0.2
+
+
+@dataclass
+class Transfer:
+    """One command's access to the volumes of a cluster. Volumes are named `SANDBOX/NAME`. Methods raise ManorError."""
+
+    cluster: Cluster
+    agent: Client
+    say: Callable[[str], None]
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+
+    def schedule(self) -> Any:
+        return retrying(lambda: self.agent.get("/v1/schedule"))["data"]
+
+    def pins(self) -> dict[str, VolumePin]:
+        return msgspec.convert(found_at(self.schedule(), "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+
+    def act(self, action: str, key: str, **fields: str) -> str:
+        answer = retrying(lambda: act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields))
+        if not answer.get("ok"):
+            raise ManorError(answer.get("error") or "the cluster's scheduler does not manage volumes")
+        return str(answer["message"])
+
+    # Commands on nodes.
+
+    def remote(self, node: str) -> Remote:
+        for host in self.cluster.file.hosts:
+            if node == (host.name if host.address else self.agent.get("/v1/status")["hostname"]):
+                return self.cluster.remote(host)
+        raise ManorError(f"no SSH login is known for `{node}`; run this where `manor setup` was run")
+
+    def command(self, node: str, operation: str, key: str) -> list[str]:
+        return self.remote(node).command(f"{ON_NODE} -- {operation} {shlex.quote(key)} {self.id}")
+
+    def on_node(
+        self, node: str, operation: str, key: str, *, stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None
+    ) -> str:
+        return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout)
+
+    def copy(self, key: str, source: str, target: str, *, final: bool) -> None:
+        """Connect rsync on the source to rsync on the target through this machine: nodes have no SSH keys."""
+        pipe = subprocess.PIPE
+        with tempfile.TemporaryFile() as errors:
+            with subprocess.Popen(
+                self.command(target, "receive", key), stdin=pipe, stdout=pipe, stderr=errors
+            ) as receiver:
+                assert receiver.stdin is not None and receiver.stdout is not None
+                send = self.command(source, "send-final" if final else "send", key)
+                with subprocess.Popen(send, stdin=receiver.stdout, stdout=receiver.stdin, stderr=errors) as sender:
+                    receiver.stdin.close()  # each must see the end of the other
+                    receiver.stdout.close()
+            if sender.returncode or (final and receiver.returncode):
+                errors.seek(0)
+                raise ManorError(f"cannot copy {key} from {source} to {target}: {_last_lines(errors.read())}")
+
+    # The lease.
+
+    @contextlib.contextmanager
+    def stopped(self, keys: Sequence[str], reason: str) -> Iterator[None]:
+        """Stop the volumes' users. On success they stay locked, with a fresh lease that was never interrupted."""
+        done = threading.Event()
+
+        def renew() -> None:
+            for key in keys:
+                self.act("renew_volume_lock", key)
+
+        def keep_renewing() -> None:
+            while not done.wait(RENEW_EVERY_S):
+                with contextlib.suppress(ManorError):  # the last renewal, below, reports it
+                    renew()
+
+        try:
+            self.say(f"stopping the users of {', '.join(keys)}")
+            for key in keys:
+                self.act("lock_volume", key, reason=reason)
+            threading.Thread(target=keep_renewing, daemon=True).start()
+            self._wait_stopped(keys)
+            yield
+            renew()
+        except (ManorError, OSError, KeyboardInterrupt):
+            for key in keys:
+                with contextlib.suppress(ManorError):
+                    self.act("unlock_volume", key)
+            raise
+        finally:
+            done.set()
+
+    def _wait_stopped(self, keys: Sequence[str]) -> None:
+        deadline = time.monotonic() + STOP_WITHIN_S
+        while not {
+            key for key, pin in self.pins().items() if pin.lock and pin.lock.id == self.id and pin.lock.stopped
+        } >= set(keys):
+            if time.monotonic() > deadline:
+                raise ManorError(
+                    f"they did not stop within {STOP_WITHIN_S:.0f} s; is a job running, or the node in maintenance?"
+                )
+            time.sleep(POLL_S)
+
+    # Operations.
+
+    def save(self, key: str, node: str, output: IO[bytes]) -> None:
+        with self.stopped([key], "`manor volumes save`"):
+            self.on_node(node, "archive", key, stdout=output)
+        self.act("unlock_volume", key)
+
+    def load(self, key: str, node: str, archive: IO[bytes], *, gzip: bool) -> None:
+        self.say(f"uploading to {node}")
+        self.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+        with self.stopped([key], "`manor volumes load`"):
+            replaced = self.on_node(node, "activate", key)
+        self.act("unlock_volume", key, node=node)
+        if replaced:
+            self.say(f"the previous content is kept in {node}:{replaced}")
+
+    def move(self, key: str, target: str) -> None:
+        """Also moves the volumes that share a daemon with it, and completes a move that was interrupted."""
+        together, pins = self.act("check_volume_move", key, node=target).split(), self.pins()
+        sources = {
+            one: pins[one].host for one in together if one in pins and self._must_copy(one, pins[one].host, target)
+        }
+        for one, source in sources.items():
+            self.say(f"copying {one} from {source} to {target} while it is in use")
+            self.copy(one, source, target, final=False)
+        if not sources:
+            return
+        with self.stopped(list(sources), f"a move to {target}"):
+            for one, source in sources.items():
+                self.copy(one, source, target, final=True)
+        # After an error from here on the lock must expire by itself: by then the nodes have reported who has the data.
+        for one, source in sources.items():
+            self.on_node(source, "retire", one)
+            self.act("renew_volume_lock", one)
+            self.on_node(target, "activate", one)
+            self.act("unlock_volume", one, node=target)
+        for one, source in sources.items():
+            self.on_node(source, "discard-retired", one)
+
+    def _must_copy(self, key: str, source: str, target: str) -> bool:
+        here = self.on_node(source, "state", key)
+        if source != target and self.on_node(target, "state", key) == "present":
+            if here == "present":
+                raise ManorError(f"{target} has a stale copy; `manor volumes remove {key} --node {target}` deletes it")
+            return False
+        if here == "absent":
+            raise ManorError(f"{key} does not exist on {source}")
+        if here == "moved":
+            self.on_node(source, "reinstate", key)
+        return source != target
+
+
+def run_on(
+    node: str, command: Sequence[str], *, stdin: IO[bytes] | None = None, stdout: IO[bytes] | None = None
+) -> str:
+    """Run a `Remote.command` without a time limit, and return its output unless that is redirected."""
+    done = subprocess.run(
+        command, stdin=stdin or subprocess.DEVNULL, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE
+    )
+    if done.returncode != 0:
+        raise ManorError(f"{node}: {_last_lines(done.stderr)} (exit status {done.returncode})")
+    return (done.stdout or b"").decode(errors="replace").strip()
+
+
+def _last_lines(errors: bytes) -> str:
+    return "; ".join(errors.decode(errors="replace").strip().splitlines()[-2:]) or "no message"

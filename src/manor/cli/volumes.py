@@ -1,0 +1,241 @@
+"""`manor volumes`: list, save, load, move and remove named volumes. `volume_transfer.py` moves the data."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import shlex
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from manor.cli.project import choose_cluster
+from manor.cli.volume_transfer import Transfer, run_on
+from manor.config.errors import ManorError
+from manor.kernel.threads import preload_msgspec_types
+from manor.verwalter.ctl.tables import ago, print_table
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.state import Slot, StoredBackup
+
+BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
+INTERRUPTED: Final = 130
+
+
+@dataclass
+class VolumeInfo:
+    name: str  # SANDBOX/NAME
+    node: str | None = None  # to which it is pinned
+    copies: list[str] = field(default_factory=list)  # other nodes that have it: stale, or of a `per-node` daemon
+    users: list[str] = field(default_factory=list)
+    backups: list[StoredBackup] = field(default_factory=list)
+    size: int | None = None  # bytes on disk
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = _parser().parse_args(argv)
+    try:
+        cluster = choose_cluster(getattr(options, "cluster", None))
+        preload_msgspec_types()
+        options.run(Volumes(Transfer(cluster, cluster.any_agent(), lambda text: print(text, file=sys.stderr))), options)
+    except (ManorError, OSError) as error:
+        print(f"manor volumes: {error}", file=sys.stderr)
+        return error.exit_status if isinstance(error, ManorError) else 1
+    except (KeyboardInterrupt, EOFError):
+        print("manor volumes: interrupted; it is safe to repeat the command", file=sys.stderr)
+        return INTERRUPTED
+    return 0
+
+
+def _parser() -> argparse.ArgumentParser:
+    common = argparse.ArgumentParser(add_help=False)
+    common.add_argument(
+        "--cluster", metavar="NAME", default=argparse.SUPPRESS, help="cluster to use (default: from manor.yaml)"
+    )
+    parser = argparse.ArgumentParser(
+        "manor volumes", description="List named volumes, or manage one.", parents=[common]
+    )
+    parser.add_argument("--json", action="store_true", help="print the list as JSON")
+    parser.set_defaults(run=Volumes.show)
+    commands = parser.add_subparsers(metavar="COMMAND")
+
+    def command(run: Any, summary: str) -> Any:
+        made = commands.add_parser(run.__name__, help=summary, description=summary, parents=[common])
+        made.add_argument("name", metavar="NAME", help="PROJECT/VOLUME, or VOLUME if that is unique")
+        made.set_defaults(run=run)
+        return made
+
+    save = command(Volumes.save, "write a consistent copy: by its backup command, or else while its users stop")
+    save.add_argument(
+        "file", metavar="FILE", nargs="?", type=Path, help="a new file (default: PROJECT-VOLUME-TIME.EXT)"
+    )
+    how = save.add_mutually_exclusive_group()
+    how.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
+    how.add_argument("--last-backup", action="store_true", help="download the newest scheduled backup instead")
+    load = command(Volumes.load, "replace its content with an archive; the old content is kept on the node")
+    load.add_argument("file", metavar="FILE", type=Path, help="a tar or tar.gz of the volume's top directory")
+    load.add_argument("--node", help="restore it on this node, because its own is dead")
+    command(Volumes.move, "copy it live, stop its users, copy the rest").add_argument(
+        "node", metavar="NODE", help="target"
+    )
+    remove = command(Volumes.remove, "delete an unused volume, or a stale copy")
+    remove.add_argument("--node", help="delete only the copy on this node")
+    remove.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    return parser
+
+
+class Volumes:
+    """The subcommands. They raise ManorError."""
+
+    def __init__(self, transfer: Transfer) -> None:
+        self._transfer, self._schedule, nodes = transfer, transfer.schedule(), transfer.agent.get("/v1/nodes")
+        self._alive = {host for host, node in nodes.items() if node["state"] != "dead"}
+        self._all = {key: VolumeInfo(key, pin.host, backups=pin.backups) for key, pin in transfer.pins().items()}
+        for host, node in nodes.items():
+            for sandbox, facts in ((node["report"] or {}).get("sandboxes") or {}).items():
+                for key in (f"{sandbox}/{name}" for name in facts.get("volumes") or ()):
+                    volume = self._all.setdefault(key, VolumeInfo(key))
+                    volume.copies += [host] if host != volume.node else []
+        for role, part in (self._schedule.get("roles") or {}).items():
+            for slot in msgspec.convert(
+                found_at(self._schedule, "state", role, "slots") or {}, dict[str, Slot]
+            ).values():
+                for user, setup in (slot.daemons | slot.commands).items():
+                    for key in self._all.keys() & {f"{part['sandbox']}/{name}" for name in setup.volumes}:
+                        self._all[key].users = sorted({*self._all[key].users, f"{role}/{user}"})
+
+    def _find(self, name: str) -> VolumeInfo:
+        found = [one for key, one in self._all.items() if name in (key, key.partition("/")[2])]
+        if len(found) != 1:
+            known = ", ".join(sorted(self._all)) or "none"
+            raise ManorError(f"{'ambiguous' if found else 'unknown'} volume `{name}`; there are: {known}")
+        return found[0]
+
+    def _live_node(self, volume: VolumeInfo) -> str:
+        if volume.node is None:
+            raise ManorError(f"{volume.name} is not pinned to one node; it exists on {', '.join(volume.copies)}")
+        if volume.node not in self._alive:
+            raise ManorError(
+                f"{volume.name} is on {volume.node}, which is dead; use `save --last-backup` and `load --node`"
+            )
+        return volume.node
+
+    def show(self, options: argparse.Namespace) -> None:
+        def measure(volume: VolumeInfo) -> VolumeInfo:
+            with contextlib.suppress(ManorError, IndexError):  # its node is down, or the login is not root's
+                volume.size = int(self._transfer.on_node(self._live_node(volume), "size", volume.name).split()[0])
+            return volume
+
+        with ThreadPoolExecutor(4) as pool:
+            volumes = list(pool.map(measure, (self._all[key] for key in sorted(self._all))))
+        if options.json:
+            print(json.dumps(msgspec.to_builtins(volumes)))
+        else:
+            print_table(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
+
+    def _row(self, volume: VolumeInfo) -> list[str]:
+        nodes = [] if volume.node is None else [volume.node if volume.node in self._alive else f"{volume.node} (dead)"]
+        nodes += [host if volume.node is None else f"{host} (stale)" for host in volume.copies]
+        size = "-" if volume.size is None else f"{volume.size / 2**20:,.1f} MiB"
+        backup = next((f"{ago(one.ts)}, on {' and '.join(one.hosts)}" for one in volume.backups), "never")
+        return [volume.name, ", ".join(nodes), size, ", ".join(volume.users) or "-", backup]
+
+    def save(self, options: argparse.Namespace) -> None:
+        volume, transfer = self._find(options.name), self._transfer
+        node, words, name = (
+            self._last_backup(volume) if options.last_backup else self._source(volume, archive=options.archive)
+        )
+        path = options.file or Path(f"{volume.name}/{name}".replace("/", "-"))
+        with _new_file(path) as output:
+            if words:
+                run_on(node, transfer.remote(node).command(shlex.join(words)), stdout=output)
+            else:
+                transfer.save(volume.name, node, output)
+        print(path)
+
+    def _last_backup(self, volume: VolumeInfo) -> tuple[str, list[str], str]:
+        for backup in volume.backups:
+            for host in (host for host in backup.hosts if host in self._alive):
+                return host, ["cat", f"{BACKUPS_DIR}/{volume.name}/{backup.file}"], backup.file
+        raise ManorError(f"no live node has a backup of {volume.name}")
+
+    def _source(self, volume: VolumeInfo, *, archive: bool) -> tuple[str, list[str], str]:
+        """The node, the backup command if there is one to run, and a file name."""
+        (sandbox, _, name), now = volume.name.partition("/"), time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        for role in () if archive else self._schedule["roles"].values():
+            if role.get("sandbox") == sandbox and (job := role.get("backup_commands", {}).get(name)):
+                return job["node"], ["lithos_cmd", f"--in={sandbox}/{job['instance']}", *job["command"]], f"{now}.dump"
+        return self._live_node(volume), [], f"{now}.tar.gz"
+
+    def load(self, options: argparse.Namespace) -> None:
+        volume, transfer = self._find(options.name), self._transfer
+        node = options.node or self._live_node(volume)
+        if node != volume.node:
+            if volume.node in self._alive and transfer.on_node(volume.node or "", "state", volume.name) == "present":
+                raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
+            transfer.act("check_volume_move", volume.name, node=node)
+        with options.file.open("rb") as archive:
+            head = os.pread(archive.fileno(), 512, 0)
+            gzip = head.startswith(b"\x1f\x8b")
+            if not gzip and head[257:262] != b"ustar":
+                raise ManorError(
+                    f"{options.file} is not a tar or tar.gz; restore a dump with the database's own client"
+                )
+            transfer.load(volume.name, node, archive, gzip=gzip)
+        print(f"{volume.name} is loaded on {node}")
+
+    def move(self, options: argparse.Namespace) -> None:
+        volume = self._find(options.name)
+        self._live_node(volume)
+        self._transfer.move(volume.name, options.node)
+        print(f"{volume.name} is on {options.node}")
+
+    def remove(self, options: argparse.Namespace) -> None:
+        volume = self._find(options.name)
+        holders = [*volume.copies, *filter(None, [volume.node])]
+        if options.node not in (None, *holders):
+            raise ManorError(f"{options.node} does not have {volume.name}")
+        hosts = [options.node] if options.node else holders
+        if volume.users and options.node in (None, volume.node):
+            raise ManorError(
+                f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor remove` the project"
+            )
+        if not options.yes:
+            if not sys.stdin.isatty():
+                raise ManorError("this deletes data for good; confirm it with --yes")
+            if (
+                input(f"Delete {volume.name} on {', '.join(hosts)} for good? Type its full name: ").strip()
+                != volume.name
+            ):
+                raise ManorError("not confirmed; nothing was deleted")
+        if volume.node in hosts:
+            self._transfer.act("forget_volume", volume.name)
+        for host in hosts:
+            if host in self._alive:
+                self._transfer.on_node(host, "remove", volume.name)
+            print(
+                f"{volume.name} is deleted on {host}" if host in self._alive else f"{host} is dead and keeps its copy"
+            )
+
+
+@contextlib.contextmanager
+def _new_file(path: Path) -> Iterator[IO[bytes]]:
+    """A private file that gets its name only when it is complete."""
+    if path.exists():
+        raise ManorError(f"{path} exists already; name another file")
+    descriptor, partial = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+            os.fsync(file.fileno())
+        os.rename(partial, path)
+    finally:
+        Path(partial).unlink(missing_ok=True)

@@ -1,0 +1,130 @@
+"""Scheduled volume backups: a job `backup-VOLUME` on the volume's node, then `backup-copy-VOLUME` on another.
+
+Without a `command`, the volume is locked first, so that its users are stopped while it is archived. A backup that is
+due waits for a running update, or for the volume's node. The nodes' side is `verwalter/backup_store.py`.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.verwalter.schedule import BackupJob
+from manor.verwalter.scheduler.roles import cron, jobs
+from manor.verwalter.scheduler.roles.declaration import Backup
+from manor.verwalter.scheduler.roles.placement import tie_value
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Cron, Run, StoredBackup, VolumeLock
+
+LOCK_ID: Final = "backup"
+TIMEOUT_MS: Final = 3_600_000
+STOP_WITHIN_MS: Final = 120_000  # then the job starts anyway, and fails because the volume is in use
+
+
+def job_names(volume: str) -> tuple[str, str]:
+    return f"backup-{volume}", f"backup-copy-{volume}"
+
+
+def advance(this: RoleRound) -> None:
+    for volume in sorted({*this.role.backups, *this.state.backups}):
+        key, declared, known = f"{this.sandbox}/{volume}", this.role.backups.get(volume), this.state.backups.get(volume)
+        if declared is not None and (next_at := cron.next_due(declared.schedule, declared.timezone, this.now)):
+            this.next_runs |= dict.fromkeys(job_names(volume), next_at)
+            this.wake(next_at)
+        if known is None:
+            this.state.backups[volume] = Cron(last_ts=this.now)
+        elif known.run is not None:
+            this.state.backups[volume] = _with_run(this, known, _follow(this, key, known.run))
+        elif declared is None:
+            unlock(this, key)
+            del this.state.backups[volume]
+        elif (cron.last_due(declared.schedule, declared.timezone, this.now) or 0) <= known.last_ts:
+            unlock(this, key)
+        elif _prepare(this, key, declared):
+            this.state.backups[volume] = Cron(last_ts=this.now, run=_start(this, volume, declared))
+
+
+def _with_run(this: RoleRound, known: Cron, run: str | None) -> Cron:
+    """Times that came due during a backup are skipped, or a slow one would keep the volume's users stopped."""
+    return known if run == known.run else Cron(last_ts=this.now, run=run)
+
+
+def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
+    """Whether the backup can start now; stops the volume's users if it needs that."""
+    pin = this.pins.get(key)
+    node = None if pin is None else this.nodes.get(pin.host)
+    if pin is None or node is None or node.state != "alive" or not pin.exists:
+        unlock(this, key)
+        return False
+    if pin.lock is not None:
+        give_up_at = pin.lock.until_ts - TIMEOUT_MS
+        this.wake(give_up_at)
+        return pin.lock.id == LOCK_ID and (pin.lock.stopped or this.now >= give_up_at)
+    if this.state.update is not None or this.state.preparing_ts is not None:
+        return False
+    if not declared.command:
+        lock = VolumeLock(id=LOCK_ID, reason="a backup", until_ts=this.now + STOP_WITHIN_MS + TIMEOUT_MS)
+        this.pins[key] = replace(pin, lock=lock)
+    return bool(declared.command)
+
+
+def backup_instance(this: RoleRound, volume: str, declared: Backup) -> tuple[str, str] | None:
+    """The host and lithos name of the instance in which the backup's command runs, if one is placed."""
+    slot = this.state.slot
+    mounting = [name for name, setup in sorted(this.state.slots[slot].daemons.items()) if volume in setup.volumes]
+    for daemon in [declared.daemon] if declared.daemon else mounting:
+        for host, count in this.placed(daemon, slot).items():
+            return host, this.instance_names(daemon, slot, host, count)[0]
+    return None
+
+
+def _start(this: RoleRound, volume: str, declared: Backup) -> str:
+    host, instance = this.pins[f"{this.sandbox}/{volume}"].host, ""
+    if declared.command:  # without an instance the job fails, and so shows as a problem
+        host, instance = backup_instance(this, volume, declared) or (host, "")
+    file = f"{datetime.fromtimestamp(this.now // 1000, UTC):%Y%m%dT%H%M%SZ}.{'dump' if declared.command else 'tar.gz'}"
+    job = BackupJob(volume=volume, file=file, keep=declared.keep, instance=instance, command=list(declared.command))
+    return _add_run(this, job_names(volume)[0], host, job)
+
+
+def _follow(this: RoleRound, key: str, id: str) -> str | None:
+    """The run to wait for from now on: this one, the copy that follows it, or none."""
+    if (ended := jobs.outcome(this, id)) is None:
+        return id
+    unlock(this, key)
+    if not ended.ok or key not in this.pins:
+        return None
+    run, pin = this.state.runs[id], this.pins[key]
+    job = msgspec.convert(run.backup, BackupJob)
+    if job.source is not None:
+        this.pins[key] = replace(
+            pin, backups=[StoredBackup(ts=run.started_ts, file=job.file, hosts=[job.source, run.host])]
+        )
+        return None
+    copied = [one for one in pin.backups if len(one.hosts) > 1]
+    this.pins[key] = replace(pin, backups=[StoredBackup(ts=this.now, file=job.file, hosts=[run.host]), *copied])
+    others = [
+        node for node in this.nodes.values() if node.state == "alive" and node.host != run.host and not node.outdated
+    ]
+    if not others:
+        return None
+    target = min(others, key=lambda node: (node.mode != "active", tie_value(this.name, job.volume, node.host)))
+    return _add_run(this, job_names(job.volume)[1], target.host, replace(job, source=run.host))
+
+
+def _add_run(this: RoleRound, name: str, host: str, job: BackupJob) -> str:
+    id = f"{this.name}.{name}.{this.now // 1000}"
+    this.state.runs[id] = Run(
+        command=name, host=host, started_ts=this.now, deadline_ts=this.now + TIMEOUT_MS, backup=msgspec.to_builtins(job)
+    )
+    this.say(f"run {name} on {host}")
+    return id
+
+
+def unlock(this: RoleRound, key: str) -> None:
+    pin = this.pins.get(key)
+    if pin is not None and pin.lock is not None and pin.lock.id == LOCK_ID:
+        this.pins[key] = replace(pin, lock=None)

@@ -1,0 +1,99 @@
+"""The scheduler's side of `manor volumes`: locks that stop a volume's users, and changing or dropping its pin.
+
+Data is moved by the command, not here. A lock is a lease: renewing one that has expired is refused, which tells the
+command that the users may have written again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import VolumeLock, VolumePin
+from manor.verwalter.scheduler.roles.volumes import moved, setups_of, volume_groups
+
+LEASE_MS: Final = 90_000
+ACTIONS: Final = ("check_volume_move", "lock_volume", "renew_volume_lock", "unlock_volume", "forget_volume")
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeActions:
+    pins: dict[str, VolumePin]
+    rounds: Mapping[str, RoleRound]
+    nodes: Mapping[str, Node]
+    now: int
+
+    def apply(self, action: Action) -> str:
+        """Raises ActionRefused."""
+        name, key, id, host = (str(action.get(field) or "") for field in ("action", "volume", "id", "node"))
+        pin = self.pins.get(key)
+        if pin is None:
+            raise ActionRefused(f"unknown volume `{key}`")
+        if host and host not in self.nodes:
+            raise ActionRefused(f"unknown node `{host}`; known are {', '.join(self.nodes)}")
+        if pin.lock is not None and pin.lock.id != id:
+            raise ActionRefused(
+                f"{key} is locked for {pin.lock.reason}; the lock of a killed command expires in {LEASE_MS // 1000} s"
+            )
+        if name == "check_volume_move":
+            return " ".join(self._check_move(key, host))
+        if name == "forget_volume":
+            if users := [f"{this.name}/{user}" for this in self._roles(key) for user in _users(this, key)]:
+                raise ActionRefused(f"{key} is used by {', '.join(users)}")
+            del self.pins[key]
+            return f"volume {key} is forgotten"
+        if name == "unlock_volume":
+            pin = pin if host in ("", pin.host) else moved(pin, host, self.now, exists=False)
+            self.pins[key] = replace(pin, lock=None)
+            return f"volume {key} is unlocked on {pin.host}"
+        if name == "renew_volume_lock" and pin.lock is None:
+            raise ActionRefused(f"the lock on {key} has expired")
+        lock = pin.lock or VolumeLock(id=id, reason=str(action.get("reason") or "an operator")[:100], until_ts=0)
+        self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
+        return f"volume {key} is locked for {lock.reason}"
+
+    def _check_move(self, key: str, host: str) -> list[str]:
+        """The volumes that must move together with this one. Refuses a node on which their users could not run."""
+        node, (sandbox, _, name) = self.nodes.get(host), key.partition("/")
+        if node is None or (node.state, node.mode) != ("alive", "active"):
+            raise ActionRefused(f"node `{host}` is not alive and active")
+        together = {name}
+        for this in self._roles(key):
+            together.update(*(group for group in volume_groups(this) if name in group))
+            for user, setup in setups_of(this):
+                if together.isdisjoint(setup.volumes):
+                    continue
+                if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
+                    raise ActionRefused(f"{this.name}/{user} requires `{rule}`, which {host} does not satisfy")
+                if not node.has_image(sandbox, setup.image):
+                    raise ActionRefused(f"{host} does not have the image {setup.image} yet")
+        return [f"{sandbox}/{one}" for one in sorted(together)]
+
+    def update_locks(self, wake: Callable[[int], None]) -> None:
+        """Expire leases, and mark those whose users had left the previous schedule and have now exited."""
+        for key, pin in self.pins.items():
+            if pin.lock is not None:
+                wake(pin.lock.until_ts)
+                stopped = not any(_is_in_use(this, key, pin.host) for this in self._roles(key))
+                lock = replace(pin.lock, stopped=stopped) if self.now < pin.lock.until_ts else None
+                self.pins[key] = replace(pin, lock=lock)
+
+    def _roles(self, key: str) -> list[RoleRound]:
+        return [this for this in self.rounds.values() if this.sandbox == key.partition("/")[0]]
+
+
+def _users(this: RoleRound, key: str) -> list[str]:
+    return sorted({name for name, setup in setups_of(this) if key.partition("/")[2] in setup.volumes})
+
+
+def _is_in_use(this: RoleRound, key: str, host: str) -> bool:
+    users = _users(this, key)
+    return any(run.command in users for run in this.state.runs.values()) or any(
+        user in this.state.place or this.lingering(user, "a", host) or this.lingering(user, "b", host) for user in users
+    )

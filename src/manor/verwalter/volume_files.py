@@ -1,0 +1,202 @@
+"""Operations on this node's named volumes, as root: `python -m manor.verwalter.volume_files OPERATION SANDBOX/NAME`.
+
+`manor volumes` calls it over SSH, and the renderer for backups. New content is staged in `.incoming/`, flushed, and
+made visible by one rename, so a kill at any moment leaves a whole volume. Beside the volumes of a sandbox:
+
+    .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
+    .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
+    .replaced/NAME.TIME      what `load` has replaced; never deleted automatically
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from manor.config.errors import ManorError
+from manor.kernel.file_systems import exchange, sync_file_system
+from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
+from manor.lithos import process_config as lithos
+
+_TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
+_RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids", "--delete")
+_RSYNC_FILES_CHANGED: Final = (23, 24)  # exit statuses that are normal while the volume is in use
+_RELAY: Final = "sh -c 'exec 5<&0 2>&-; cat <&5 >&4 & exec cat <&3'"  # in place of ssh; it exits with the peer
+_RSYNC_DAEMON: Final = """log file = /dev/null
+reverse lookup = no
+[volume]
+path = {path}
+uid = 0
+gid = 0
+use chroot = yes
+read only = no
+munge symlinks = no
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Volume:
+    path: Path
+
+    def hidden(self, kind: str) -> Path:
+        self.path.parent.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        self.path.parent.mkdir(mode=0o744, exist_ok=True)  # as lithos makes it: others may list it, but not enter
+        (self.path.parent / kind).mkdir(mode=0o700, exist_ok=True)
+        return self.path.parent / kind / self.path.name
+
+    def state(self) -> str:
+        return "present" if self.path.exists() else "moved" if self.hidden(".moved").exists() else "absent"
+
+    def require_unused(self) -> None:
+        """Refuse if any process has the volume mounted, whatever the scheduler believes."""
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):  # it has exited
+                for line in (process / "mountinfo").read_bytes().splitlines():
+                    root, point = line.split()[3:5]
+                    mounted = os.fsencode(process / "root") + point.decode("unicode_escape").encode("latin-1")
+                    if root.endswith(os.fsencode(f"/{self.path.name}")) and os.path.samefile(mounted, self.path):
+                        raise ManorError(f"{self.path} is in use by process {process.name}")
+
+    def archive(self) -> None:
+        """Write a tar.gz to standard output."""
+        self.require_unused()
+        _run(*_TAR, "--sparse", "--use-compress-program=gzip -1", "-C", self.path, "-cf", "-", ".")
+
+    def send(self, *, final: bool) -> None:
+        """Run rsync against the `receive` at the other end of standard input and output.
+
+        The final pass compares checksums: a write through mmap need not change a file's time.
+        """
+        if final:
+            self.require_unused()
+        _run(
+            "sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >&2', "sh", *_RSYNC, *(["--checksum"] if final else []),
+            "--blocking-io", f"--rsh={_RELAY}", f"{self.path}/", "peer::volume/",
+            tolerated=() if final else _RSYNC_FILES_CHANGED,
+        )  # fmt: skip
+
+    def receive(self, id: str) -> None:
+        """An rsync daemon for one connection, confined to the staging directory. It reuses an earlier attempt."""
+        with self._staging(id) as data:
+            write_whole(config := data.with_name("rsyncd.conf"), _RSYNC_DAEMON.format(path=data).encode())
+            _run("rsync", "--server", "--daemon", f"--config={config}", ".")
+
+    def extract(self, id: str, *, gzip: bool) -> None:
+        """Stage the tar archive on standard input."""
+        with self._staging(id) as data:
+            remove_tree(data)
+            data.mkdir(mode=0o755)
+            _run(*_TAR, *(["--gzip"] if gzip else []), "-C", data, "-xpf", "-")
+
+    @contextlib.contextmanager
+    def _staging(self, id: str) -> Iterator[Path]:
+        staging = self.hidden(".incoming")
+        staging.mkdir(exist_ok=True)
+        with locked_directory(staging):
+            (staging / "complete").unlink(missing_ok=True)
+            (staging / "data").mkdir(exist_ok=True)
+            yield staging / "data"
+            sync_file_system(staging)
+            write_whole(staging / "complete", id.encode())
+
+    def activate(self, id: str) -> Path | None:
+        """Make the staged content the volume. Returns where its previous content is now, if it had any."""
+        staging, replaced = self.hidden(".incoming"), None
+        with locked_directory(staging):
+            if not (staging / "complete").exists() or (staging / "complete").read_text() != id:
+                raise ManorError(f"the transfer to {staging} is incomplete, or another command has overwritten it")
+            if self.path.exists():
+                self.require_unused()
+                replaced = Path(f"{self.hidden('.replaced')}.{time.time_ns()}")
+                exchange((staging / "data").rename(replaced), self.path)
+            else:
+                (staging / "data").rename(self.path)
+            sync_directory(self.path.parent)
+        return replaced
+
+    def retire(self) -> None:
+        """Hide the source of a move, so that the cluster never sees two copies."""
+        self.require_unused()
+        self.discard_retired()
+        self.path.rename(self.hidden(".moved"))
+        sync_directory(self.path.parent)
+
+    def reinstate(self) -> None:
+        self.hidden(".moved").rename(self.path)
+        sync_directory(self.path.parent)
+
+    def discard_retired(self) -> None:
+        self._delete(self.hidden(".moved"))
+
+    def remove(self) -> None:
+        self.require_unused()
+        for path in (self.hidden(".incoming"), self.hidden(".moved"), self.path):
+            self._delete(path)
+
+    def _delete(self, path: Path) -> None:
+        """Rename first: half a tree must never pass for a volume."""
+        remove_tree(trash := self.hidden(".trash"))
+        if path.exists():
+            remove_tree(path.rename(trash))
+
+
+def _run(*words: str | Path, tolerated: Sequence[int] = ()) -> None:
+    done = subprocess.run(words, stderr=subprocess.PIPE, text=True, errors="replace")
+    if done.returncode != 0 and done.returncode not in tolerated:
+        raise ManorError(
+            "; ".join(done.stderr.strip().splitlines()[:3]) or f"{words[0]}: exit status {done.returncode}"
+        )
+
+
+def find_volume(master: Path, key: str) -> Volume:
+    """Raises ManorError."""
+    sandbox, _, name = key.partition("/")
+    config = lithos.sandbox_of(lithos.Places.of(lithos.read_master(master).value, master), sandbox).value
+    if config.volumes_dir is None or not lithos.is_plain_name(name):
+        raise ManorError(f"the sandbox `{sandbox}` cannot have a volume `{name}`")
+    return Volume(Path(config.volumes_dir, name))
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    operations: dict[str, Callable[[Volume], object]] = {
+        "state": Volume.state,
+        "size": lambda volume: _run("du", "-sxB1", volume.path, tolerated=(1,)),
+        "archive": Volume.archive,
+        "send": lambda volume: volume.send(final=False),
+        "send-final": lambda volume: volume.send(final=True),
+        "receive": lambda volume: volume.receive(options.id),
+        "extract": lambda volume: volume.extract(options.id, gzip=False),
+        "extract-gzip": lambda volume: volume.extract(options.id, gzip=True),
+        "activate": lambda volume: volume.activate(options.id),
+        "retire": Volume.retire,
+        "reinstate": Volume.reinstate,
+        "discard-retired": Volume.discard_retired,
+        "remove": Volume.remove,
+    }
+    parser = argparse.ArgumentParser(description="The node's side of `manor volumes`.")
+    parser.add_argument("--master", type=Path, default=lithos.DEFAULT_MASTER_CONFIG, help="lithos' master config")
+    parser.add_argument("operation", choices=operations, help="see the methods of `Volume`")
+    parser.add_argument("volume", help="SANDBOX/NAME")
+    parser.add_argument("id", nargs="?", default="", help="identifies a transfer")
+    options = parser.parse_args(argv)
+    os.umask(0o022)
+    try:
+        result = operations[options.operation](find_volume(options.master, options.volume))
+    except (ManorError, OSError) as error:
+        print(error, file=sys.stderr)
+        return 1
+    if result is not None:
+        print(result)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

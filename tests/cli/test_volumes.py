@@ -1,0 +1,153 @@
+"""Moving and loading volumes with the real scheduler, rsync and tar on simulated nodes, killed at every step."""
+
+import itertools
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli.volume_transfer import Transfer
+from manor.config.errors import ManorError
+from manor.verwalter.volume_files import Volume
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
+
+pytestmark = pytest.mark.system
+KEY = "site/data"
+
+
+class Killed(BaseException):
+    """Like SIGKILL, it runs no cleanup."""
+
+
+class Nodes(Transfer):
+    """Nodes are directories. In each round, the daemon commits a row wherever it runs."""
+
+    def __init__(self, directory):
+        super().__init__(None, SimpleNamespace(send=self.send, get=self.get), print)
+        self.directory, self.rows, self.steps_left = directory, 0, float("inf")
+        self.play = simulate(site(1, "volumes: [data]"))
+        for host in self.play.machines:
+            (directory / host / "sandboxes").mkdir(parents=True)
+            (directory / host / "master.yaml").write_text("{}")
+            sandbox = f"image-dir: /images\nown-ids: true\nvolumes-dir: {self.data(host).parent}\n"
+            (directory / host / "sandboxes/site.yaml").write_text(sandbox)
+        self.data("n1").mkdir(parents=True)
+        edit_input(self.play, self.write_and_report)
+        settle(self.play)
+
+    def data(self, host):
+        return self.directory / host / "volumes/data"
+
+    def write_and_report(self, document):
+        for host, _ in running(self.play):
+            with (self.data(host) / "rows").open("a") as file:
+                self.rows += file.write("x")
+        for host, node in document["nodes"].items():
+            node["report"]["sandboxes"]["site"]["volumes"] = ["data"] * self.data(host).exists()
+
+    def step(self):
+        self.steps_left -= 1
+        if self.steps_left < 0:
+            raise Killed
+
+    def send(self, _method, _path, action):
+        self.step()
+        return answer_to(self.play, **action)
+
+    def get(self, _path):
+        return {"data": self.play.round().outcome.data}
+
+    def command(self, node, operation, key):
+        if operation not in ("state", "receive"):
+            self.step()
+        return [
+            sys.executable,
+            "-m",
+            "manor.verwalter.volume_files",
+            f"--master={self.directory}/{node}/master.yaml",
+            operation,
+            key,
+            self.id,
+        ]
+
+    def assert_serves_all_rows_on(self, host):
+        settle(self.play)
+        assert [where for where, _ in running(self.play)] == [host]
+        assert [one for one in self.play.machines if self.data(one).exists()] == [host]
+        assert len((self.data(host) / "rows").read_text()) == self.rows
+
+
+def add_odd_files(data):
+    (data / "a file").write_text("old")
+    os.link(data / "a file", data / "hard")
+    (data / "link").symlink_to("/etc/passwd")
+    os.chown(data, 999, 998)
+    data.chmod(0o700)
+
+
+def assert_odd_files(data):
+    assert (data / "hard").samefile(data / "a file") and os.readlink(data / "link") == "/etc/passwd"
+    assert (data.stat().st_uid, data.stat().st_gid, data.stat().st_mode & 0o7777) == (999, 998, 0o700)
+
+
+def test_a_move_keeps_owners_links_and_writes_that_changed_no_timestamp(tmp_path):
+    nodes = Nodes(tmp_path)
+    add_odd_files(nodes.data("n1"))
+    file = nodes.data("n1") / "a file"
+    os.utime(file, (1, 1))
+    nodes.say = lambda text: text.startswith("stopping") and (file.write_text("new"), os.utime(file, (1, 1)))
+    nodes.move(KEY, "n2")
+    nodes.assert_serves_all_rows_on("n2")
+    assert_odd_files(nodes.data("n2"))
+    assert (nodes.data("n2") / "a file").read_text() == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_move_that_is_killed_at_any_step_loses_no_row_and_can_be_repeated(tmp_path):
+    for steps in itertools.count(3):  # before that, nothing is locked or visible
+        nodes = Nodes(tmp_path / str(steps))
+        nodes.steps_left = steps
+        try:
+            nodes.move(KEY, "n2")
+            break
+        except Killed:
+            after(nodes.play, 3)
+        nodes.steps_left, nodes.id = float("inf"), "again"
+        nodes.move(KEY, "n2")
+        nodes.assert_serves_all_rows_on("n2")
+    assert steps > 8
+
+
+def test_load_restores_a_saved_archive_and_a_truncated_one_changes_nothing(tmp_path):
+    nodes, whole, cut = Nodes(tmp_path), tmp_path / "whole", tmp_path / "cut"
+    data = nodes.data("n1")
+    add_odd_files(data)
+    with whole.open("wb") as file:
+        nodes.save(KEY, "n1", file)
+    (data / "later").touch()
+    cut.write_bytes(whole.read_bytes()[:-20])
+    with cut.open("rb") as file, pytest.raises(ManorError, match="unexpected end of file"):
+        nodes.load(KEY, "n1", file, gzip=True)
+    with pytest.raises(ManorError, match="incomplete"):
+        Volume(data).activate(nodes.id)
+    nodes.assert_serves_all_rows_on("n1")
+    with whole.open("rb") as file:
+        nodes.load(KEY, "n1", file, gzip=True)
+    assert_odd_files(data)
+    assert not (data / "later").exists() and len(list(data.parent.glob(".replaced/*/later"))) == 1
+
+
+def test_a_mounted_volume_is_not_removed(tmp_path):
+    data, point = tmp_path / "data", tmp_path / "mount point"
+    data.mkdir()
+    point.mkdir()
+    words = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" "$1"; echo; exec cat', data, point]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
+        user.stdout.readline()
+        with pytest.raises(ManorError, match=f"in use by process {user.pid}"):
+            Volume(data).remove()
+    Volume(data).remove()
+    assert not data.exists()
