@@ -75,6 +75,15 @@ def test_a_repeated_request_rolls_back_once_and_runs_no_migration():
     assert sum(len(machine.jobs) for machine in play.machines.values()) == 3
 
 
+def test_a_version_is_rejected_from_the_start_of_its_rollback_unless_that_is_reverted():
+    play = deployed(site(2), "v2")
+    play.act(role="site", action="rollback")
+    assert role(play.round())["failed_versions"]["v2"]["manual"]
+    play.act(role="site", action="revert")
+    last = role(settle(play))
+    assert (last["version"], last["rollback_to"], last.get("failed_versions")) == ("v2", "v1", None)
+
+
 def test_a_rollback_to_a_deleted_image_is_refused():
     play = deployed(site(2), "v2")
     play.images = {host: {"site.1"} for host in play.machines}

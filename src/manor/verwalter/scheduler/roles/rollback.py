@@ -45,6 +45,8 @@ def _return_to(this: RoleRound, version: str) -> None:
     if (update := this.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
         update.rollback, update.step = True, len(this.role.steps)
+        # Now rather than at the end, which an outdated leader may reach.
+        slots.reject(this, this.state.version, Failure(ts=this.now, reason="rolled back by an operator", manual=True))
 
 
 def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
@@ -72,6 +74,7 @@ def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     state, update = this.state, this.state.update
     assert update is not None
     source, target = state.slots[update.source], state.slots[update.target]
+    state.failed.pop(source.version, None)  # if this was a rollback, the version stays after all
     if source.version == target.version:
         state.rejected_setups, state.restart_error = target.daemons, why or "by an operator"
     elif why is not None or not update.rollback:
