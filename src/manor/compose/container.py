@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from typing import Any, Final
 
 from manor.compose.parser.model import Data
-from manor.compose.parser.short_syntax import parse_command
 from manor.compose.ports import listening_ports
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
@@ -73,7 +73,7 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
 def extension_command(value: Any) -> list[str]:
     """Read a command in `x-manor`: a list, or a string, which runs in a shell if it needs one. Raises ValueError."""
     if isinstance(value, str) and value.strip():
-        return ["/bin/sh", "-ec", value] if re.search(r"[|&;<>$`*\n]|^\w+=", value.strip()) else parse_command(value)
+        return ["/bin/sh", "-ec", value] if re.search(r"[|&;<>$`*\n]|^\w+=", value.strip()) else shlex.split(value)
     if isinstance(value, list) and value and all(isinstance(word, str) for word in value):
         return value
     raise ValueError("not a command; write a string, or a list of strings")

@@ -49,6 +49,28 @@ def test_values_stay_as_written(load):
     assert project.data["services"]["a"]["environment"] == {"A": "010", "B": "3.10", "C": "True"}
 
 
+@pytest.mark.parametrize(
+    ("command", "words", "warnings"),
+    [
+        ('sh -c "echo \\$$HOME\\tx" \'\\n\' ""', ["sh", "-c", "echo $HOME\tx", "\\n", ""], 0),
+        ("echo $$(date -u) `id -u`", ["echo", "$(date -u)", "`id -u`"], 0),
+        ("migrate && serve", ["migrate"], 1),
+        ("serve 2>log", ["serve"], 1),
+        ("nginx -g 'daemon off;';", ["nginx", "-g", "daemon off;"], 0),
+    ],
+)
+def test_commands_are_split_as_by_docker_compose(load, command, words, warnings):
+    project = load(json.dumps({"services": {"a": {"image": "x", "command": command}}}))
+    assert (project.data["services"]["a"]["command"], len(load.warnings)) == (words, warnings)
+
+
+def test_an_env_file_refers_to_its_own_value_before_that_of_an_earlier_file(load):
+    files = {"base": "HOST=dev\nPORT=1", "prod": "HOST=prod\nURL=$HOST:$PORT"}
+    project = load("services: {a: {image: x, env_file: [base, prod]}}", files)
+    assert project.data["services"]["a"]["environment"]["URL"] == "prod:1"
+    assert load("services: {a: {image: x}}", env_files=list(files)).variables["URL"] == "prod:1"
+
+
 def test_all_errors_are_reported_at_once(load):
     text = """services:
   a:

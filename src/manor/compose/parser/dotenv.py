@@ -27,7 +27,13 @@ _ESCAPES: Final = dict(zip('abfnrtv"\\', '\a\b\f\n\r\t\v"\\', strict=True)) | {"
 
 
 def read_env_file(
-    path: Path, shown: str, variables: Mapping[str, str], diagnostics: Diagnostics, *, raw: bool = False
+    path: Path,
+    shown: str,
+    variables: Mapping[str, str],
+    diagnostics: Diagnostics,
+    *,
+    earlier: Mapping[str, str] = {},
+    raw: bool = False,
 ) -> dict[str, str]:
     """Read a file; see `parse_env`. With `raw`, quotes and `$` are ordinary characters. Raises OSError."""
     content = read_at_most(path, FILE_BYTES_MAX + 1)
@@ -37,15 +43,21 @@ def read_env_file(
     if error:
         diagnostics.error(*error)
         return {}
-    return parse_env(text, shown, variables, diagnostics, raw=raw)
+    return parse_env(text, shown, variables, diagnostics, earlier=earlier, raw=raw)
 
 
 def parse_env(
-    text: str, file: str, variables: Mapping[str, str], diagnostics: Diagnostics, *, raw: bool = False
+    text: str,
+    file: str,
+    variables: Mapping[str, str],
+    diagnostics: Diagnostics,
+    *,
+    earlier: Mapping[str, str] = {},
+    raw: bool = False,
 ) -> dict[str, str]:
-    """Return the assignments. References are looked up in `variables`, then in earlier lines."""
+    """Add the assignments to those of `earlier` files. References are looked up in `variables` first."""
     text = text.replace("\r\n", "\n")
-    values: dict[str, str] = {}
+    values = dict(earlier)
     scope = ChainMap(dict(variables), values)
     offset = counted = length = 0
     line = 1

@@ -116,7 +116,7 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
     values: dict[str, str] = {}
     for file in files or ([default] if default.is_file() else []):
         try:
-            values |= read_env_file(file, shown_path(file), values | scope.variables, scope.diagnostics)
+            values = read_env_file(file, shown_path(file), scope.variables, scope.diagnostics, earlier=values)
         except OSError as error:
             at = Position(shown_path(file), 1, 1)
             scope.diagnostics.error(at, f"cannot read this env file: {error.strerror}; check its path and permissions")

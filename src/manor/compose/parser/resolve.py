@@ -47,7 +47,9 @@ def resolve_environment(service: Data, scope: Scope) -> None:
     for entry in service.pop("env_file", ()):
         path, shown = entry["path"], shown_path(entry["path"])
         try:
-            from_files |= read_env_file(Path(path), shown, from_files | known, scope.diagnostics, raw="format" in entry)
+            from_files = read_env_file(
+                Path(path), shown, known, scope.diagnostics, earlier=from_files, raw="format" in entry
+            )
         except OSError as error:
             if entry.get("required", True) or not isinstance(error, FileNotFoundError):
                 remedy = "create it, or set `required: false`"

@@ -5,6 +5,7 @@ Being listed here only means that a key is valid Compose. Keys that manor has no
 
 from __future__ import annotations
 
+import posixpath
 import re
 from typing import Any, Final
 
@@ -41,7 +42,17 @@ MODE: Final = converted(text, short_syntax.parse_mode)
 STRINGS: Final = list_of(string)
 LABELS: Final = assignments("")
 VARIABLES: Final = assignments(None)
-COMMAND: Final = nullable(short_or(converted(string, short_syntax.parse_command), STRINGS))
+
+
+def _command(node: Node, scope: Scope) -> list[str]:
+    words, dropped = short_syntax.parse_command(string(node, scope))
+    if dropped.strip(";"):
+        cause = "no shell runs this command, so it ends at the first `;`, `&`, `|`, `<` or `>`"
+        scope.diagnostics.warn(node.at, f"{cause}; write `sh -c '…'`, or quote that character")
+    return words
+
+
+COMMAND: Final = nullable(short_or(_command, STRINGS))
 
 
 def _short_for(key: str, readers: dict[str, Reader], *, required: bool = True) -> Reader:
@@ -99,7 +110,8 @@ _MOUNT: Final = short_or(
     fields(
         {
             "type": one_of("bind", "volume", "tmpfs", "cluster", "npipe", "image"),
-            "source target consistency": string,
+            "source consistency": string,
+            "target": converted(string, posixpath.normpath),
             "read_only": BOOLEAN,
             "bind": fields({"propagation recursive selinux": string, "create_host_path": BOOLEAN}),
             "volume": fields({"nocopy": BOOLEAN, "subpath": string, "labels": LABELS}),

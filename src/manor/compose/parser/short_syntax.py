@@ -8,7 +8,6 @@ from __future__ import annotations
 import ipaddress
 import posixpath
 import re
-import shlex
 from typing import Final
 
 from manor.compose.parser.model import Bytes, Data, FileMode, Seconds
@@ -18,6 +17,8 @@ from manor.config.file_modes import read_digits
 _NUMBER: Final = r"(?:[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})"
 _SPAN: Final = rf"({_NUMBER})(ns|us|µs|ms|s|m|h|d|w)"
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
+_WORD_PART: Final = r"""'[^']*'|"(?:\\.|[^"\\])*+"|`[^`]*`|\$\([^()]*\)|\\.|[^ \t\r\n'"\\;&|<>]"""
+_WORD: Final = re.compile(rf"[ \t\r\n]*+((?:{_WORD_PART})+)", re.DOTALL)
 _PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 
 
@@ -59,12 +60,28 @@ def parse_mode(text: str) -> FileMode:
     return FileMode(read_digits(text.replace("o", ""), prefer_octal=False))
 
 
-def parse_command(text: str) -> list[str]:
-    """Split into words as a shell would. No shell runs the result."""
-    try:
-        return shlex.split(text)
-    except ValueError:
-        raise ValueError("the command has an unclosed quote or ends in `\\`; fix it, or write it as a list") from None
+def parse_command(text: str) -> tuple[list[str], str]:
+    """Split into words by Docker Compose's rules. Also returns the rest from a shell operator on, which it drops.
+
+    Unlike in a shell, a backslash escapes any character in double quotes too, and `$(…)` stays part of one word.
+    """
+    words, offset = [], 0
+    while word := _WORD.match(text, offset):
+        if word[1].isdecimal() and text.startswith(">", word.end()):  # `2>file`
+            return words, text[word.start(1) :]
+        words.append("".join(map(_unquoted, re.findall(_WORD_PART, word[1], re.DOTALL))))
+        offset = word.end()
+    rest = text[offset:].strip()
+    if rest.startswith(("'", '"', "\\")):
+        raise ValueError("the command has an unclosed quote or ends in `\\`; fix it, or write it as a list")
+    return words, rest
+
+
+def _unquoted(part: str) -> str:
+    if part[0] == "'":
+        return part[1:-1]
+    inner = part[1:-1] if part[0] == '"' else part
+    return re.sub(r"(?s)\\(.)", lambda escape: {"n": "\n", "t": "\t"}.get(escape[1], escape[1]), inner)
 
 
 def parse_port_range(text: str) -> range:
