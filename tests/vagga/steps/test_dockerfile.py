@@ -89,7 +89,7 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
         """\
         FROM oci:base AS build
         ARG WORD=default
-        RUN --mount=type=secret,id=token cat /run/secrets/token $SSL_CERT_FILE; \\
+        RUN --mount=type=secret,id=token cat /run/secrets/token $SSL_CERT_FILE; echo " at $SOURCE_DATE_EPOCH"; \\
             echo $WORD $(cat /proc/sys/kernel/random/uuid) > /made
         FROM oci:base AS final
         RUN --mount=type=cache,target=/c <<END
@@ -114,7 +114,7 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
     """)
     first = project.run("run")
     assert first.stdout.split()[:-1] == [b"999", b"/srv/text", b"oneone", b"given"], first.stderr.decode()
-    assert b"***certificates" in first.stderr
+    assert b"***certificates at 315532800" in first.stderr
     root = project.image("c")
     assert (root / "data").stat().st_mode & 0o777 == 0o750 and not (root / "bin/ls").exists()
     assert (root / "data").stat().st_uid == (root / "srv/text").stat().st_uid != root.stat().st_uid

@@ -30,7 +30,7 @@ from manor.vagga.inputs.downloads import IMAGE_TRANSPORTS, Fetcher, image_cache_
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.settings import LAYERS_MAX_BYTES, expanded
-from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, HOST_FILES, PATH
+from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, HOST_FILES, PATH
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, import_image
 from manor.vagga.steps.step import CacheInputs, Step, content_fields
@@ -124,6 +124,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
         options, shared = _credential_options(guest, uses_ssh=parsed.uses_ssh)
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
+        # With this, Python validates byte code by hash. By default it uses file times, which delivery does not keep.
+        prologue.append(f"ARG SOURCE_DATE_EPOCH={EPOCH_MIN}")
         (job / "Dockerfile").write_text(parsed.render(names, partial(_mount_digest, guest, linked), prologue))
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
         options += [f"--arch={self.architecture}"] * bool(self.architecture) + ["--no-cache"] * guest.force
