@@ -145,6 +145,14 @@ def test_values_are_encrypted_and_unchanged_ones_keep_their_ciphertext(directory
     assert [first.config(name) == second.config(name) for name in "ab"] == [True, False]
 
 
+def test_a_dotenv_that_would_be_copied_into_the_image_is_reported(directory):
+    (directory / "Dockerfile").write_text("FROM scratch\nCOPY --chown=1 . /app\n")
+    (directory / ".env").write_text("KEY=1\n")
+    assert "list it in .dockerignore" in Compiled(directory, "services: {a: {build: .}}").warnings
+    (directory / ".dockerignore").write_text(".env*\n")
+    assert Compiled(directory, "services: {a: {build: .}}").warnings == ""
+
+
 def test_arguments_stay_text(directory):
     text = r'services: {a: {image: x, command: ["null", "", "a\nb: !Sh c", " \u2028", "010", "<<"], entrypoint: []}}'
     step = Compiled(directory, text).containers["shop-a"].setup[1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import collections
+import re
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -17,6 +18,8 @@ from manor.delivery.progress import Display
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
 OUTDATED: Final = 29  # exit status of `vagga _build --explain`
+
+_REPEATED_NAME: Final = re.compile(r"^\[(\S+)\] (?:vagga: )?(?=\1[ .])")  # the prefix of parallel builds
 
 
 def build_roles(
@@ -56,14 +59,14 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
     ) as running:  # fmt: skip
         assert running.stderr is not None
         for line in filter(None, map(str.strip, running.stderr)):
-            last.append(line)
-            if line.startswith("vagga: warning: "):  # it may be why the release will not start
+            last.append(line := _REPEATED_NAME.sub("", line))
+            if "vagga: warning: " in line:  # it may be why the release will not start
                 display.say(line)
             else:
-                display.node("build", line[:100])
+                display.node("build", line[:100] if sys.stdout.isatty() else line)
         status = running.wait(BUILD_TIMEOUT_S)
     if status:
-        raise DeployFailed("\n    ".join(["the build has failed:", *last]))
+        raise DeployFailed("\n    ".join(["the build failed:", *last]))
     display.node("build", "ready")
 
 

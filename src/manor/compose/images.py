@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -11,9 +12,15 @@ from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
+from manor.config.dialect import MIB
+from manor.config.errors import ManorError
+from manor.config.files import read_at_most
+from manor.vagga.inputs.dockerignore import DockerIgnore
 
 VAGGA_PREFIX: Final = "vagga:"
 LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")
+
+_COPIES_CONTEXT: Final = re.compile(r"(?im)^[ \t]*(COPY|ADD)\s+(--(?!from)\S+\s+)*\./?\s")
 
 
 def project_root(project: Project) -> Path:
@@ -73,6 +80,24 @@ def _build(service: Service, root: Path) -> Tagged:
         "architecture": service.target.architecture,
     }
     return Tagged("Dockerfile", given(options))
+
+
+def copies_dotenv(build: Data) -> bool:
+    """Whether a `COPY . …` would put .env into the image."""
+    context, dockerfile = Path(build["context"]), _dockerfile(build)
+    ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
+    try:
+        return bool(
+            (context / ".env").is_file()
+            and _COPIES_CONTEXT.search(build.get("dockerfile_inline") or _read(Path(dockerfile)))
+            and DockerIgnore(_read(ignore) if ignore else "").takes(".env", is_directory=False)
+        )
+    except (OSError, ManorError):  # the build reports it
+        return False
+
+
+def _read(file: Path) -> str:
+    return read_at_most(file, MIB).decode("utf-8-sig", errors="replace")
 
 
 def _dockerfile(build: Data) -> str:

@@ -100,11 +100,12 @@ class TerminalDisplay:
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         from rich.table import Table
+        from rich.text import Text
 
         self._rows[name] = wording(state, percent, error)
         table = Table(box=None, show_header=False)
         for row in self._rows.items():
-            table.add_row(*row)
+            table.add_row(*map(Text, row))  # a plain string would be read as markup
         self._live.update(table, refresh=True)
 
     def done(self, summary: Mapping[str, Any]) -> None:

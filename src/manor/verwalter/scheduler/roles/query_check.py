@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from manor.cantal.query_client import query_problem
 from manor.verwalter.scheduler.roles.declaration import Role, Scaled
 
 
@@ -18,5 +17,7 @@ def promql_problems(role: Role) -> Iterator[tuple[tuple[str, ...], str]]:
     if role.update.health is not None:
         queries["update", "health", "metric"] = role.update.health.metric
     for path, query in queries.items():
+        from manor.cantal.query_client import query_problem  # slow to import, and most roles have no query
+
         if problem := query_problem(query):
             yield path, f"invalid PromQL: {problem}"
