@@ -149,9 +149,15 @@ def _make(hierarchy: Path, group: Path) -> None:
     _hand_down(group.parent)
     for name in ("cpuset.cpus", "cpuset.mems"):  # v1: a new group has none, and nothing may join it before it has
         if os.path.exists(f"{group}/{name}") and not os.path.exists(f"{group}/cgroup.controllers"):
-            file = group / name
-            if not file.read_text().strip():
-                file.write_text((group.parent / name).read_text())
+            _inherit(group, name)
+
+
+def _inherit(group: Path, name: str) -> str:
+    """Fill an empty cpuset file from the parent, which another process may have created but not filled yet."""
+    if not (value := (group / name).read_text().strip()):
+        value = _inherit(group.parent, name)
+        (group / name).write_text(value)
+    return value
 
 
 def _hand_down(parent: Path) -> None:
