@@ -118,6 +118,8 @@ def test_install_push_upgrade_and_purge(cluster: Cluster, manor: Manor, tmp_path
     assert cluster.run("node2", "systemctl", "is-enabled", *UNITS).split() == ["enabled"] * 3
 
     assert f"--host {cluster.address('node2')} " in cluster.file("node2", "/etc/default/cantal").read_text()
+    assert cluster.file("node2", "/usr/lib/nginx/modules/ngx_stream_module.so").exists(), done.stdout
+    assert cluster.run("node2", "sh", "-c", "pgrep nginx || systemctl is-enabled nginx || true") == "masked\n"
     logins = cluster.run("node2", "journalctl", "-u", "ssh").count("Accepted publickey for admin")
     sessions = cluster.run("node2", "journalctl", "-t", "sudo").count("PWD=/home/admin")
     assert 0 < logins < sessions, "commands share a connection"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import re
 import subprocess
-import threading
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,27 +26,37 @@ INSTALL_TIMEOUT_S: Final = 1800.0
 # $1: the file name. Only root can write there, because every package in the directory is installed.
 RECEIVE: Final = 'mkdir -p /var/cache/manor-setup && cat > "/var/cache/manor-setup/$1"'
 CLEAR: Final = "rm -rf /var/cache/manor-setup\n"
-# Downgrades are checked beforehand. On a new machine, unattended-upgrades often holds dpkg's lock.
+# Installs the uploaded files and the packages "$@". Downgrades are checked beforehand.
+# On a new machine, unattended-upgrades often holds dpkg's lock.
 INSTALL: Final = """
 export DEBIAN_FRONTEND=noninteractive MANOR_CONFIGURED_LATER=1 NEEDRESTART_SUSPEND=1 LC_ALL=C
 cd /var/cache/manor-setup
+for file in ./*.deb; do [ ! -e "$file" ] || set -- "$@" "$file"; done
 apt-get install -y -q --no-install-recommends --allow-downgrades -o DPkg::Lock::Timeout=600 \
-    -o Dpkg::Options::=--force-confold -o Dpkg::Options::=--force-confmiss ./*.deb >install.log 2>&1 || {
+    -o Dpkg::Options::=--force-confold -o Dpkg::Options::=--force-confmiss "$@" >install.log 2>&1 || {
     echo "$(tail -n 1 install.log); see $PWD/install.log" >&2
     exit 1
 }
 cd / && rm -rf /var/cache/manor-setup
 """
-# Prints dpkg's status file if apt cannot find the dependencies. Short timeouts: the node may be offline.
+# Prints dpkg's status file if apt cannot install "$@" (default: manor). Short timeouts: the node may be offline.
 REACHES: Final = """
 cd /var/cache/manor-setup
-simulate() { apt-get install -s -q --no-install-recommends ./manor.deb >plan 2>&1; }
+wanted="${*:-./manor.deb}"
+simulate() { apt-get install -s -q --no-install-recommends $wanted >plan 2>&1; }
 simulate && ! grep -v '^Inst manor ' plan | grep -q ^Inst && exit 0
 apt-get update -q -o Acquire::Retries=0 -o Acquire::http::Timeout=5 -o Acquire::https::Timeout=5 >/dev/null 2>&1 || true
 simulate || cat /var/lib/dpkg/status
 """
-
-_one_fetch_at_a_time = threading.Lock()
+INGRESS_PACKAGES: Final = ("nginx", "libnginx-mod-stream")
+# Prints a word if any of the packages "$@" is missing. The ingress runs its own nginx, so the distribution's service
+# must not take port 80; one that was installed before is the administrator's.
+PREPARE_INGRESS: Final = """
+[ "$(dpkg-query -W -f '${db:Status-Status}\\n' "$@" 2>/dev/null | grep -cx installed)" != $# ] || exit 0
+[ -e /usr/sbin/nginx ] || systemctl mask --quiet nginx.service
+rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
+echo missing
+"""
 
 
 class NoPackage(ManorError):
@@ -124,11 +134,36 @@ def install(remote: Remote, name: str, package: Package, display: Display) -> No
     remote.run(INSTALL, timeout_s=INSTALL_TIMEOUT_S)
 
 
+def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
+    """Install nginx if it is missing, and return whether it was. A node is usable without, so failure is a warning."""
+    if not remote.run(PREPARE_INGRESS, *INGRESS_PACKAGES):
+        return False
+    display.node(remote.login, "installing nginx")
+    try:
+        names: Sequence[str] = INGRESS_PACKAGES
+        if (status := remote.run(REACHES, *names)) and package.fits(*local_target()):
+            for file in _download(names, status, " ".join(names)):
+                remote.run(RECEIVE, file.name, data=file.read_bytes())
+            names = ()
+        remote.run(INSTALL, *names, timeout_s=INSTALL_TIMEOUT_S)
+    except RemoteFailed as error:
+        display.say(f"warning: {error}; published ports and domains need {' and '.join(INGRESS_PACKAGES)}")
+        return False
+    return True
+
+
 def fetch_dependencies(package: Path, status: str) -> list[Path]:
     """Download, with the local apt, the dependencies that a machine with this dpkg status file lacks."""
-    kind = hashlib.blake2b((status + _depends(package)).encode(), digest_size=8).hexdigest()
+    return _download([str(package.absolute())], status, _depends(package))
+
+
+def _download(wanted: Sequence[str], status: str, cache_key: str) -> list[Path]:
+    others = re.sub(r"(?m)^Package: manor\n(.+\n)*", "", status)  # manor's own version does not matter
+    kind = hashlib.blake2b((others + cache_key).encode(), digest_size=8).hexdigest()
     place = CACHE / kind
-    with _one_fetch_at_a_time:
+    place.mkdir(parents=True, exist_ok=True)
+    with open(place / "fetch.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         if not (place / "complete").exists():
             for directory in ("lists/partial", "archives/partial"):
                 (place / directory).mkdir(parents=True, exist_ok=True)
@@ -143,7 +178,7 @@ def fetch_dependencies(package: Path, status: str) -> list[Path]:
             }
             apt = ["apt-get", "-q", *(f"-o{name}={value}" for name, value in options.items())]
             _run([*apt, "update"])
-            _run([*apt, "-y", "--no-install-recommends", "--download-only", "install", str(package.absolute())])
+            _run([*apt, "-y", "--no-install-recommends", "--download-only", "install", *wanted])
             (place / "complete").touch()
     return sorted((place / "archives").glob("*.deb"))
 

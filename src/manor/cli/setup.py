@@ -20,7 +20,15 @@ import msgspec
 from manor.cli import wireguard
 from manor.cli.clusters import DEFAULT, Cluster, Host
 from manor.cli.membership import has_leader, in_parallel, remove_node, wait_until_joined
-from manor.cli.packages import Package, ensure_built, find_packages, install, is_downgrade, plan_packages
+from manor.cli.packages import (
+    Package,
+    ensure_built,
+    find_packages,
+    install,
+    install_ingress,
+    is_downgrade,
+    plan_packages,
+)
 from manor.cli.preflight import Facts, SetupFailed, gather_facts, problems_of
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
@@ -125,6 +133,8 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
         running = replace(cluster, file=msgspec.structs.replace(cluster.file, hosts=members))
         upgrade(running, {one.login: packages[one.login] for one in old}, display)
     in_parallel(lambda one: install(cluster.remote(one.login), one.login, packages[one.login], display), new)
+    with_ingress = logins if cluster.file.default_sandbox else []
+    added = in_parallel(lambda login: install_ingress(cluster.remote(login), packages[login], display), with_ingress)
 
     hosts, mesh_changed = connect_hosts(cluster, facts, display, interface_given=bool(options.listen))
     cluster.file.hosts = tuple(hosts)
@@ -135,7 +145,7 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
     has_scheduler = cluster.file.default_sandbox or any(path.startswith("verwalter/scheduler/") for path in etc)
     wait_until_joined(cluster, hosts, display, leader=has_scheduler)
 
-    changed = bool(old or new or mesh_changed or any(configured))
+    changed = bool(old or new or any(added) or mesh_changed or any(configured))
     for host in hosts:
         display.node(host.login, "ready")
     if not changed:

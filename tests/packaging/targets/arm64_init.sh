@@ -66,7 +66,7 @@ vagga_is_restricted() {
     kill -KILL -1 # the daemons would slow the rest down
     mkdir -p /home/user && tar -cf /home/user/image.tar -C $IMAGE bin
     cat > /home/user/vagga.yaml << END
-containers: {box: {setup: [!Tar {url: ./image.tar}, !Sh "uname -m > /built"]}}
+containers: {box: {uids: [0], gids: [0], setup: [!Tar {url: ./image.tar}, !Sh "uname -m > /built"]}}
 commands: {machine: !Command {container: box, run: "echo built on \$(cat /built)"}}
 END
     chown -R user:user /home/user
