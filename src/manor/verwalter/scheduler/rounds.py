@@ -254,6 +254,8 @@ class Rounds:
             leadership = self.leadership
             if leadership is not None and leadership.queries:
                 await self.metrics.ask(leadership.queries, began)
+                if self.leadership is not leadership:  # deposed meanwhile: nothing would clear the error
+                    continue
                 troubles = self.metrics.errors()
                 shown = "; ".join(f"{name}: {text}" for name, text in troubles.items())
                 self.node.errors.set("metrics", shown or None)
@@ -389,6 +391,8 @@ class Rounds:
         node, now = self.node, time.monotonic()
         leadership.times.ended(began, now, ok=False)
         self.noted("failed", now - began)
+        if self.leadership is not leadership:
+            return
         node.errors.set("scheduler", str(error))
         if now - (leadership.times.failing_since or now) >= node.settings.scheduler.fail_limit:
             self._resign("the scheduler fails")
