@@ -171,8 +171,10 @@ class _Installer:
         self._config = config = PipConfig(**guest.state.tools.get("pip", {}))
         self.indexes = _indexes(guest, config)
         text = "\n".join([*inputs.lines, *inputs.constraints, *inputs.documents.values(), *inputs.metadata])
-        patterns = {"git": r"git\+|\bgit ?=|type = \"git\"|setuptools.scm|hatch-vcs", "mercurial": r"hg\+"}
+        patterns = {"git": r"git\+|\bgit ?=|type = \"git\"", "mercurial": r"hg\+"}
         needed = [package for package, pattern in patterns.items() if re.search(pattern, text)]
+        if config.python_exe is None and re.search("setuptools.scm|hatch-vcs", "".join(inputs.metadata)):
+            needed.append("git")  # a local package takes its version from git
         needed += ["ca-certificates"] if needed else []
         if needed or config.python_exe is None:
             install_packages(guest, [] if config.python_exe else ["python3"], for_build=needed)
