@@ -26,6 +26,7 @@ SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, su
     "restart": ("manor.cli.lifecycle:restart", "replace the instances of a service, in a rolling update"),
     "remove": ("manor.cli.lifecycle:remove", "stop a whole project; its volumes are kept"),
     "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
+    "certificate": ("manor.cli.certificate:main", "list, add or renew TLS certificates"),
     "encrypt": ("manor.cli.encrypt:main", "encrypt a secret for a role in the default sandbox"),
 }
 
@@ -59,7 +60,7 @@ def verwalter_ctl() -> int:
 
 
 def _help() -> str:
-    lines = [f"  {name:<8} {what}" for name, (_module, what) in SUBCOMMANDS.items()]
+    lines = [f"  {name:<12} {what}" for name, (_module, what) in SUBCOMMANDS.items()]
     return "\n".join(
         ["usage: manor SUBCOMMAND [OPTIONS]", "", *lines, "", "Run `manor SUBCOMMAND --help` for details."]
     )

@@ -36,6 +36,8 @@ class Kind(StrEnum):
     UPDATE_ROLLED_BACK = "update_rolled_back"
     UPDATE_STUCK = "update_stuck"
     JOB_FAILED = "job_failed"
+    CERTIFICATE_FAILED = "certificate_failed"
+    CERTIFICATE_EXPIRING = "certificate_expiring"
     DISK_FULL = "disk_full"
     MEMORY_LOW = "memory_low"
     CPU_HIGH = "cpu_high"
@@ -263,6 +265,19 @@ class InstanceInfo(Struct, kw_only=True):
     state: InstanceState
     since: int | None = None
     restarts: int = 0
+    error: str | None = None
+
+
+class CertificateInfo(Struct, kw_only=True):
+    """A domain's TLS certificate. `due_since` is set while a new one is being ordered."""
+
+    domain: str
+    role: str | None = None
+    source: Literal["acme", "own"] | None = None
+    not_before: int | None = None
+    not_after: int | None = None
+    due_since: int | None = None
+    retry_at: int | None = None
     error: str | None = None
 
 

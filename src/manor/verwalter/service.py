@@ -23,10 +23,13 @@ from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel.sd_notify import notify
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
+from manor.verwalter.api.certificates import CertificateHandlers, PeerTransport
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.routes import Parts, routes
 from manor.verwalter.backup_store import BackupStore
+from manor.verwalter.certificates.replica import Replica
+from manor.verwalter.certificates.service import CertificateService
 from manor.verwalter.daemon_metrics import DaemonMetrics
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Network, Peers, open_port
@@ -176,7 +179,13 @@ class Daemon:
         self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
         self.network.on_change.append(self.reporter.woken.set)
         self.queries = QueryHandlers(self.node, self.rounds, self.deployer, self.storage)
-        self.health = HealthMonitor(self.node, self.rounds.reports, self.queries.status, options.cantal_url)
+        transport = PeerTransport(self.node, peers)
+        replica = Replica(options.storage_dir / "certificates.json", transport)
+        self.certificates = CertificateService(replica, settings.acme)
+        self._certificate_handlers = CertificateHandlers(self.certificates, transport)
+        self.health = HealthMonitor(
+            self.node, self.rounds.reports, self.queries.status, options.cantal_url, self.certificates.describe
+        )
         self.decisions = DecisionLog(options.storage_dir / "history", identity.hostname)
         self.service = self._make_service(session)
 
@@ -201,8 +210,11 @@ class Daemon:
             session=session,
             cantal_url=self.options.cantal_url,
         )
-        service.add(*routes(parts, self.health), *self.delivered.routes(Forwarding(self.node, self.peers)))
         service.add(self.backups.route())
+        service.add(
+            *routes(parts, self.health, self._certificate_handlers),
+            *self.delivered.routes(Forwarding(self.node, self.peers)),
+        )
         service.pages(single_page_application(APPLICATION))
         return service
 
@@ -260,6 +272,7 @@ class Daemon:
         yield "deployer", self.deployer.run()
         yield "ingress", self.ingress.run()
         yield "service map", self.service_map.run()
+        yield "certificates", self.certificates.run()
         yield "health", self.health.run()
         yield "reporter", self.reporter.run()
         yield "delivery", self.delivered.run()

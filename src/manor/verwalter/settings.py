@@ -8,7 +8,7 @@ import socket
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -27,6 +27,7 @@ MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 Port = Annotated[int, Range(1, 65535)]
 ClusterName = Annotated[str, Pattern(r"[A-Za-z0-9_.-]{1,64}", "expected letters, digits, `_`, `.` and `-`, at most 64")]
 HostName = Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}", "expected a host name")]
+HttpsUrl = Annotated[str, Pattern(r"https://[A-Za-z0-9.-]+(:[0-9]+)?(/\S*)?", "expected an https:// URL")]
 DirectoryName = Annotated[str, Pattern(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", "expected the name of a directory")]
 
 
@@ -147,6 +148,25 @@ class Tls(_Options, frozen=True, kw_only=True):
             yield (), "`cert` and `key` belong together; write both or none"
 
 
+class Acme(_Options, frozen=True, kw_only=True):
+    """Where the ingress gets its certificates."""
+
+    directory: HttpsUrl | None = "https://acme-v02.api.letsencrypt.org/directory"
+    email: str | None = None
+    ca: AbsolutePath | None = None
+    timeout: Time = 30.0
+    challenge: Literal["http", "dns"] = "http"
+    dns_hook: tuple[str, ...] = ()
+    eab_key_id: str | None = None
+    eab_key_file: AbsolutePath | None = None
+
+    def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        if self.challenge == "dns" and not self.dns_hook:
+            yield ("challenge",), "`challenge: dns` needs a `dns-hook`"
+        if (self.eab_key_id is None) != (self.eab_key_file is None):
+            yield (), "`eab-key-id` and `eab-key-file` belong together; write both or none"
+
+
 class Settings(_Options, frozen=True, kw_only=True):
     """The whole file."""
 
@@ -173,6 +193,7 @@ class Settings(_Options, frozen=True, kw_only=True):
     delivery: Delivery = Delivery()
     tls: Tls = Tls()
     ingress: Ingress = Ingress()
+    acme: Acme = Acme()
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self.node_suspect > self.node_dead:

@@ -9,6 +9,7 @@ import pytest
 
 from manor.http.client import Client
 from manor.trust.tokens import make_token
+from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.openapi import OPERATIONS
 from manor.verwalter.api.routes import routes
 from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
@@ -20,9 +21,8 @@ def test_the_generated_types_are_up_to_date():
 
 
 def test_every_public_route_is_described():
-    public = {
-        route.pattern for route in routes(MagicMock()) if route.access != "c" and route.pattern.startswith("/v1/")
-    }
+    table = routes(MagicMock(), certificates=CertificateHandlers(None, None))
+    public = {route.pattern for route in table if route.access != "c" and route.pattern.startswith("/v1/")}
     assert public == OPERATIONS.keys()
 
 

@@ -13,7 +13,7 @@ from manor.verwalter.health.instance_history import observe
 from manor.verwalter.health.problems import find_problems
 from manor.verwalter.health.snapshot import Snapshot
 from manor.verwalter.health.usage import Usage
-from manor.verwalter.models import Kind, Status
+from manor.verwalter.models import CertificateInfo, Kind, Status
 from manor.verwalter.views import describe_nodes, describe_roles, list_instances
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
@@ -25,6 +25,7 @@ class World:
 
     def __init__(self, count=3):
         self.now, self.history, self.problems = NOW, {}, []
+        self.certificate = {"domain": "shop.test", "role": "site", "not_before": OLD, "not_after": 2 * NOW}
         self.status = {"hostname": "n1", "leader": {"hostname": "n1"}}
         self.site = {"sandbox": "site", "version": "v2", "versions": ["v3", "v2"]}
         self.state, self.offsets, self.usage = {}, {}, Usage(at=NOW)
@@ -47,6 +48,7 @@ class World:
             now=self.now, status=msgspec.convert(self.status, Status), nodes=nodes, schedule=schedule,
             from_leader=self.status["leader"] == {"hostname": "n1"}, roles=self.roles, instances=instances,
             history=self.history, usage=self.usage, clock_offsets_ms=self.offsets,
+            certificates=[CertificateInfo(**self.certificate)],
         )  # fmt: skip
         self.problems = find_problems(snapshot, self.problems)
         return [one.kind for one in self.problems]
@@ -87,6 +89,9 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("update_stuck warning site -", "waits for the image", lambda w: w.update({"goal_ts": OLD}, waits_for="the image")),
     ("update_stuck warning site -", "paused: 4 failures", lambda w: w.update({}, paused=True, reason="4 failures")),
     ("job_failed warning site n2", "clean.up failed with exit status 3 on n2", lambda w: w.run_job("n2", NOW, 3)),
+    ("certificate_failed warning site -", "certificate: CAA", lambda w: w.certificate.update(due_since=1, error="CAA")),
+    ("certificate_expiring warning site -", "expires on", lambda w: w.certificate.update(not_after=NOW + MINUTE)),
+    ("certificate_expiring critical site -", "expired on 2027-01-15", lambda w: w.certificate.update(not_after=NOW)),
     ("disk_full critical - n2", "99% of /var used", lambda w: w.measure("disk", 0.99, mountpoint="/var")),
     ("disk_full warning - n2", "inodes", lambda w: w.measure("inodes", 0.92)),
     ("memory_low warning - n2", "93% used", lambda w: w.measure("memory", 0.93)),

@@ -32,12 +32,16 @@ export type Responses = {
   "/v1/logs/changes": Array<ChangeLine>
   "/v1/logs/output/{role}": OutputPage
   "/v1/audit": Array<AuditEntry>
+  "/v1/certificates": Array<CertificateInfo>
+  "/v1/certificates/add": Array<CertificateInfo>
+  "/v1/certificates/remove": Array<CertificateInfo>
+  "/v1/certificates/renew": Array<CertificateInfo>
   "/v1/whoami": Caller
   "/v1/login": Caller
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -65,6 +69,17 @@ export type Caller = {
   name: string | null
   role: string | null
   acts_on: Array<string>
+}
+
+export type CertificateInfo = {
+  domain: string
+  role: string | null
+  source: "acme" | "own" | null
+  not_before: number | null
+  not_after: number | null
+  due_since: number | null
+  retry_at: number | null
+  error: string | null
 }
 
 export type Change = {

@@ -212,7 +212,7 @@ function optionsOf(
         ...axis,
         grid: { show: false },
         size: 24,
-        space: 60,
+        space: 54,
         values: (_plot, splits, _i, _space, step) => splits.map((at) => clock(at * 1000).slice(0, step < 60 ? 8 : 5)),
       },
       {

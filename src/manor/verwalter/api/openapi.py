@@ -24,6 +24,8 @@ class Operation(NamedTuple):
     example: dict[str, Any] | None = None  # of the request body
 
 
+_CERTIFICATES: Final = list[models.CertificateInfo]
+
 # Left out: node reports, image delivery and the proxy to cantal.
 OPERATIONS: Final = {
     "/v1/health": Operation("Check that this daemon responds", models.Ok),
@@ -65,6 +67,10 @@ OPERATIONS: Final = {
         "node process instance since until grep ignore_case context last order after",
     ),
     "/v1/audit": Operation("The audit log", list[models.AuditEntry], "node who since last"),
+    "/v1/certificates": Operation("TLS certificates of the ingress", _CERTIFICATES),
+    "/v1/certificates/add": Operation("Add a certificate", _CERTIFICATES, "", {"secret_pem": "KEY AND CHAIN"}),
+    "/v1/certificates/remove": Operation("Remove an added certificate", _CERTIFICATES, "", {"domain": "example.com"}),
+    "/v1/certificates/renew": Operation("Order a certificate now", _CERTIFICATES, "", {"domain": "example.com"}),
     "/v1/whoami": Operation("The authenticated user", models.Caller),
     "/v1/login": Operation("Exchange a token for a cookie", models.Caller, "", {"token": "NAME.SECRET"}),
     "/v1/logout": Operation("Delete the cookie", models.Ok, "", {}),

@@ -13,6 +13,7 @@ import aiohttp
 from manor.http.routes import Route
 from manor.http.service import Service
 from manor.verwalter.api.actions import ActionHandlers, SessionHandlers
+from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
 from manor.verwalter.api.history import HistoryHandlers
 from manor.verwalter.api.logs import ReadingLogs
@@ -43,7 +44,9 @@ class Parts:
     cantal_url: str
 
 
-def routes(parts: Parts, monitor: HealthMonitor | None = None) -> tuple[Route, ...]:
+def routes(
+    parts: Parts, monitor: HealthMonitor | None = None, certificates: CertificateHandlers | None = None
+) -> tuple[Route, ...]:
     """Permissions: `-` none, `v` viewer (the default), `o` operator, `a` admin, `c` a node with the cluster key."""
     node, rounds, deployer, storage = parts.node, parts.rounds, parts.deployer, parts.storage
     forwarding = Forwarding(node, parts.peers)
@@ -88,6 +91,7 @@ def routes(parts: Parts, monitor: HealthMonitor | None = None) -> tuple[Route, .
         Route("GET", "/v1/logs/changes", here(blocking(logs.changes))),
         Route("GET", "/v1/logs/output/{role}", here(blocking(logs.output))),
         Route("GET", "/v1/audit", here(blocking(logs.audit)), "a"),
+        *(certificates.routes(forwarding) if certificates is not None else ()),
         Route("GET", "/v1/whoami", sessions.whoami, "-"),
         Route("POST", "/v1/login", sessions.log_in, "-"),
         Route("POST", "/v1/logout", sessions.log_out, "-"),

@@ -16,7 +16,7 @@ from manor.verwalter.health.instance_history import History, observe
 from manor.verwalter.health.problems import find_problems
 from manor.verwalter.health.snapshot import Snapshot
 from manor.verwalter.health.usage import QUERIES, Usage
-from manor.verwalter.models import NodeInfo, Problem, Problems, Status
+from manor.verwalter.models import CertificateInfo, NodeInfo, Problem, Problems, Status
 from manor.verwalter.scheduler.input import nodes_document
 from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.views import describe_nodes, describe_roles, list_instances
@@ -32,8 +32,16 @@ USAGE_VALID_MS: Final = 30_000  # a complete result outlives a slow response or 
 
 
 class HealthMonitor:
-    def __init__(self, node: Node, reports: Reports, status: Callable[[], Status], cantal_url: str) -> None:
+    def __init__(
+        self,
+        node: Node,
+        reports: Reports,
+        status: Callable[[], Status],
+        cantal_url: str,
+        certificates: Callable[[], list[CertificateInfo]] = list,
+    ) -> None:
         self._node, self._reports, self._status = node, reports, status
+        self._certificates = certificates
         self._cantal = Client(cantal_url, timeout=USAGE_TIMEOUT_S)
         self._history: History = {}
         self._problems: list[Problem] = []
@@ -86,6 +94,7 @@ class HealthMonitor:
             schedule=schedule,
             roles=describe_roles(schedule or {}, nodes, instances),
             instances=instances,
+            certificates=self._certificates(),
             history=self._history,
             usage=self._usage,
             clock_offsets_ms={id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.by_id},

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from manor.verwalter.health.instance_history import History
 from manor.verwalter.health.usage import Usage
-from manor.verwalter.models import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Severity, Status
+from manor.verwalter.models import CertificateInfo, InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Severity, Status
 from manor.verwalter.schedule import found_at
 from manor.verwalter.views import ScheduleData
 
@@ -22,6 +22,7 @@ class Snapshot:
     schedule: ScheduleData | None  # None before the first one
     roles: Mapping[str, RoleInfo]
     instances: Sequence[InstanceInfo] = ()
+    certificates: Sequence[CertificateInfo] = ()
     history: History = field(default_factory=dict)
     usage: Usage = field(default_factory=Usage)
     clock_offsets_ms: Mapping[str, int] = field(default_factory=dict)  # node id -> how far ahead of the leader

@@ -1,0 +1,99 @@
+"""`manor certificate`: list the ingress' TLS certificates, add or remove your own, or renew one now."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from manor.cli.project import choose_cluster
+from manor.config.errors import ManorError
+from manor.http.client import Refused
+from manor.verwalter.ctl.session import print_json
+from manor.verwalter.ctl.tables import print_table, span_ms
+from manor.verwalter.models import CertificateInfo
+
+FILE_BYTES_MAX: Final = 30_000
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = _parser()
+    options = parser.parse_intermixed_args(argv)
+    if len(options.arguments) not in {"list": (0,), "add": (1, 2)}.get(options.action, (1,)):
+        parser.error("expected `list`, `add CHAIN [KEY]`, `remove DOMAIN` or `renew DOMAIN`")
+    try:
+        certificates = _request(options)
+    except ManorError as error:
+        print(f"manor certificate: {error}", file=sys.stderr)
+        return error.exit_status
+    if options.json:
+        print_json(certificates)
+    else:
+        print_table(("DOMAIN", "ROLE", "SOURCE", "EXPIRES", "STATE"), [_row(one) for one in certificates])
+    return 0
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="manor certificate", description="Manage the TLS certificates of the ingress."
+    )
+    add = parser.add_argument
+    add(
+        "action",
+        nargs="?",
+        default="list",
+        choices=("list", "add", "remove", "renew"),
+        help="what to do (default: list)",
+    )
+    add("arguments", nargs="*", metavar="ARG", help="for `add`, PEM files with the chain and the key; else a domain")
+    add("--json", action="store_true", help="print JSON instead of a table")
+    add("--cluster", metavar="NAME", help="cluster to use (default: from manor.yaml, else `default`)")
+    return parser
+
+
+def _request(options: argparse.Namespace) -> list[CertificateInfo]:
+    method, path, body = "GET", "/v1/certificates", None
+    if options.action != "list":
+        method, path, body = "POST", f"{path}/{options.action}", {"domain": options.arguments[0]}
+    if options.action == "add":
+        body = {"secret_pem": "\n".join(_read(Path(name)) for name in options.arguments)}
+    agent = choose_cluster(options.cluster).any_agent()
+    try:
+        found: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
+    except Refused as error:
+        if error.status == 404:
+            raise ManorError("the nodes are too old for certificates; upgrade them with `manor setup`") from None
+        files = f"{', '.join(options.arguments)}: " if options.action == "add" else ""
+        raise ManorError(f"{files}{error.document.get('error', error)}") from None
+    return found
+
+
+def _read(path: Path) -> str:
+    try:
+        with path.open(encoding="utf-8-sig", errors="ignore") as file:
+            text = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ManorError(f"{path}: {error.strerror}") from error
+    if len(text) > FILE_BYTES_MAX:
+        raise ManorError(f"{path}: larger than {FILE_BYTES_MAX} bytes; expected one PEM chain or key")
+    return "\n".join(filter(None, map(str.strip, text.splitlines())))
+
+
+def _row(one: CertificateInfo) -> tuple[str, ...]:
+    now = time.time() * 1000
+    if one.error is not None:
+        state = one.error + (
+            f"; next attempt in {span_ms(one.retry_at - now)}" if one.retry_at and one.retry_at > now else ""
+        )
+    elif one.due_since is not None:
+        state = "ordering"
+    elif one.not_after is None:
+        state = "HTTP only: not a public name, or ACME is off"
+    else:
+        state = "valid" if one.not_after > now else "expired"
+    expires = "-" if one.not_after is None else str(datetime.fromtimestamp(one.not_after / 1000, UTC).date())
+    return one.domain, one.role or "-", one.source or "-", expires, state

@@ -1,0 +1,71 @@
+"""Generate private keys and parse certificates. Imported by the worker process only."""
+
+from __future__ import annotations
+
+import ssl
+import tempfile
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+
+from manor.config.errors import ManorError
+from manor.verwalter.certificates.state import Certificate
+
+
+class InvalidCertificate(ManorError):
+    """A certificate or key that the ingress could not use."""
+
+
+def generate_key() -> str:
+    return _key_text(ec.generate_private_key(ec.SECP256R1()))
+
+
+def parse_certificate(chain: str, key: str) -> Certificate:
+    """Check a PEM chain and its key, and encode both afresh. Raises InvalidCertificate."""
+    try:
+        certificates = x509.load_pem_x509_certificates(chain.encode())
+    except ValueError:
+        raise InvalidCertificate("no certificate found; expected PEM, with `BEGIN CERTIFICATE`") from None
+    try:
+        private = serialization.load_pem_private_key(key.encode(), password=None)
+    except TypeError:
+        raise InvalidCertificate("the key has a passphrase; remove it with `openssl pkey`") from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise InvalidCertificate("no private key found; expected PEM, with `BEGIN PRIVATE KEY`") from None
+    leaf = next((one for one in certificates if one.public_key() == private.public_key()), None)
+    if leaf is None:
+        raise InvalidCertificate("the key does not belong to the certificate")
+    alternatives = (one.value for one in leaf.extensions if isinstance(one.value, x509.SubjectAlternativeName))
+    names = tuple(name.lower() for one in alternatives for name in one.get_values_for_type(x509.DNSName))
+    if not names:
+        raise InvalidCertificate("the certificate has no DNS name in subjectAltName, so browsers would reject it")
+    certificates.sort(key=lambda one: one is not leaf)
+    found = Certificate(
+        names=names,
+        key=_key_text(private),
+        chain="".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in certificates),
+        not_before=int(leaf.not_valid_before_utc.timestamp() * 1000),
+        not_after=int(leaf.not_valid_after_utc.timestamp() * 1000),
+    )
+    _check_with_openssl(found)
+    return found
+
+
+def _check_with_openssl(certificate: Certificate) -> None:
+    """One weak key or signature would make nginx refuse its whole configuration."""
+    with tempfile.TemporaryFile("w") as file:
+        file.write(certificate.key + certificate.chain)
+        file.flush()
+        try:
+            ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        except ssl.SSLError as error:
+            raise InvalidCertificate(f"OpenSSL refuses the certificate: {error.reason}") from None
+
+
+def _key_text(key: PrivateKeyTypes) -> str:
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    ).decode()

@@ -1,0 +1,158 @@
+"""Keep a certificate for every domain of the ingress. All nodes serve them; the leader orders and renews them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.verwalter.certificates import policy
+from manor.verwalter.certificates.probe import find_obstacle
+from manor.verwalter.certificates.replica import Replica, ReplicationFailed
+from manor.verwalter.certificates.state import Certificate, Order, State, Step, revise
+from manor.verwalter.certificates.worker import run_in_worker
+from manor.verwalter.models import CertificateInfo
+from manor.verwalter.settings import Acme
+
+log = logging.getLogger(__name__)
+
+TICK_S: Final = 1.0
+PROBE_EVERY_S: Final = 3.0
+DOMAINS_AT_ONCE: Final = 4
+
+
+def now_ms() -> int:
+    return int(time.time() * 1000)
+
+
+class CertificateService:
+    def __init__(self, replica: Replica, settings: Acme, http_port: int = 80) -> None:
+        self.replica, self.on_change = replica, replica.on_change
+        self.domains: Mapping[str, str] = {}  # domain -> role; set from each schedule
+        self._settings, self._http_port = settings, http_port
+        self._error: str | None = None  # of all domains
+        self._slots = asyncio.Semaphore(DOMAINS_AT_ONCE)
+
+    @property
+    def thumbprint(self) -> str | None:
+        account = self.replica.state.account
+        return None if account is None else account.thumbprint
+
+    def pem_for(self, domain: str) -> str | None:
+        """Return the private key followed by the chain."""
+        found = self.replica.state.certificate_for(domain)
+        return None if found is None else found.key + found.chain
+
+    def is_automatic(self, domain: str) -> bool:
+        is_wanted = domain in self.domains and self.replica.state.own_for(domain) is None
+        return is_wanted and policy.can_order(domain, self._settings)
+
+    def describe(self) -> list[CertificateInfo]:
+        state, found = self.replica.state, []
+        for domain in sorted({*self.domains, *(name for name, one in state.own.items() if one.names)}):
+            info = CertificateInfo(domain=domain, role=self.domains.get(domain))
+            if (certificate := state.certificate_for(domain)) is not None:
+                info.source = "own" if state.own_for(domain) else "acme"
+                info.not_before, info.not_after = certificate.not_before, certificate.not_after
+            if self.is_automatic(domain):
+                order = self._order(domain)
+                info.source, info.due_since, info.retry_at = "acme", order.due_since, order.retry_at or None
+                info.error = "; ".join(filter(None, (self._error, order.obstacle, order.error))) or None
+            found.append(info)
+        return found
+
+    def set_own(self, name: str, certificate: Certificate) -> None:
+        self.replica.update(State(own={name: revise(certificate, self.replica.state.own.get(name), now_ms())}))
+
+    def renew_now(self, domain: str) -> None:
+        order = self._order(domain)
+        self._save(domain, replace(order, due_since=order.due_since or now_ms(), retry_at=0))
+
+    async def run(self) -> None:
+        """Until cancelled. Each domain has its own task, so a broken one does not hold up the others."""
+        tasks: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            while True:
+                leads = self.replica.transport.term() is not None
+                if leads and (self.domains or self.replica.state.own):
+                    await self._prepare()
+                wanted = set(filter(self.is_automatic, self.domains)) if leads and self.thumbprint else set()
+                for domain in tasks.keys() - wanted:
+                    tasks.pop(domain).cancel()
+                for domain in wanted - tasks.keys():
+                    tasks[domain] = group.create_task(self._maintain(domain))
+                await asyncio.sleep(TICK_S)
+
+    async def _prepare(self) -> None:
+        try:
+            await self.replica.synchronise()
+            self._error = None
+            if self.thumbprint is None and any(map(self.is_automatic, self.domains)):
+                outcome = await run_in_worker(Step(action="create_account"))
+                self._error = outcome.error
+                self.replica.update(State(account=outcome.account))
+        except ReplicationFailed as error:
+            self._error = str(error)
+
+    async def _maintain(self, domain: str) -> None:
+        while True:
+            try:
+                async with self._slots:
+                    while await self.advance(domain):
+                        pass
+            except ReplicationFailed as error:
+                self._error = str(error)
+            except Exception:  # a bug here must not stop scheduling
+                log.exception("certificate.failed domain=%s", domain)
+            await asyncio.sleep(PROBE_EVERY_S)
+
+    async def advance(self, domain: str) -> bool:
+        """Take the domain's next step if one is due, and return whether one was. Raises ReplicationFailed."""
+        if (order := self._order(domain)).due_since is None and policy.is_waiting(order, now_ms()):
+            return False
+        await self.replica.synchronise()  # learns what a previous leader did, and secures our last step
+        if self._order(domain).url != order.url:
+            await self.replica.synchronise()  # that leader's order may be on a minority only
+        state, order = self.replica.state, self._order(domain)
+        present = state.issued.get(domain)
+        step = Step(
+            action="complete_order" if order.url else "open_order" if order.due_since else "check_renewal",
+            settings=self._settings, domain=domain, account=state.account, order=order, certificate=present,
+        )  # fmt: skip
+        if step.action == "open_order":
+            if not await self._may_open(domain, present):
+                return False
+        elif policy.is_waiting(order, now_ms()):
+            return False
+        outcome = await run_in_worker(step)
+        log.info("certificate.step domain=%s action=%s error=%s", domain, step.action, outcome.error)
+        self._save(domain, policy.after_step(self._order(domain), outcome, now_ms()), outcome.certificate)
+        return True
+
+    async def _may_open(self, domain: str, present: Certificate | None) -> bool:
+        if not policy.uses_dns(domain, self._settings):
+            obstacle = await find_obstacle(domain, str(self.thumbprint), self._http_port)
+        elif self._settings.dns_hook:
+            obstacle = None
+        else:
+            self._save(
+                domain, replace(self._order(domain), obstacle="a wildcard needs `acme.dns-hook` in verwalter.yaml")
+            )
+            return False
+        self._save(domain, replace(self._order(domain), obstacle=obstacle))
+        return policy.should_open(self._order(domain), present, now_ms())
+
+    def _order(self, domain: str) -> Order:
+        """A new domain is due at once, and so is every domain after a change of CA."""
+        order, directory = self.replica.state.orders.get(domain), str(self._settings.directory)
+        return order if order and order.directory == directory else Order(directory=directory, due_since=now_ms())
+
+    def _save(self, domain: str, order: Order, certificate: Certificate | None = None) -> None:
+        state, now = self.replica.state, now_ms()
+        if order != state.orders.get(domain):
+            issued = {} if certificate is None else {domain: revise(certificate, state.issued.get(domain), now)}
+            self.replica.update(State(orders={domain: revise(order, state.orders.get(domain), now)}, issued=issued))
