@@ -96,7 +96,7 @@ type Found = { metric: Labels; at: (time: number) => number }
 
 function found(query: string, instances: string[], containers: Labels[]): Found[] {
   const shape = SHAPES.find(({ of }) => of.test(query))
-  if (shape === undefined) return []
+  if (shape === undefined || query.includes("manor_ingress")) return []
   const wantedInstance = /instance="((?:[^"\\]|\\.)*)"/.exec(query)?.[1]
   const here = instances.filter(
     (name) => wantedInstance === undefined || JSON.stringify(name).slice(1, -1) === wantedInstance,

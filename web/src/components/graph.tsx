@@ -43,7 +43,7 @@ export function Graph({ title, queries, range, unit, names, markers, empty, most
   const series = (grid?.series ?? []).slice(0, SERIES_MAX).map((one, i) => ({
     ...one,
     name: names?.[one.query] ?? textOf(one.labels),
-    colour: COLOURS[(names ? one.query : i) % COLOURS.length]!,
+    colour: COLOURS[(names?.[one.query] ? one.query : one.query + i) % COLOURS.length]!,
   }))
   const only = series.filter((one) => one.name === isolated)
   const drawn = only.length > 0 ? only : series

@@ -119,8 +119,19 @@ function Instances({ name, instances }: Props) {
 const requests = (matcher: string) => `rate(http_requests_total{${matcher}}[30s])`
 const NO_REQUESTS = "No data. Export the counter http_requests_total, with the label code."
 
-const GRAPHS: { title: string; unit: Unit; query: (matcher: string) => string; empty?: string }[] = [
-  { title: "Request rate", unit: "rate", query: (m) => `sum(${requests(m)})`, empty: NO_REQUESTS },
+const ingressRequests = (matcher: string) => `sum by (daemon) (rate(manor_ingress_requests_total{${matcher}}[30s]))`
+
+type Query = (matcher: string) => string
+
+/** `ingress` is the same as measured by the ingress, which needs nothing of the application but knows no versions. */
+const GRAPHS: { title: string; unit: Unit; query: Query; ingress?: Query; empty?: string }[] = [
+  {
+    title: "Request rate",
+    unit: "rate",
+    query: (m) => `sum(${requests(m)})`,
+    ingress: ingressRequests,
+    empty: NO_REQUESTS,
+  },
   {
     title: "Errors (5xx)",
     unit: "rate",
@@ -130,6 +141,7 @@ const GRAPHS: { title: string; unit: Unit; query: (matcher: string) => string; e
         `sum(${["code", "status"].map((label) => requests(`${m},${label}=~"${pattern}"`)).join(" or ")})`
       return `${withStatus("5..")} or 0 * ${withStatus(".+")}`
     },
+    ingress: (m) => `${ingressRequests(`${m},code=~"5.."`)} or 0 * ${ingressRequests(m)}`,
     empty: NO_REQUESTS,
   },
   {
@@ -137,6 +149,8 @@ const GRAPHS: { title: string; unit: Unit; query: (matcher: string) => string; e
     unit: "seconds",
     query: (m) =>
       `histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket{${m}}[30s]) or rate(http_request_seconds_bucket{${m}}[30s])))`,
+    ingress: (m) =>
+      `histogram_quantile(0.95, sum by (daemon, le) (rate(manor_ingress_request_duration_seconds_bucket{${m}}[30s])))`,
     empty: "No data. Export the histogram http_request_duration_seconds.",
   },
   { title: "CPU per instance", unit: "cores", query: (m) => `avg(rate(container_cpu_usage_seconds_total{${m}}[30s]))` },
@@ -150,6 +164,8 @@ const GRAPHS: { title: string; unit: Unit; query: (matcher: string) => string; e
 
 function Performance({ name, role, instances, range }: Props & { range: TimeRange }) {
   const groups = graphGroups(role, instances)
+  const atIngress = (query: Query) =>
+    `label_replace(${query(`role=${JSON.stringify(name)}`)}, "daemon", "$1 at the ingress", "daemon", "(.*)")`
   const markers = useData(api.decisions({ role: name }, range))?.decisions
   return (
     <section aria-labelledby="performance">
@@ -158,11 +174,11 @@ function Performance({ name, role, instances, range }: Props & { range: TimeRang
         <TimeRangePicker range={range} />
       </div>
       <div class="graphs three">
-        {GRAPHS.map(({ query, ...graph }) => (
+        {GRAPHS.map(({ query, ingress, ...graph }) => (
           <Graph
             key={graph.title}
             {...graph}
-            queries={groups.map((one) => query(one.matcher))}
+            queries={[...groups.map((one) => query(one.matcher)), ...(ingress ? [atIngress(ingress)] : [])]}
             names={groups.map((one) => one.name)}
             range={range}
             markers={markers}
