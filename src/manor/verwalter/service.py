@@ -38,6 +38,7 @@ from manor.verwalter.errors import Errors
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
 from manor.verwalter.ingress.publisher import IngressPublisher
+from manor.verwalter.ingress.routes import served_domains
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
@@ -107,6 +108,7 @@ class Daemon:
         if not self.options.dry_run:
             self.service_map.want(envelope)
             self.ingress.want(envelope)
+            self.certificates.domains = served_domains(envelope.data)
         self.deployer.want(envelope)
         self.delivered.want(envelope)
         self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
@@ -182,6 +184,8 @@ class Daemon:
         transport = PeerTransport(self.node, peers)
         replica = Replica(options.storage_dir / "certificates.json", transport)
         self.certificates = CertificateService(replica, settings.acme)
+        self.certificates.on_change.append(self.ingress.refresh)
+        self.ingress.certificates = self.certificates
         self._certificate_handlers = CertificateHandlers(self.certificates, transport)
         self.health = HealthMonitor(
             self.node, self.rounds.reports, self.queries.status, options.cantal_url, self.certificates.describe

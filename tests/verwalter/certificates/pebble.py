@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
+from manor.http.client import Client
 from manor.verwalter.certificates.pem import generate_key
 from tests.cantal.agent_runner import free_port
 from tests.verwalter.cluster import until
@@ -35,7 +36,7 @@ class Pebble(contextlib.ExitStack):
 
     def __init__(self, directory, **config):
         super().__init__()
-        self.port, self.http_port, self.dns_port, self.dns_api_port = (free_port() for _ in range(4))
+        self.port, self.http_port, self.dns_port, self.dns_api_port, self._api_port = (free_port() for _ in range(5))
         self.url, self.ca, self.log = (
             f"https://127.0.0.1:{self.port}/dir",
             directory / "ca.pem",
@@ -44,6 +45,7 @@ class Pebble(contextlib.ExitStack):
         self.ca.write_text("".join(self_signed("localhost")))
         self._config = directory / "pebble.json"
         usual = {"listenAddress": f"127.0.0.1:{self.port}", "httpPort": self.http_port}
+        usual["managementListenAddress"] = f"127.0.0.1:{self._api_port}"
         files = {"certificate": str(self.ca), "privateKey": str(self.ca)}
         self._config.write_text(json.dumps({"pebble": usual | files | config}))
         listen = [f"-dns01=127.0.0.1:{self.dns_port}", f"-management=127.0.0.1:{self.dns_api_port}"]
@@ -56,6 +58,11 @@ class Pebble(contextlib.ExitStack):
         command = ["pebble", "-config", self._config, "-dnsserver", f"127.0.0.1:{self.dns_port}"]
         self.process = self._run(command, self.port)
 
+    def root(self):
+        """Return the root of the certificates that it issues."""
+        _wait_for(self._api_port)
+        return Client(f"https://127.0.0.1:{self._api_port}", ca=self.ca).ask("GET", "/roots/0").body.decode()
+
     def issued(self):
         return self.log.read_text().count("Issued certificate")
 
@@ -65,9 +72,13 @@ class Pebble(contextlib.ExitStack):
             process = self.enter_context(subprocess.Popen(command, env=os.environ | options, stdout=log, stderr=log))
         self.callback(process.kill)
 
-        def listens():
-            with socket.socket() as probe:
-                return probe.connect_ex(("127.0.0.1", port)) == 0
-
-        until(listens, command[0])
+        _wait_for(port)
         return process
+
+
+def _wait_for(port):
+    def listens():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    until(listens, f"port {port}")

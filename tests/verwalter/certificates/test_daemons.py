@@ -1,12 +1,16 @@
-"""`manor certificate` on real daemons."""
+"""Certificates on real daemons: from `domains` to HTTPS through nginx, and `manor certificate`."""
+
+import ssl
+import sys
 
 import pytest
 
 from manor.cli import certificate, clusters
 from manor.http.client import Client
 from manor.trust.keys import generate_key
-from tests.verwalter.certificates.pebble import self_signed
-from tests.verwalter.cluster import running_cluster, until
+from tests.verwalter.certificates.pebble import Pebble, self_signed
+from tests.verwalter.cluster import SITE, Cluster, running_cluster, until, with_sandbox
+from tests.verwalter.ingress.nginx import Ingress
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -46,3 +50,55 @@ def test_an_own_certificate_reaches_all_nodes_and_no_log(tmp_path, monkeypatch, 
         until(lambda: holders() == everywhere, "a node that lost its disk gets it again")
         until(lambda: run("remove", "shop.test") == 0 or not holders())
         assert holders() == []
+
+
+@pytest.mark.case("svc-10")
+def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp_path, monkeypatch):
+    """alpha leads and orders; beta runs the ingress. All of it is in a network namespace."""
+    monkeypatch.setenv("no_proxy", "*")
+    (tmp_path / "cluster.key").touch(mode=0o600)
+    (tmp_path / "cluster.key").write_text(generate_key() + "\n")
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/index.html").write_text("hello")
+
+    def scenario():
+        pebble = ingress.enter_context(Pebble(tmp_path, httpPort=80))
+        pebble.process.kill()
+        ingress.network.run("ip", "route", "add", "local", "10.213.0.0/16", "dev", "lo")  # every service's address
+        ingress.spawn(sys.executable, "-m", "http.server", "8000", cwd=tmp_path / "site")
+        cluster = Cluster(tmp_path, ["alpha", "beta"])
+        ingress.callback(cluster.close)
+        with_sandbox(cluster)
+        roles = SITE.replace("sandbox: null", "sandbox: site").replace("3,", "0, domains: ['localhost:8000'],")
+        for name, plans in (("alpha", tmp_path), ("beta", ingress.directory)):
+            cluster.write(name, "scheduler/v1/roles.yaml", roles)
+            with (tmp_path / name / "lithos/sandboxes/site.yaml").open("a") as file:
+                file.write("allow-published-ports: [80, 443]\n")
+            with (tmp_path / name / "etc/verwalter.yaml").open("a") as file:
+                file.write(f"acme: {{directory: '{pebble.url}', ca: {pebble.ca}}}\n")
+                file.write(f"ingress: {{plan-dir: {plans}, runtime-dir: {plans}}}\n")
+                file.write("candidate: false\n" if name == "beta" else "")
+        cluster.start()
+        plan = ingress.directory / "plan.json"
+        until(plan.exists, "a plan", 180)
+        ingress.spawn(sys.executable, "-m", "manor.verwalter.ingress.runner", ingress.directory, ingress.directory)
+
+        def reported():
+            problems = cluster.ask("alpha", "problems")[1]["problems"]
+            return " ".join(one["message"] for one in problems if one["kind"] == "certificate_failed")
+
+        until(lambda: f"HTTP: {pebble.url}" in reported(), "the unreachable CA is reported", 180)
+        until(lambda: ingress.request("localhost") == (200, "hello"))
+        pebble.start()
+        root = pebble.root()
+        browser = ssl.create_default_context(cadata=root)
+        until(lambda: ingress.request("localhost", tls=browser) == (200, "hello"), "HTTPS", 400)
+        until(lambda: ingress.request("localhost") == (308, "https://localhost/"))
+        assert (reported(), pebble.issued()) == ("", 1)
+
+        before = plan.read_text()
+        until(lambda: cluster.ask("beta", "certificates/renew", {"domain": "localhost"})[0] == 200)
+        until(lambda: plan.read_text() != before, "a renewal, although HTTP is now redirected", 180)
+
+    with Ingress() as ingress:
+        ingress.network.call(scenario)
