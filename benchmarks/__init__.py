@@ -6,5 +6,5 @@ them at full size; the tests run them at a small size to keep them working.
 
 import os
 
-# Where byte code is switched off, every start of ours compiles anew what users' machines compile once.
+# Without cached byte code, every start would recompile modules that users compile only once.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

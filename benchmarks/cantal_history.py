@@ -55,10 +55,10 @@ def filled(ticks: NDArray[np.float64]) -> Store:
 
 
 def realistic(columns: int) -> NDArray[np.float64]:
-    """Samples of shape (CHUNK_TICKS + 1, columns): the last row begins the next chunk.
+    """Generate samples of shape (CHUNK_TICKS + 1, columns); the last row starts the next chunk.
 
-    Of what changes a third each are counters of events, counters of bytes, and levels that walk; of the levels every
-    second one is a fraction of three digits.
+    The changing series are event counters, byte counters and random-walk gauges in equal parts. Every second gauge has
+    three decimal places.
     """
     rng = np.random.default_rng(1)
     columns_of = []

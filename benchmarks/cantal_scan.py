@@ -24,10 +24,10 @@ from benchmarks.measure import Row, Size, find_peer
 from benchmarks.ports import free_ports
 from benchmarks.rootfs import BUSYBOX
 
-PROGRAMS = 10  # that publish the numbers
-CHANGING = 0.3  # of the numbers, from tick to tick
+PROGRAMS = 10  # processes that publish the metrics
+CHANGING = 0.3  # share of the series that change per tick
 INTERVAL_S = 2.0
-CPUCLOCK_SCHED = 2  # clock_getcpuclockid(3) makes the number of a process's clock so
+CPUCLOCK_SCHED = 2  # the clock id encoding of clock_getcpuclockid(3)
 
 
 def run(size: Size) -> Iterable[Row]:
@@ -47,7 +47,7 @@ def run(size: Size) -> Iterable[Row]:
             f"the agent sees {processes} processes and {metrics} numbers",
             every_s=0.5,
         )
-        time.sleep(2 * interval_s)  # the numbers of new processes cost more in their first ticks
+        time.sleep(2 * interval_s)  # new processes cost more in their first ticks
         watched = [[crowded.pid], [idle.pid], peers]
         began, before = time.perf_counter(), [sum(map(cpu_s, pids)) for pids in watched]
         for _ in range(ticks):
@@ -79,7 +79,7 @@ def memory_mib(pid: int, field: str) -> float:
 
 
 def usual(stack: contextlib.ExitStack, directory: Path, interval_s: float, exporter: str, prometheus: str) -> list[int]:
-    """Pids of a node_exporter and of a Prometheus that asks it at every tick."""
+    """PIDs of a node_exporter and of a Prometheus that scrapes it at every tick."""
     ports = free_ports(2)
     (directory / "prometheus.yml").write_text(
         f"global: {{scrape_interval: {max(1, round(interval_s))}s}}\n"
@@ -96,7 +96,7 @@ def usual(stack: contextlib.ExitStack, directory: Path, interval_s: float, expor
 
 
 def cpu_s(pid: int) -> float:
-    """All threads of a process, by the clock that each has: /proc tells the same in steps of 10 ms."""
+    """CPU time of all threads of a process, from its CPU clock; /proc has only 10 ms resolution."""
     return time.clock_gettime(~pid << 3 | CPUCLOCK_SCHED)
 
 
@@ -145,7 +145,7 @@ class Agent:
 
 
 class Published:
-    """Counters in the files that the usual client library keeps."""
+    """Counters in prometheus_client's multiprocess files."""
 
     def __init__(self, directory: Path, metrics: int) -> None:
         self._rng = np.random.default_rng(1)

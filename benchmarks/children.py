@@ -18,7 +18,7 @@ PATIENCE_S = 120.0
 
 
 def ours(name: str) -> str:
-    """One of manor's commands, of the environment that runs the benchmark."""
+    """Locate a manor command in the environment that runs the benchmark."""
     return str(Path(sys.executable).with_name(name))
 
 
@@ -30,7 +30,7 @@ def run(
     input: bytes = b"",
     within_s: float = PATIENCE_S,
 ) -> bytes:
-    """To its end, which must be good; its standard output."""
+    """Run a command, require success, and return its standard output."""
     result = subprocess.run(
         words, cwd=cwd, env={**os.environ, **environ}, input=input, capture_output=True, timeout=within_s
     )
@@ -43,7 +43,7 @@ def run(
 def running(
     words: Sequence[str | Path], *, log: Path, environ: Mapping[str, str] = {}, ended_by: int = signal.SIGTERM
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """In the background; asked to end when the block ends, and killed if it does not."""
+    """Run a command in the background. On leaving the block, terminate it, and kill it if necessary."""
     with log.open("ab") as output:
         process = subprocess.Popen(
             words, env={**os.environ, **environ}, stdin=subprocess.DEVNULL, stdout=output, stderr=output
@@ -60,7 +60,7 @@ def running(
 
 
 def wait_until(condition: Callable[[], T], what: str, *, within_s: float = PATIENCE_S, every_s: float = 0.01) -> T:
-    """The first true answer. Raises TimeoutError."""
+    """Poll until the result is true, and return it. Raises TimeoutError."""
     until = time.monotonic() + within_s
     while not (answer := condition()):
         if time.monotonic() > until:

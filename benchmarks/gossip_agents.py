@@ -22,7 +22,7 @@ from benchmarks import children
 from benchmarks.measure import Row, Size, find_peer
 from benchmarks.ports import free_ports
 
-# Small input: a death is to be known in a second, which no defaults of a network allow.
+# Small runs must detect a failure within a second, which the default timers do not allow.
 HASTE = """\
 gossip: {probe-interval: 100ms, probe-timeout-min: 50ms, probe-timeout-max: 200ms, probe-deadline: 300ms,
          suspicion-min: 300ms}
@@ -67,7 +67,7 @@ class Cluster:
     members: list[Member] = field(default_factory=list)
 
     def wait_started(self, said: str) -> None:
-        """Until this stands in every log."""
+        """Wait until this appears in every log."""
 
         def started(member: Member) -> bool:
             if member.process.poll() is not None:
@@ -87,7 +87,7 @@ class Cluster:
         return others <= set(self.joined.findall(member.log.read_text()))
 
     def kill_one(self) -> str:
-        """The last one; its name."""
+        """Kill the last agent and return its name."""
         victim = self.members.pop()
         victim.process.kill()
         victim.process.wait()
@@ -98,7 +98,7 @@ class Cluster:
 
 
 def death_s(clusters: Sequence[Cluster]) -> list[float]:
-    """One agent of each cluster dies; seconds until all others of its cluster know."""
+    """Kill one agent of each cluster, and measure the seconds until all its peers detect the failure."""
     killed = [(cluster, cluster.kill_one(), time.perf_counter()) for cluster in clusters]
     known_at: dict[int, float] = {}
 

@@ -18,7 +18,7 @@ from manor.cantal.gossip.messages import Packet, State
 from manor.trust.keys import ClusterKeys, generate_key
 from tests.cantal.gossip.simulated_cluster import World
 
-BUDGET_PACKETS = 15.0  # a second and node, as the budgets of cantal say
+BUDGET_PACKETS = 15.0  # cantal's budget, per second and node
 BUDGET_BYTES = 10 * 1024.0
 SETTLED_AFTER_S = 15  # reports are known by then, and packets have their usual size
 MEASURED_S = 10
@@ -32,7 +32,7 @@ def run(size: Size) -> Iterable[Row]:
         yield from steady_traffic(nodes)
         yield from known_deaths(nodes, deaths)
     finally:
-        if collecting:  # which the world switches off
+        if collecting:  # the simulation disables it
             gc.enable()
 
 
@@ -60,7 +60,7 @@ def steady_traffic(nodes: int) -> Iterable[Row]:
 
 
 def known_deaths(nodes: int, deaths: int) -> Iterable[Row]:
-    """Every death in a world of its own: two at a time would share the work of spreading."""
+    """Simulate each failure separately, because concurrent failures would share gossip packets."""
     suspected, first, last = list[float](), list[float](), list[float]()
     for seed in range(deaths):
         world = World(seed)

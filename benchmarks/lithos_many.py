@@ -24,7 +24,7 @@ from manor.lithos.process_config import MasterStatus, read_status
 
 SLEEPER = "executable: /bin/sleep\narguments: ['100000']\n"
 IDLE_S = 10.0
-SETTLED_S = 5.0  # new logs are looked at twice more, 2 s apart
+SETTLED_S = 5.0  # new logs are polled twice more, 2 s apart
 MIB = 2**20
 
 
@@ -85,7 +85,7 @@ def cpu_s(pid: int) -> float:
 
 
 def memory_bytes(pid: int) -> int:
-    """Its share: what several processes map is divided among them."""
+    """Proportional set size: shared pages are divided among the processes that map them."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
 

@@ -28,7 +28,7 @@ from manor.lithos.process_config import read_status
 
 LIVED_S = 1.1
 RUNC, PROBE = "runc run", "an `exec` probe"
-# What a restart, one in the same container and a probe may take where `runc run` takes 33 ms: machines differ
+# Budgets for a restart, a process-only restart and a probe, on a machine where `runc run` takes 33 ms.
 NEW_AT_MOST, SAME_AT_MOST, PROBE_AT_MOST = 15 / 33, 3 / 33, 5 / 33
 
 
@@ -107,7 +107,7 @@ class KeptSleeper:
 
 @contextlib.contextmanager
 def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
-    """Two: one that gets a new container, one whose process only is started again."""
+    """Two sleepers: one restarts in a new container, the other restarts only its process."""
     sleepers = {name: KeptSleeper(directory / "data" / name, seen_as=Path("/data", name)) for name in ("new", "same")}
     configs = {}
     for name, sleeper in sleepers.items():
@@ -119,7 +119,7 @@ def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
     status = directory / "run/status.json"
 
     def instance_pid(name: str, before: int) -> int | None:
-        """The kernel's number, once it is another one: inside the container it has its own."""
+        """Return the host PID (not the one in the container), once it differs from `before`."""
         found = read_status(status)
         pids = [one.pid for one in found.instances if one.name == f"bench/{name}.0"] if found else []
         return next((pid for pid in pids if pid not in (None, before)), None)
@@ -141,7 +141,7 @@ def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
 def master(
     directory: Path, configs: Mapping[str, str], *, instances: int, own_ids: bool = False
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """A lithos_tree with one image and these container configs in it; `data` is there for them to write."""
+    """Run lithos_tree with one image that holds these container configs. `data` is writable for them."""
     documents = {
         "master": {
             "runtime-dir": str(directory / "run"),
@@ -171,7 +171,7 @@ def master(
         (image / f"config/{name}.yaml").write_text(config)
     words = [children.ours("lithos_tree"), "--config", f"{directory}/master.yaml"]
     try:
-        environ = {"PROMETHEUS_MULTIPROC_DIR": str(directory / "run/metrics")}  # as lithos.service says it
+        environ = {"PROMETHEUS_MULTIPROC_DIR": str(directory / "run/metrics")}  # as in lithos.service
         with children.running(words, log=directory / "tree.log", environ=environ) as process:
             yield process
     finally:
@@ -182,7 +182,7 @@ def master(
 
 
 def exec_probe(directory: Path) -> Callable[[], object]:
-    """What the master does for it: init runs a program beside the main process, and says how it ended."""
+    """An exec probe as the master runs it: init starts a program in the container and reports its exit status."""
     files = next(path for path in (directory / "run/containers").glob("bench+same.0+*") if path.is_dir())
 
     def probe() -> None:
@@ -194,7 +194,7 @@ def exec_probe(directory: Path) -> Callable[[], object]:
 
 
 def runc_run(program: str, directory: Path) -> Callable[[], object]:
-    """The same files, with what `runc spec` proposes."""
+    """Run the same files with the defaults of `runc spec`."""
     bundle = directory / "bundle"
     bundle.mkdir()
     children.run([program, "spec"], cwd=bundle)

@@ -11,7 +11,7 @@ from enum import Enum
 
 
 class Size(Enum):
-    SMALL = "small"  # with the tests: proves that the benchmark works, its figures mean nothing
+    SMALL = "small"  # smoke test: the figures are meaningless
     FULL = "full"
 
 
@@ -21,9 +21,9 @@ class PeerMissing(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the result. Without a peer the figure stands alone, and says what it is made of.
+    """One result row, optionally compared with a peer.
 
-    at_most: what it may be: with a peer a multiple of the peer's figure, since machines differ.
+    at_most: the budget. With a peer it is a multiple of the peer's figure, since machines differ.
     """
 
     what: str
@@ -49,9 +49,9 @@ class Row:
 
 
 def in_turn(runs: int, *works: Callable[[], float]) -> list[float]:
-    """The median of each work over `runs` rounds, taken A B C, A B C, so that a drifting machine is fair to all.
+    """Return each workload's median over `runs` rounds, interleaved (A B C, A B C) to cancel out drift.
 
-    Each work returns what it measured, in its own unit. One round before is not counted.
+    Each workload returns its measurement in its own unit. One warm-up round is discarded.
     """
     seen: list[list[float]] = [[] for _ in works]
     for number in range(runs + 1):
@@ -69,7 +69,7 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def find_peer(program: str, package: str, size: Size) -> str | None:
-    """The path of a peer's program; None where small input does without. Raises PeerMissing."""
+    """Return the path of a peer's program. If it is missing, return None in a small run, else raise PeerMissing."""
     found = shutil.which(program, path="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
     if found is None and size is Size.FULL:
         raise PeerMissing(f"{program} is not installed; `apt-get install {package}`")

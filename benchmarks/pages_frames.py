@@ -1,7 +1,7 @@
-"""What the pages cost a browser that shows 100 nodes and 1,000 processes while something changes all the time.
+"""Rendering cost of the web UI with 100 nodes and 1,000 processes under constant updates.
 
-A frame is late after 50 ms. Counted is processor time of the page's main thread, so that a busy machine does not matter
-much; the first paint is measured by the clock, as a person does.
+A frame is late after 50 ms. Frames are measured in CPU time of the main thread, so machine load matters little.
+The first paint is measured in wall-clock time.
 """
 
 from __future__ import annotations

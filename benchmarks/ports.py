@@ -6,12 +6,12 @@ import contextlib
 import random
 import socket
 
-# Below those that the kernel gives to clients: one of these could take a port before the server that it is for.
+# Below the ephemeral range, where a client could take a port before its server binds it.
 RANGE = range(10_000, 32_000)
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody has for TCP nor UDP. All are held until the last is found, so that they are distinct."""
+    """Find ports that are free for TCP and UDP. All are held until the last is found, so they are distinct."""
     found: list[int] = []
     with contextlib.ExitStack() as held:
         for port in random.sample(RANGE, len(RANGE)):

@@ -1,4 +1,4 @@
-"""The smallest image in which something runs: one static program under a few names."""
+"""A minimal root filesystem: one static program under a few names."""
 
 from __future__ import annotations
 

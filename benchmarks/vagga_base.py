@@ -25,7 +25,7 @@ def run(size: Size) -> Iterable[Row]:
 
 
 def by_vagga(cache: Path | None = None) -> float:
-    """Seconds; without removing it all again."""
+    """Return the time in seconds, excluding cleanup."""
     with tempfile.TemporaryDirectory(prefix="manor-bench-") as name:
         directory = Path(name).resolve()
         (directory / "vagga.yaml").write_text(CONFIG)
@@ -40,7 +40,7 @@ def by_vagga(cache: Path | None = None) -> float:
 
 
 def by_mmdebstrap() -> float:
-    """Into an archive, and from there into a directory, as somebody would who wants to use it."""
+    """Bootstrap into an archive, then extract it to get a usable directory."""
     with tempfile.TemporaryDirectory(prefix="manor-bench-") as name:
         base, root = Path(name, "base.tar"), Path(name, "root")
         root.mkdir()

@@ -48,7 +48,7 @@ def run(size: Size) -> Iterable[Row]:
         yield Row(what, ours_s, "s", "podman run", peer_s)
     yield Row(what, ours_s, "s", "bwrap alone", alone_s)
     yield Row("the same above the program started directly", ours_s - program_s, "s")
-    yield Row("vagga plans it anew, nothing to build", anew_s, "s")
+    yield Row("vagga without a cached plan, nothing to build", anew_s, "s")
     many = MANY_FILES if size is Size.FULL else FILES
     with tempfile.TemporaryDirectory(prefix="manor-bench-") as name:
         directory = Path(name).resolve()
@@ -56,7 +56,7 @@ def run(size: Size) -> Iterable[Row]:
         works = [warm_vagga(directory, many), planned_anew(directory)]
         warm_s, anew_s = in_turn(runs, *(partial(seconds, work) for work in works))
     yield Row(f"the warm start with {many:,} files that count", warm_s, "s")
-    yield Row("the same planned anew", anew_s, "s")
+    yield Row("the same without a cached plan", anew_s, "s")
 
 
 def warm_vagga(directory: Path, files: int) -> Callable[[], object]:
@@ -115,5 +115,5 @@ def podman_run(
     finally:
         children.run([*podman, "rm", "--all", "--force", "--time", "0"])
         children.run([*podman, "system", "reset", "--force"])
-        cgroups.kill_all(parent)  # what watched detached ones takes its time to end
+        cgroups.kill_all(parent)  # monitors of detached containers exit slowly
         cgroups.remove(parent)

@@ -1,7 +1,7 @@
-"""The leader of three dies: how long until another leads, beside three of etcd, with the defaults of both.
+"""Leader failover time in a three-node cluster, compared with etcd. Both use default settings.
 
-The daemons are real, on loopback addresses; what cantal would say of the peers is made up and never changes, so that
-verwalter itself has to notice the death. The dead one is started again before the next dies.
+The daemons are real and listen on loopback. A fake cantal reports a fixed peer list, so verwalter itself must detect
+the failure. Each killed node is restarted before the next one is killed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A round of the declarative scheduler: 1,000 nodes, 100 roles, 20,000 instances.
 
-There is no peer that does the same; the yardstick is what cannot be avoided: the scheduler runs in a process of its
-own, so the round's documents are written and read as JSON, by the same library as there.
+No peer is comparable. The baseline is the unavoidable cost: encoding and decoding the round's documents as JSON for
+the scheduler process, with the same library.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The umbrella command, as far as no other machine is needed."""
+"""Tests of the `manor` command that need no other machine."""
 
 from __future__ import annotations
 

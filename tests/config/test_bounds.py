@@ -1,4 +1,4 @@
-"""Files made to hurt: each is one clear problem, before anything of that size was built."""
+"""Size and depth limits: a hostile file gives one clear error before it is expanded."""
 
 from __future__ import annotations
 

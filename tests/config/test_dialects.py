@@ -1,4 +1,4 @@
-"""What differs between the four tools' files, and what merging and unpacking do where they are allowed."""
+"""Per-tool differences of the YAML dialect, merge keys and `!*Unpack`."""
 
 from __future__ import annotations
 

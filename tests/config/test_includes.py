@@ -1,4 +1,4 @@
-"""Files that include files: content, positions, and what is refused."""
+"""Includes: content, source positions and errors."""
 
 from __future__ import annotations
 

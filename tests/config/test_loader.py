@@ -1,4 +1,4 @@
-"""Loading a file into structs: values, places, and the words of every common mistake."""
+"""Loading files into structs: values, source positions and messages for common mistakes."""
 
 from __future__ import annotations
 

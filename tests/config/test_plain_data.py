@@ -1,4 +1,4 @@
-"""Data without a struct: YAML 1.2's core schema, and a class for every problem."""
+"""Untyped data: YAML 1.2's core schema, and error codes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever the bytes: a value, or problems whose places lie inside the file."""
+"""Property tests: any input gives a value, or errors with positions inside the file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every rule for a scalar, as a table: what is read, and what is refused with which words."""
+"""Scalar parsing: accepted values and error messages."""
 
 from __future__ import annotations
 

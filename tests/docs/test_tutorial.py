@@ -1,4 +1,4 @@
-"""The tutorial, typed as it is written, on bare machines; each command must print what the text shows."""
+"""Run the tutorial's commands on fresh machines and compare their output with the text."""
 
 from __future__ import annotations
 

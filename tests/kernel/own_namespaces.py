@@ -1,4 +1,4 @@
-"""Tests that mount or make links do it in a forked child with namespaces of its own, which vanish with it."""
+"""Run tests that create mounts or links in a forked child with private namespaces."""
 
 from __future__ import annotations
 

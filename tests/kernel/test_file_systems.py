@@ -1,3 +1,5 @@
+"""Whole-filesystem operations."""
+
 from __future__ import annotations
 
 from pathlib import Path

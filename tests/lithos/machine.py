@@ -1,4 +1,4 @@
-"""A machine of its own for each test: config, images, logs and runtime directories, one cgroup, real containers."""
+"""An isolated lithos installation per test: config, images, logs, runtime directories, a cgroup and real containers."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""The virtual clock and the simulated network."""
+
 from __future__ import annotations
 
 import random

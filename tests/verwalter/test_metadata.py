@@ -1,4 +1,4 @@
-"""Trees of metadata, how they are watched, and which variables a role gets."""
+"""Metadata trees, change detection and role variables."""
 
 from __future__ import annotations
 

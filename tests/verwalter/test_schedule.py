@@ -1,4 +1,4 @@
-"""Schedules: canonical text, hash, descent, shape."""
+"""Schedules: canonical JSON, hash, ancestry and shape validation."""
 
 from __future__ import annotations
 

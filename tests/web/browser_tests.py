@@ -1,4 +1,4 @@
-"""How the tests that are written in TypeScript are run."""
+"""Run the TypeScript browser tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo as a stranger uses it: every page, every button, in a real browser on real nodes."""
+"""End-to-end test of the demo's web UI in a real browser, on real nodes."""
 
 from __future__ import annotations
 

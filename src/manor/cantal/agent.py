@@ -75,7 +75,13 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("-p", "--port", type=_whole(1, 65_535), default=PORT, help="HTTP (TCP) and gossip (UDP) port (default: 22682)")
+    add(
+        "-p",
+        "--port",
+        type=_whole(1, 65_535),
+        default=PORT,
+        help="HTTP (TCP) and gossip (UDP) port (default: %(default)s)",
+    )
     add("-h", "--host", type=_ip, default=_ip("127.0.0.1"), metavar="IP", help="address to listen on (127.0.0.1)")
     add("--bind-localhost", action="store_true", help="listen for HTTP on 127.0.0.1 and ::1 too")
     add("-n", "--node-name", type=_name(253), metavar="NAME", help="the `instance` label (default: the host name)")

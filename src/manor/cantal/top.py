@@ -113,7 +113,7 @@ def fetch_rows(options: argparse.Namespace, agent: Agent) -> dict[Key, Row]:
 
 
 class NodeProcesses:
-    """The rows of one node, from its table of processes. CPU is counted between two looks."""
+    """One node's rows, from its process table. CPU usage is measured between two polls."""
 
     def __init__(self, node: str, agent: Agent) -> None:
         self._path = f"/v1/processes?node={quote(node)}"

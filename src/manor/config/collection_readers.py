@@ -48,7 +48,7 @@ def fixed_tuple_reader(items: tuple[Reader, ...]) -> Reader:
 
 
 def dict_reader(key_reader: Reader | None, value_reader: Reader) -> Reader:
-    """Free names, taken literally. A None key reader is the common case: any text."""
+    """Build a reader for a mapping with literal keys. Without a key reader, any string is a valid key."""
 
     def read(node: Node, reading: ReadContext) -> Any:
         if type(node) is not Mapping or node.tag is not None:
@@ -61,7 +61,7 @@ def dict_reader(key_reader: Reader | None, value_reader: Reader) -> Reader:
             path.append(key_node.text)
             key: Any = key_node.text
             if key_reader is not None:
-                # a key is there, also when it looks like a missing value
+                # a key is never null, even if it looks like it
                 key = key_reader(Scalar(key_node.file, key_node.line, key_node.column, None, key, False), reading)
             value = value_reader(child, reading)
             if value is BAD or key is BAD:

@@ -11,13 +11,13 @@ import re
 from pathlib import Path
 from typing import Final
 
-ENTRIES_MAX: Final = 100_000  # names looked at for one pattern
+ENTRIES_MAX: Final = 100_000  # names examined per pattern
 _DEPTH_MAX: Final = 32  # of directories below `**`
 _CHOICE: Final = re.compile(r"\[(!?)(\]?[^]]*)\]")
 
 
 def check_relative(pattern: str) -> str | None:
-    """What is wrong with a path or pattern that must stay below its directory; None if nothing is."""
+    """Return an error message if a path or pattern is not confined to its directory, else None."""
     if not pattern:
         return "the path is missing; write it after the tag"
     if pattern.startswith("/"):
@@ -48,8 +48,8 @@ def find(directory: Path, pattern: str) -> tuple[list[tuple[str, str | None]], l
 
 
 def name_expression(pattern: str) -> str:
-    """A pattern for one name as a regular expression: `*`, `?`, `[…]`, `\\` before a character that means itself."""
-    pieces, at = [""], 0  # what stands between stars
+    """Translate a glob for one path component to a regular expression: `*`, `?`, `[…]` and `\\` escapes."""
+    pieces, at = [""], 0  # the pieces between stars
     while at < len(pattern):
         if pattern[at] == "\\":
             if at + 1 == len(pattern):
@@ -77,7 +77,7 @@ def name_expression(pattern: str) -> str:
     if not others:
         return first
     *middle, last = others
-    # Each piece holds where it fits first; to try its other places, too, could take for ever.
+    # Commit to each piece's first match, to avoid catastrophic backtracking.
     return first + "".join(f"(?>[^/]*?{piece})" for piece in middle if piece) + f"[^/]*{last}"
 
 
@@ -93,7 +93,7 @@ def _compiled(pattern: str) -> tuple[str, str]:
 
 
 def _walk(directory: Path, prefix: str, parts: list[str], listed: list[Path], left: list[int], depth: int) -> list[str]:
-    """Files below `directory / prefix` that fit the parts of a pattern; `left` counts down the names looked at."""
+    """Find matching files below `directory / prefix`. `left` is the remaining budget of names to examine."""
     here = directory / prefix if prefix else directory
     part, rest = parts[0], parts[1:]
     if part in (".", ""):

@@ -19,7 +19,7 @@ from manor.config.yaml_tree import compose
 
 
 class IncludedFiles:
-    """All files included by one document, however deep. One object; `_inside` is the way to the present file."""
+    """All files that one document includes, transitively. `_inside` is the current include stack."""
 
     def __init__(
         self, file: str, root: Path, dialect: Dialect, report: Report, *, main: Path | None, bytes_left: int
@@ -30,7 +30,7 @@ class IncludedFiles:
         self._report = report
         self._bytes_left = bytes_left
         self._known: dict[Path, Node] = {}
-        self._inside: list[tuple[str, Path]] = [(file, root)]  # as shown, and the directory it stands in
+        self._inside: list[tuple[str, Path]] = [(file, root)]  # display name and parent directory
         self._being_read: list[Path] = [root / os.path.basename(file) if main is None else main]
 
     def include(self, at: Scalar, budget: NodeBudget) -> Node:
@@ -122,7 +122,7 @@ class IncludedFiles:
         return text
 
     def _composed(self, text: bytes, file: str, at: Scalar, budget: NodeBudget) -> Node:
-        """A file that is no YAML is one problem, with its own position; a bound that is crossed ends everything."""
+        """Invalid YAML is reported as one problem at its own position; exceeding a limit aborts the load."""
         try:
             return compose(text, file, self._dialect, self._report, budget, self)
         except ParseAborted as stop:

@@ -62,16 +62,16 @@ class Document(msgspec.Struct, Generic[T], frozen=True):
     dialect: Dialect
 
     def at(self, *path: str | int) -> Position:
-        """Where an option's value stands: `at("containers", "web", "setup", 0)`. Unknown: its nearest ancestor."""
+        """The position of a value, or of its nearest known ancestor: `at("containers", "web", "setup", 0)`."""
         return locate(self.root, self.value, path).at
 
     def problem(self, path: tuple[str | int, ...], text: str) -> Problem:
-        """For checks after loading, worded and placed like the loader's own."""
+        """Create a problem in the loader's format, for validation after loading."""
         return Report(self.dialect, None).made(self.at(*path), text, path=path)
 
 
 class Parsed:
-    """A file whose YAML is sound, before any option got its type."""
+    """A syntactically valid file, before type conversion."""
 
     def __init__(
         self, root: Node, report: Report, dialect: Dialect, files: tuple[Path, ...], directories: tuple[Path, ...]
@@ -83,7 +83,7 @@ class Parsed:
         self._dialect = dialect
 
     def option(self, name: str) -> tuple[str, Position] | None:
-        """The text of an option of the top level and its place; None if it is absent, missing or no text."""
+        """The text and position of a top-level option; None if it is absent, null or not a scalar."""
         entries = self.root.entries if isinstance(self.root, Mapping) else []
         value = next((value for key, value in entries if option_name(key.text) == option_name(name)), None)
         return (value.text, value.at) if isinstance(value, Scalar) and not value.null else None
@@ -130,15 +130,15 @@ def parse(
     root: Path | None = None,
     path: Path | None = None,
 ) -> Parsed:
-    """The first step: bytes to nodes.
+    """Parse bytes into YAML nodes.
 
     Args:
-        file: as the reader of an error knows it.
+        file: the name shown in errors.
         warn: receives warnings; by default they are logged.
-        root: the directory that includes are relative to; without it there are none.
-        path: the file itself, if it is one.
+        root: the base directory of includes; None disables them.
+        path: the source file, if any.
     Raises:
-        ConfigError: no YAML, or a bound crossed. Lesser problems wait for `Parsed.load`.
+        ConfigError: invalid YAML or an exceeded limit. Other problems are deferred to `Parsed.load`.
     """
     report = Report(dialect, warn or log_warning)
     includes: IncludedFiles | None = None
@@ -171,7 +171,7 @@ def load(
     warn: Warn | None = None,
     root: Path | None = None,
 ) -> Document[T]:
-    """Bytes to a struct: see `parse` for the arguments.
+    """Load bytes into a struct. See `parse` for the arguments.
 
     Raises:
         ConfigError: with all problems of the file, and of the files it includes.
@@ -182,7 +182,7 @@ def load(
 def load_file(
     path: Path | str, into: type[T], dialect: Dialect, *, shown_as: str | None = None, warn: Warn | None = None
 ) -> Document[T]:
-    """A file to a struct; includes are relative to its directory. What cannot be read is a ConfigError too."""
+    """Load a file into a struct, with includes relative to its directory. I/O errors also raise ConfigError."""
     path = Path(path)
     file = shown_as if shown_as is not None else str(path)
     text = read_bounded(path, file, dialect)
@@ -190,7 +190,7 @@ def load_file(
 
 
 def load_data(text: bytes, file: str, *, yaml_12: bool = True, warn: Warn | None = None) -> Any:
-    """Plain data of the first document of a file: no struct says the types, so YAML 1.2's core schema does.
+    """Load a file's first document as plain data, typed by YAML 1.2's core schema.
 
     Args:
         yaml_12: False leaves every scalar a text.

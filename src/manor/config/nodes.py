@@ -12,11 +12,11 @@ from manor.config.errors import Position
 
 Entry: TypeAlias = "tuple[Scalar, Node]"
 
-CHARACTERS_OF_A_VALUE: Final = 64  # a longer text counts as several values: an alias repeats it as often as they allow
+CHARACTERS_OF_A_VALUE: Final = 64  # longer strings count as several nodes, to bound alias expansion
 
 
 class Node:
-    """`size` and `height` count with aliases expanded: what a walk will cost, and how deep it will go."""
+    """A YAML node. `size` and `height` are its node count and depth with aliases expanded."""
 
     __slots__ = ("column", "file", "line", "tag")
 
@@ -35,7 +35,7 @@ class Node:
 
 
 class Scalar(Node):
-    """A piece of text. `null` says that it is plain and empty, `~` or `null`: a value that is missing."""
+    """A scalar. `null` is true if it is unquoted and empty, `~` or `null`."""
 
     __slots__ = ("null", "plain", "size", "text")
 
@@ -63,7 +63,7 @@ class Sequence(Node):
 
 
 class Mapping(Node):
-    """Pairs in the order of the file; the first `own` are written here, the others came by `<<`, strongest first."""
+    """Pairs in file order. The first `own` are explicit; the rest were merged by `<<`, highest priority first."""
 
     __slots__ = ("entries", "height", "own", "size")
 
@@ -76,7 +76,7 @@ class Mapping(Node):
 
 
 class Broken(Node):
-    """Stands where something was already reported, so that reading goes on and reports the rest."""
+    """A placeholder for a node whose error was reported, so that loading can continue."""
 
     __slots__ = ()
 

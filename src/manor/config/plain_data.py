@@ -24,13 +24,13 @@ _FLOAT: Final = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0
 _NOT_FINITE: Final = re.compile(r"[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)")
 # Numbers that lose their spelling, and may be a version (3.10), a zip code (01234) or a commit (1234e56).
 _LOSSY: Final = re.compile(r"[0-9]+\.[0-9]+0|0[0-9]+(?:\.[0-9]+)?|[0-9]{2,}e[0-9]+|\+[0-9]+")
-_DIGITS_MAX: Final = 400  # more cannot be a number anybody means; int() slows down quadratically
+_DIGITS_MAX: Final = 400  # int() takes quadratic time on longer input
 
 ValueErrors = list[tuple[Node, str, str]]  # where, what is wrong, class of problem
 
 
 def core_value(node: Node, trouble: ValueErrors, *, typed: bool = True, tags_allowed: bool = False) -> Any:
-    """The value, where `trouble` stays empty. Not typed: every scalar is text but for the missing value."""
+    """Convert a node, collecting errors in `trouble`. In untyped mode every scalar except null is a string."""
     if type(node) is Broken:
         return None
     if node.tag is not None and not tags_allowed:

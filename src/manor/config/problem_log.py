@@ -26,7 +26,7 @@ class ParseAborted(Exception):
 
 
 class Report:
-    """The problems of one document and all files it includes, up to the number its dialect shows."""
+    """Collects the problems of a document and its includes, up to the dialect's limit."""
 
     def __init__(self, dialect: Dialect, warn: Callable[[Problem], None] | None) -> None:
         self.problems: list[Problem] = []
@@ -69,7 +69,7 @@ class Report:
 
 
 class NodeBudget:
-    """The nodes a document may still have, aliases and includes expanded."""
+    """The remaining node budget of a document, with aliases and includes expanded."""
 
     def __init__(self) -> None:
         self.nodes_left = NODES_MAX

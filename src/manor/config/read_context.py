@@ -14,8 +14,8 @@ from manor.config.errors import shortened
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence
 from manor.config.problem_log import Report
 
-TAGS_SHOWN_BESIDE_ADVICE: Final = 12  # more would bury the near one
-SUGGESTIONS_MAX: Final = 50  # a file of nonsense keys must not cost seconds of comparing words
+TAGS_SHOWN_BESIDE_ADVICE: Final = 12  # a longer list would hide the closest match
+SUGGESTIONS_MAX: Final = 50  # bounds the time spent on spelling suggestions
 
 
 class _Bad(enum.Enum):
@@ -26,7 +26,7 @@ BAD: Final = _Bad.BAD
 
 
 class ReadContext:
-    """One walk over one document: the dialect, the report, and where in the document the walk stands."""
+    """The state of one document traversal: dialect, report and current path."""
 
     def __init__(self, dialect: Dialect, report: Report) -> None:
         self.dialect = dialect
@@ -43,7 +43,7 @@ class ReadContext:
         self.report.warning(node.at, text, path=tuple(self.path))
 
     def advice(self, word: str, known: Iterable[str], mark: str = "") -> str:
-        """The nearest of the known words, or all of them."""
+        """Suggest the closest known word, or list them all."""
         import difflib
 
         words = sorted(known)
@@ -60,7 +60,7 @@ Reader: TypeAlias = Callable[[Node, ReadContext], Any]
 
 
 def found(node: Node) -> str:
-    """What stands there, for a message."""
+    """Describe a node for an error message."""
     tag = f"`{shown_tag(node.tag)}` with " if node.tag else ""
     if isinstance(node, Mapping):
         return tag + "a mapping"
@@ -79,7 +79,7 @@ def shown_tag(tag: str) -> str:
 
 
 def wrong(node: Node, reading: ReadContext, wanted: str) -> _Bad:
-    """Not what the option takes: say what was found and what is right."""
+    """Report a type mismatch, with what was found and what was expected."""
     if type(node) is Broken:
         return BAD
     if node.tag is not None:

@@ -44,7 +44,7 @@ _READERS: dict[Any, Reader] = {
 
 
 def reader_for(hint: Any) -> Reader:
-    """The reader of a type hint, made once."""
+    """Return the cached reader for a type hint."""
     reader = _READERS.get(hint)
     if reader is None:
         reader = _READERS[hint] = _make_reader(hint)
@@ -84,7 +84,7 @@ def _literal_text(value: Any) -> str:
 
 
 def _annotated(inner: Any, rules: tuple[Any, ...]) -> Reader:
-    """The reader of the inner type, or of its `Parse`; then the checks, in order, until one objects."""
+    """Read the inner type, or apply its `Parse`; then run the checks in order until one fails."""
     unsupported = tuple(tag for rule in rules if isinstance(rule, UnsupportedTags) for tag in rule.tags)
     if unsupported:
         members = get_args(inner) if get_origin(inner) in (Union, types.UnionType) else (inner,)

@@ -83,7 +83,7 @@ def read_null(node: Node, reading: ReadContext) -> Any:
 
 
 def read_any(node: Node, reading: ReadContext) -> Any:
-    """Plain data: typed by the core schema where the dialect says so, else every scalar a text."""
+    """Read plain data, typed by the core schema if the dialect enables it, else as strings."""
     problems: ValueErrors = []
     value = core_value(node, problems, typed=reading.dialect.core_schema, tags_allowed=not reading.dialect.core_schema)
     for at, text, code in problems:

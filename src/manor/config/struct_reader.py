@@ -26,7 +26,7 @@ from manor.config.scalar_readers import one_line
 
 
 class Option:
-    """A field of a struct as a file gives it."""
+    """A struct field as a config option."""
 
     __slots__ = ("field", "name", "reader", "required")
 
@@ -104,7 +104,7 @@ class StructReader:
             return wrong(node, reading, wanted if options else "no value")
         absent = [o for o in options.values() if o.required and o.field not in values]
         for option in absent:
-            # a required option that is there, but wrong, has its own problem already
+            # an invalid required option has already been reported
             reading.bad(node, f"`{option.name}` is required; add `{option.name}: …`")
         if absent or any(value is BAD for value in values.values()):
             return BAD
@@ -170,7 +170,7 @@ class StructReader:
 
 
 def _declared(cls: type[msgspec.Struct], name: str, default: Any) -> Any:
-    """A ClassVar that tells this module about the class; a field that happens to have that name is none."""
+    """Read a ClassVar that configures the reader, ignoring a field of the same name."""
     return default if name in cls.__struct_fields__ else getattr(cls, name, default)
 
 

@@ -10,9 +10,9 @@ from yaml import YAMLError
 
 from manor.config.errors import Position, shortened
 
-_EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")  # end a line for YAML, not for every editor
+_EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")  # line breaks in YAML, but not in every editor
 
-# a piece of libyaml's message -> what we say
+# fragment of libyaml's message -> our message
 _ADVICE: Final = (
     ("mapping values are not allowed", "a `:` is not allowed here; check the indentation, or put the text in quotes"),
     ("expected alphabetic or numeric character", "`*` and `&` begin an alias or an anchor; put other text in quotes"),
@@ -54,7 +54,7 @@ class Lines:
         self._starts: list[int] | None = None
         if any(c in source for c in _EXOTIC_BREAKS):
             self._starts = self._line_starts()
-        # asked for every event: without exotic line breaks libyaml's own count is right
+        # hot path: without exotic line breaks, libyaml's count is right
         self.place: Callable[[Any], tuple[int, int]] = self._by_index if self._starts else self._by_mark
 
     @staticmethod
@@ -105,7 +105,7 @@ def decoded(text: bytes, file: str) -> tuple[str, tuple[Position, str] | None]:
 
 
 def syntax_problem(error: YAMLError, lines: Lines) -> tuple[Position, str]:
-    """Where, and what to say, for whatever libyaml raised."""
+    """Translate a libyaml exception into a position and a message."""
     mark = getattr(error, "problem_mark", None) or getattr(error, "context_mark", None)
     if mark is None:
         return _unprintable(error, lines)

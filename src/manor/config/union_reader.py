@@ -18,7 +18,7 @@ from manor.config.units import UnsupportedTags
 
 
 def union_reader(members: tuple[Any, ...], unsupported: tuple[str, ...], reader_for: Callable[[Any], Reader]) -> Reader:
-    """Args: the types of the union; the tags that are known but cannot be read yet; how readers are made."""
+    """Takes the union's members, its known but unsupported tags, and a reader factory."""
     members, unsupported = _flat(members, unsupported)
     nullable = type(None) in members
     kinds = [m for m in members if m is not type(None) and m is not msgspec.UnsetType]
@@ -101,7 +101,7 @@ def _with_capitalized_null(reader: Reader) -> Reader:
 
 
 def _flat(members: tuple[Any, ...], unsupported: tuple[str, ...]) -> tuple[tuple[Any, ...], tuple[str, ...]]:
-    """A union inside, which only an `Annotated` with unsupported tags can keep apart, is part of this one."""
+    """Flatten nested unions, which only arise from an `Annotated` with unsupported tags."""
     flat: list[Any] = []
     for member in members:
         rules = getattr(member, "__metadata__", ())
@@ -115,7 +115,7 @@ def _flat(members: tuple[Any, ...], unsupported: tuple[str, ...]) -> tuple[tuple
 
 
 def first_that_fits(readers: list[Reader], node: Node, reading: ReadContext) -> Any:
-    """The first reader without a problem; when there is none, what each of them said."""
+    """Return the result of the first reader that succeeds. If none does, report the errors of all."""
     if len(readers) == 1:
         return readers[0](node, reading)
     said: list[str] = []

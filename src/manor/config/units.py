@@ -23,7 +23,7 @@ from manor.config.file_modes import ambiguity_warning, read_digits
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1
-TEXT_MAX: Final = 128  # characters of a number; also keeps int() away from its quadratic regions
+TEXT_MAX: Final = 128  # maximum length of a number; int() is quadratic on long input
 
 UNITS: Final = {
     "": 1,
@@ -73,7 +73,7 @@ def parse_int(text: str) -> int:
 
 
 def _near_unit(text: str) -> str:
-    """What somebody probably meant who wrote `100m`, `1K`, `1GB`, `1.5G`."""
+    """Suggest a correction for `100m`, `1K`, `1GB` or `1.5G`."""
     found = re.fullmatch(r"([0-9]+)[ \t]*([kmgtKMGT])(i?)[bB]?", text)
     if found is not None and len(text) <= TEXT_MAX:
         letter = "k" if found[2] in "kK" else found[2].upper()
@@ -103,7 +103,7 @@ def parse_float(text: str) -> float:
 
 
 def parse_duration(text: str, *, bare_seconds: bool = False) -> float:
-    """`10s`, `1h 30min`, `1.5h`, `500ms` -> seconds. A number without unit is refused, or seconds if so told."""
+    """`10s`, `1h 30min`, `1.5h`, `500ms` -> seconds. A bare number is refused, or optionally read as seconds."""
     body = text.strip(" \t\n")
     if bare_seconds and len(body) <= TEXT_MAX and _FRACTION.fullmatch(body):
         number = float(body)
@@ -161,26 +161,26 @@ def _mode_warning(text: str, dialect: Dialect) -> str | None:
 
 
 class Parse(msgspec.Struct, frozen=True):
-    """The text of a scalar -> the value of the field; a ValueError's text becomes the problem."""
+    """A custom scalar parser for a field. The message of a ValueError is reported as the problem."""
 
     function: Callable[[str], Any]
 
 
 class ParseIn(msgspec.Struct, frozen=True):
-    """As `Parse`, told the dialect of the file. `warn` gives the text of a warning, or None."""
+    """Like `Parse`, but also receives the dialect. `warn` returns a warning or None."""
 
     function: Callable[[str, Dialect], Any]
     warn: Callable[[str, Dialect], str | None] | None = None
 
 
 class Check(msgspec.Struct, frozen=True):
-    """A rule on a value that already has its type: what is wrong and what would be right, or None."""
+    """A validator for a typed value. It returns an error message or None."""
 
     function: Callable[[Any], str | None]
 
 
 class Range(msgspec.Struct, frozen=True):
-    """Both bounds included; None is open."""
+    """An inclusive range; None means unbounded."""
 
     low: float | None = None
     high: float | None = None
@@ -194,7 +194,7 @@ class Range(msgspec.Struct, frozen=True):
 
 
 class Length(msgspec.Struct, frozen=True):
-    """How many items a list or mapping, or characters a text may have; both bounds included."""
+    """Inclusive bounds on the length of a list, mapping or string."""
 
     low: int = 0
     high: int | None = None
@@ -208,7 +208,7 @@ class Length(msgspec.Struct, frozen=True):
 
 
 class Pattern(msgspec.Struct, frozen=True):
-    """The whole text must match; `right` says in words what would."""
+    """A pattern that the whole string must match. `right` describes valid values for the error message."""
 
     regex: str
     right: str
@@ -220,7 +220,7 @@ class Pattern(msgspec.Struct, frozen=True):
 
 
 class UnsupportedTags(msgspec.Struct, frozen=True):
-    """Tags of the format that this version cannot do: their error says so, instead of calling them unknown."""
+    """Tags to report as unsupported rather than unknown."""
 
     tags: tuple[str, ...]
 

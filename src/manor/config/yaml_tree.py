@@ -39,7 +39,7 @@ _OPEN: Final = Scalar("", 1, 1, None, "", True)  # an anchor whose node has not 
 
 
 class Includes(Protocol):
-    """Where the content of `!*Include` comes from."""
+    """The resolver of `!*Include` tags."""
 
     def include(self, at: Scalar, budget: NodeBudget) -> Node: ...
 
@@ -54,10 +54,10 @@ def compose(
     *,
     first_document_only: bool = False,
 ) -> Node:
-    """The one document of a file, as nodes; an empty file is a missing value.
+    """Build the node tree of a single-document file. An empty file is null.
 
     Raises:
-        ParseAborted: the bytes are no YAML, or a bound is crossed. Lesser problems go into the report.
+        ParseAborted: invalid YAML or an exceeded limit. Other problems are added to the report.
     """
     source, decode_error = decoded(text, file)
     if decode_error is not None:
@@ -71,8 +71,8 @@ def compose(
         return _Composer(source, lines, file, dialect, report, budget, includes).document(first_document_only)
     except YAMLError as error:
         readable = without_surrogate_escapes(source, error)
-        del report.problems[told:]  # the second reading tells them again
-        if readable is not None:  # JSON writes what lies outside the basic plane as two escapes, YAML does not
+        del report.problems[told:]  # the second pass reports them again
+        if readable is not None:  # JSON escapes non-BMP characters as surrogate pairs; YAML does not
             try:
                 lines = Lines(readable, file)
                 composer = _Composer(readable, lines, file, dialect, report, budget, includes)
@@ -117,7 +117,7 @@ class _Composer:
         self._report = report
         self._budget = budget
         self._includes = includes
-        self._directive = "\0" if dialect.plain_data else "!*"  # what the tags begin with that are resolved here
+        self._directive = "\0" if dialect.plain_data else "!*"  # prefix of the tags resolved here
 
     def document(self, first_document_only: bool) -> Node:
         self._next()  # the start of the stream
@@ -134,7 +134,7 @@ class _Composer:
         return root
 
     def _root(self) -> Node:
-        """One pass over the events of a document. Everything hot is a local name: this loop is most of the time."""
+        """Process a document's events in one pass. This is the hot loop, so it uses local variables."""
         next_event, file, place = self._next, self._file, self._lines.place
         anchors: dict[str, Node] = {}
         open_nodes: list[Sequence | Mapping] = []
@@ -204,7 +204,7 @@ class _Composer:
         return found
 
     def _ended(self, node: Sequence | Mapping, children: list[Node]) -> Node:
-        """What a collection is, now that all its children are there."""
+        """Build a collection's node from its completed children."""
         self._budget.spend(1, node.at, self._report)
         node.size = 1 + sum([child.size for child in children])
         node.height = 1 + max([child.height for child in children], default=0)
@@ -223,7 +223,7 @@ class _Composer:
     # mappings
 
     def _pair(self, mapping: Mapping, children: list[Node]) -> None:
-        """Keys and values to entries: no key twice, `<<` replaced by what it names."""
+        """Pair keys with values, check for duplicates and expand `<<` merges."""
         entries = mapping.entries
         first: dict[str, Scalar] = {}
         merged: list[Node] = []

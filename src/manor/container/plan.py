@@ -60,7 +60,7 @@ def capability_mask(names: Iterable[str]) -> int:
     return sum({1 << CAPABILITIES.index(name.removeprefix("CAP_")) for name in names})
 
 
-# What root in a development container keeps: apt, su and setcap work with it, and no mount can be changed.
+# Capabilities of root in a development container: enough for apt, su and setcap, but not to change mounts.
 USUAL_CAPABILITIES: Final = capability_mask(
     (
         "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETFCAP", "SETGID", "SETPCAP",

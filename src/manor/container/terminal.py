@@ -57,5 +57,5 @@ class SharedTerminal:
         try:
             os.tcsetpgrp(0, os.getpgrp())
             termios.tcsetattr(0, termios.TCSADRAIN, self._modes)
-        except (OSError, termios.error):  # the terminal is gone, or we are in the background of somebody else's
+        except (OSError, termios.error):  # the terminal is gone, or we are a background job
             pass

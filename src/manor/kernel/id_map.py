@@ -42,7 +42,7 @@ class IdNotMapped(LookupError):
 
 
 class TooFewIds(ValueError):
-    """Fewer ids outside than were asked for."""
+    """Fewer host ids are available than were requested."""
 
     def __init__(self, wanted: int, available: int) -> None:
         super().__init__(f"{wanted} ids are wanted and {available} are available")

@@ -48,7 +48,7 @@ class Mount:
     id: int
     parent: int
     device: str  # "major:minor"
-    root: str  # what of the file system is mounted
+    root: str  # the mounted subtree of the filesystem
     target: str
     options: tuple[str, ...]
     propagation: tuple[str, ...]  # "shared:N", "master:N", ...; empty: private
@@ -154,7 +154,7 @@ def _overlay_data(
 
 
 def _escaped(path: Path) -> str:
-    """A backslash before what overlayfs would take for the end of a path."""
+    """Escape the separators of overlayfs options."""
     return re.sub(r"([\\:,])", r"\\\1", str(path))
 
 
@@ -199,14 +199,14 @@ def pivot_root(new_root: str | Path, put_old: str | Path | None = None) -> None:
         os.chdir("/")
         return
     os.chdir(new_root)
-    # The old root comes to lie over the new one and is unmounted from there: no directory is needed (pivot_root(2)).
+    # The old root is stacked on the new one and then unmounted, so it needs no directory (pivot_root(2)).
     syscalls.check(syscalls.libc.pivot_root(b".", b"."), new_root)
     unmount(".", lazy=True)
     os.chdir("/")
 
 
 def read_mounts(pid: int | str = "self") -> list[Mount]:
-    """What a process sees mounted, in the order of mounting."""
+    """List a process's mounts in mount order."""
     with open(f"/proc/{pid}/mountinfo", encoding="utf-8", errors="surrogateescape") as file:
         return [parse_mount(line) for line in file]
 

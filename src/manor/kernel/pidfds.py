@@ -28,7 +28,7 @@ def get_fd(pidfd: int, fd: int) -> int:
 
 
 def wait_readable(pidfd: int, timeout_s: float | None = None) -> bool:
-    """Wait until the process has ended; False when `timeout_s` passed first."""
+    """Wait for the process to exit. Return False on timeout."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(None if timeout_s is None else max(0, round(timeout_s * 1000))))

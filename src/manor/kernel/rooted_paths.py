@@ -73,7 +73,7 @@ def read_inside(root: Root, path: str | Path, limit: int) -> bytes:
 
 
 def stat_inside(root: Root, path: str | Path, *, follow: bool = True) -> os.stat_result:
-    """What is at the path; `follow` is about its last part only, links before it are always followed."""
+    """Stat a path. `follow` applies to the last component; earlier symlinks are always followed."""
     fd = open_inside(root, path, os.O_PATH | (0 if follow else os.O_NOFOLLOW))
     try:
         return os.fstat(fd)

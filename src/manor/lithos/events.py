@@ -40,7 +40,7 @@ class NotLaunched:
 
 @dataclass(frozen=True, slots=True)
 class ProcessChanged:
-    """With `restart-process-only`: its main process has ended, or another one runs; main_pid is the present one."""
+    """With `restart-process-only`: the main process exited or was replaced. `main_pid` is the current one."""
 
     id: str
     life: Life

@@ -61,7 +61,7 @@ ALIVE: Final = (Phase.READY, Phase.STARTING, *STOPPING_PHASES)
 
 @dataclass(slots=True)
 class ProbeState:
-    """Where a readiness or health probe stands."""
+    """The state of a readiness or liveness probe."""
 
     next_at: float
     in_flight: bool = False

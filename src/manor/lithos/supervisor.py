@@ -362,7 +362,7 @@ class Supervisor:
             last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
             return self._stop_unhealthy(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
         if slot.probe is None:
-            # A health probe first waits its interval, a readiness probe asks at once.
+            # A liveness probe first waits for its interval; a readiness probe runs immediately.
             slot.probe = ProbeState(now if starting else now + settled.interval_s)
         if now < slot.probe.next_at or slot.probe.in_flight:
             return []

@@ -20,7 +20,7 @@ Address = TypeVar("Address", bound=Any)
 
 @dataclass(slots=True)
 class Weather:
-    """How the network treats a packet; one per network, overridden per direction by `Network.set_weather`."""
+    """Delay, loss and duplication of packets. `Network.set_weather` overrides them per direction."""
 
     delay_s: tuple[float, float] = (0.001, 0.001)  # uniform between the two, per packet
     loss: float = 0.0  # probability 0..1
@@ -28,7 +28,7 @@ class Weather:
 
 
 class Clock:
-    """Virtual seconds since the start of the simulation, and everything that is going to happen."""
+    """A virtual clock, in seconds since the start of the simulation, with its event queue."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -37,14 +37,14 @@ class Clock:
         self._order = itertools.count()
 
     def at(self, moment: float, run: Callable[[], None]) -> None:
-        """Run something at a moment; what lies in the past runs next."""
+        """Schedule a callback. If its time is in the past, it runs next."""
         heapq.heappush(self._events, (moment if moment > self.now else self.now, next(self._order), run))
 
     def after(self, delay_s: float, run: Callable[[], None]) -> None:
         self.at(self.now + delay_s, run)
 
     def run_until(self, moment: float) -> None:
-        """Let time pass up to and including the moment."""
+        """Advance the clock, running all events up to and including this time."""
         while self._events and self._events[0][0] <= moment:
             self.now, _, run = heapq.heappop(self._events)
             run()
@@ -52,7 +52,7 @@ class Clock:
 
 
 class Network(Generic[Address]):
-    """Carries messages between addresses with seeded delay, loss, duplication, cuts and partitions."""
+    """Delivers messages with seeded delay, loss, duplication, link failures and network partitions."""
 
     def __init__(self, clock: Clock, rng: random.Random, weather: Weather | None = None) -> None:
         self.clock = clock
@@ -70,29 +70,29 @@ class Network(Generic[Address]):
         self._receivers[address] = receiver
 
     def detach(self, address: Address) -> None:
-        """Packets for the address are lost from now on, those under way included."""
+        """Drop all packets for the address, including those in flight."""
         self._receivers.pop(address, None)
 
     def set_weather(self, source: Address, target: Address, weather: Weather | None) -> None:
-        """Another weather for one direction; None takes it away."""
+        """Override the link conditions in one direction; None removes the override."""
         if weather is None:
             self._directed.pop((source, target), None)
         else:
             self._directed[source, target] = weather
 
     def cut(self, source: Address, target: Address) -> None:
-        """Drop everything from source to target; the other direction goes on."""
+        """Drop all packets from source to target. The reverse direction is unaffected."""
         self._cuts.add((source, target))
 
     def mend(self, source: Address, target: Address) -> None:
         self._cuts.discard((source, target))
 
     def split(self, *sides: Iterable[Address]) -> None:
-        """Partition: addresses of different sides do not reach each other. Addresses in no side form one more."""
+        """Partition the network into these sides. Unlisted addresses form one more side."""
         self._side = {address: number for number, side in enumerate(sides, 1) for address in side}
 
     def heal(self) -> None:
-        """No more cuts and partitions; weather stays."""
+        """Remove all link failures and partitions. Link conditions are unchanged."""
         self._side.clear()
         self._cuts.clear()
 
@@ -103,8 +103,8 @@ class Network(Generic[Address]):
         return (source, target) not in self._cuts and self._side.get(source, 0) == self._side.get(target, 0)
 
     def send(self, source: Address, target: Address, message: Any) -> None:
-        """Put one message on the wire. The generator is used the same number of times whether it arrives or not
-        only within one weather: a history is reproducible by seed, not comparable between weathers."""
+        """Send one message. Random number use depends on the link conditions, so a seed reproduces a run only
+        under the same conditions."""
         self.sent += 1
         weather = self._directed.get((source, target), self.weather)
         if not self.reaches(source, target):

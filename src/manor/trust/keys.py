@@ -110,7 +110,7 @@ class ClusterKeys:
     def __init__(self, secrets_: Sequence[bytes]) -> None:
         assert secrets_ and all(len(secret) == KEY_BYTES for secret in secrets_)
         self._secrets = tuple(secrets_)
-        self.purpose = cache(self._derive)  # derived once: packets come by the thousand
+        self.purpose = cache(self._derive)  # cached: needed for every packet
 
     @classmethod
     def read(cls, path: Path = CLUSTER_KEY_FILE) -> ClusterKeys:

@@ -92,7 +92,7 @@ class Tokens:
 
     @classmethod
     def read(cls, path: Path = TOKENS_FILE) -> Tokens:
-        """Raises TokensFileError: not there, readable by others, or anything wrong in it, with its position."""
+        """Raises TokensFileError if the file is missing, readable by others or invalid."""
         content = read_private_file(path, bytes_max=TOKENS_FILE_BYTES_MAX, refused=TokensFileError)
         try:
             return cls(load(content, str(path), tuple[TokenEntry, ...], VERWALTER).value)

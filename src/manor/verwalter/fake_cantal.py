@@ -105,7 +105,7 @@ def read_states(file: Path | None) -> dict[str, Any]:
 async def serve(
     peers: Sequence[FakePeer], *, host: str = "127.0.0.1", port: int = PORT, state_file: Path | None = None
 ) -> Running:
-    """Listen; close what it returns."""
+    """Start the server. The caller must close the result."""
     return await start(service(peers, state_file), host, port)
 
 

@@ -187,7 +187,7 @@ async def _changes(watches: Watches, within_s: float) -> bool:
 
 
 def signature(directory: Path) -> bytes:
-    """Changes when anything below the directory does: names, sizes, times, what links point at."""
+    """A fingerprint of the tree's names, sizes, times and symlink targets."""
     digest = hashlib.blake2b(digest_size=16)
     _add(digest, str(directory), depth=0)
     return digest.digest()

@@ -53,8 +53,8 @@ class Deployed(msgspec.Struct, frozen=True, kw_only=True):
     """How a role was last rendered here; one entry of `deployed.json`."""
 
     inputs: str  # hash of everything the rendering could see
-    text: str = ""  # hash of what came out; empty: the commands have to run in any case
-    asked: tuple[str, ...] = ()  # what the templates wanted to know of the rest of the schedule
+    text: str = ""  # hash of the rendered output; empty forces the commands to run
+    asked: tuple[str, ...] = ()  # the templates' lookups in the rest of the schedule
     ok: bool = False
     deployment: str = ""
     at: int = 0  # ms since 1970
@@ -67,7 +67,7 @@ class Deployed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobRun(msgspec.Struct, frozen=True, kw_only=True):
-    """A one-shot job that was started here; one entry of `jobs.json`. Without an end it was cut short."""
+    """A job started on this node: one entry of `jobs.json`. If it has no end, it was interrupted."""
 
     status: str = "running"  # done, failed, unknown
     exit: int | None = None
@@ -131,7 +131,7 @@ class Storage:
             return self._newest_kept(), f"{error}; put aside as {aside.name}"
 
     def write_schedule(self, envelope: Envelope) -> None:
-        """As the last stable one, and among those kept. Not synced: what a power cut tears is noticed by its hash."""
+        """Store a schedule as the last stable one and in the history. No fsync: the hash detects torn writes."""
         text = encode(envelope)
         self._write("schedule.json", text)
         name = f"schedules/{envelope.timestamp:013d}-{envelope.hash}.zst"
@@ -145,7 +145,7 @@ class Storage:
         return [(hash, int(timestamp)) for timestamp, _, hash in (name.partition("-") for name in names)]
 
     def kept_schedule(self, prefix: str) -> Envelope | None:
-        """The newest one kept whose hash begins so."""
+        """The newest stored schedule with this hash prefix."""
         for path in sorted(self._kept.glob("*.zst"), reverse=True):
             if path.name.partition("-")[2].startswith(prefix):
                 with contextlib.suppress(OSError, BadSchedule, zstandard.ZstdError):

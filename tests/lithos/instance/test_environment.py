@@ -1,4 +1,4 @@
-"""What a process sees and may do: environment, files, volumes, identity, confinement."""
+"""A container's environment variables, files, volumes, user and isolation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Listening sockets: shared, handed over, kept through upgrades and crashes, closed when nobody serves."""
+"""Socket activation: sockets are shared, survive upgrades and crashes, and close when unused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One real daemon whose scheduler returns what the test wrote: what is rendered, when commands run, what is refused."""
+"""Rendering, command execution and allowlists in a real daemon with a scripted scheduler."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ class Broadcaster:
         self._queue = BroadcastQueue()
         self._tokens, self._tokens_at = float(bounds.SPREAD_PACKETS_AT_ONCE), now
         self._waits = False
-        self._wanted: dict[bytes, float] = {}  # member -> when its record was asked for
+        self._wanted: dict[bytes, float] = {}  # member -> when its record was requested
         self._head_bytes = 70 + len(node.cluster.encode())  # everything but body and lists, upper bound
 
     @property

@@ -471,8 +471,8 @@ def _unpacked(packed: Any) -> str:
 
 
 def _depth_of(payload: bytes) -> int:
-    """How deeply arrays and maps are nested, found without building anything; _Malformed for what CBOR is not, for
-    lists beyond the bound, and for tags and indefinite lengths, which no packet of ours has."""
+    """Measure nesting depth without decoding. Raises _Malformed for invalid CBOR, oversized lists, and tags or
+    indefinite lengths, which the protocol never uses."""
     at, deepest, open_items = 0, 0, [1]
     end = len(payload)
     while open_items:

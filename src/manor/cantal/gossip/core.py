@@ -102,7 +102,7 @@ class Gossip:
             Digest: self._exchange.on_digest,
             DigestDiff: self._exchange.on_digest_diff,
             Leave: self._states.on_leave,
-            News: lambda body, visit, turn: None,  # all there is to it is in the common fields
+            News: lambda body, visit, turn: None,  # it has only the common fields
         }
         self._refresh_report(now)
         timers = node.timers
@@ -240,7 +240,7 @@ class Gossip:
 
     @property
     def duplicate_address(self) -> str | None:
-        """Where another machine with our id was met."""
+        """Where another machine with our id was seen."""
         return self._joining.duplicate_address
 
     def suspected_by(self, member: bytes) -> tuple[bytes, ...]:

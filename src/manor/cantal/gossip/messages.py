@@ -88,7 +88,7 @@ class Update(msgspec.Struct, frozen=True):
 
     member: bytes
     rank: int
-    source: bytes | None = None  # who suspects; None: nobody in particular
+    source: bytes | None = None  # the suspecting member, if known
 
     @property
     def wire_bytes(self) -> int:
@@ -130,7 +130,7 @@ class PingReq(msgspec.Struct, frozen=True):
     seq: int  # of the direct ping that failed; the answers name it too
     target: bytes
     addresses: tuple[str, ...]
-    patience_ms: int  # how long the asker will wait; a Nack comes after 80% of it
+    patience_ms: int  # the requester's timeout; a Nack is sent after 80% of it
 
 
 class IndirectPong(msgspec.Struct, frozen=True):
@@ -180,7 +180,7 @@ Body = Ping | Pong | PingReq | IndirectPong | Nack | SyncRequest | SyncPage | Di
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """What every message has in common, and its body."""
+    """The common message header, and the body."""
 
     cluster: str
     sender: bytes

@@ -15,7 +15,7 @@ class ReceivedReport(NamedTuple):
 
     report: Report
     at: float
-    via: bytes  # the member's own id if it told us itself
+    via: bytes  # the member's own id if received directly
     roundtrip_ms: int | None = None  # between `via` and the member
 
 
@@ -37,7 +37,7 @@ class Observation:
     link: Direction | None = None  # set while it is reached through others only
     link_since: float = 0.0
     link_failed_at: float = 0.0
-    incarnation: int = 0  # that it said itself last
+    incarnation: int = 0  # as it last reported
     start: int = 0  # of the process whose packets we accept
     answered_start: int = 0  # of the process that answered a ping of ours
     _window: SequenceWindow | None = None  # packet counters of that process

@@ -13,7 +13,7 @@ import msgspec
 
 from manor.config.units import Duration, Range
 
-PAYLOAD_BYTES_MAX: Final = 1_400  # of what we send: with header and seal it still fits an Ethernet frame
+PAYLOAD_BYTES_MAX: Final = 1_400  # outgoing; fits an Ethernet frame with header and encryption
 RECEIVED_BYTES_MAX: Final = 8_192
 DEPTH_MAX: Final = 6
 LIST_MAX: Final = 256
@@ -26,17 +26,17 @@ REPLAY_WINDOW: Final = 256  # packets of one sender
 RELAYS_MAX: Final = 256  # pings under way for others
 TRIES_MAX: Final = 20_000  # pings under way of our own
 WANTED_MAX: Final = 4_096  # members heard of whose record was not seen yet
-WANTED_AGAIN_S: Final = 1.0  # a record is asked for once in this time
+WANTED_AGAIN_S: Final = 1.0  # minimum interval between requests for a record
 WANTED_PER_PACKET: Final = 16
 NEWS_MAX: Final = 2 * MEMBERS_MAX
 RECENT_PINGS_S: Final = 10.0
-AGE_S_MAX: Final = 30 * 86_400.0  # ages beyond are cut: nobody remembers that long
+AGE_S_MAX: Final = 30 * 86_400.0  # larger ages are clamped
 INCARNATION_AHEAD_MS_MAX: Final = 10 * 365 * 86_400_000  # further in the future: no clock of ours, refused
 
-SPREAD_TO: Final = 3  # members told at once of something new
-SPREAD_PACKETS_PER_S: Final = 5  # of those packets; what comes later rides along
+SPREAD_TO: Final = 3  # members that get a new update immediately
+SPREAD_PACKETS_PER_S: Final = 5  # of those packets; later updates are piggybacked
 SPREAD_PACKETS_AT_ONCE: Final = 15  # after a quiet time: so the first members of a cluster know each other at once
-LEAVE_TO: Final = 10  # members told when leaving
+LEAVE_TO: Final = 10  # members notified when leaving
 
 BUCKETS: Final = 64  # of the digest
 DIGEST_ANSWERS_MAX: Final = 8  # packets in answer to one digest
@@ -49,7 +49,7 @@ PULL_RANGE_MEMBERS: Final = 20  # about two pages a range
 PULL_RANGES_MAX: Final = 256
 PULL_AGAIN_S: Final = (0.1, 60.0)  # pause after a pull; doubled up to the second while pulls bring nothing
 UNPROVEN_MAX: Final = 256  # requests waiting for address verification
-PAGES_PER_S: Final = 1_000  # served to all who ask: 1.4 MB a second at most
+PAGES_PER_S: Final = 1_000  # across all requesters: at most 1.4 MB/s
 
 RESTORED_HOSTS_PER_S: Final = 50  # stored addresses contacted at start
 HOSTS_MAX: Final = 50_000  # addresses waiting for a first answer

@@ -32,12 +32,12 @@ SUSPECT = int(State.SUSPECT)
 
 
 class Suspicion:
-    """Our own timer for a member somebody suspects."""
+    """The local timer for a suspected member."""
 
     __slots__ = ("sources", "started_at", "until")
 
     def __init__(self, sources: tuple[bytes, ...], started_at: float) -> None:
-        self.sources = sources  # who suspects, each once
+        self.sources = sources  # distinct suspecting members
         self.started_at = started_at
         self.until = 0.0
 
@@ -270,7 +270,7 @@ class MemberStates:
             self.links_heard[member, target] = Link(member, target, Direction(direction), since, heard.at)
 
     def links(self, now: float) -> list[Link]:
-        """Bad links of the whole cluster: what we see ourselves, and what the newest reports say."""
+        """Bad links in the cluster, from local observations and the newest reports."""
         node = self._node
         own = [
             Link(node.record.id, member, seen.link, seen.link_since, seen.link_failed_at)

@@ -18,7 +18,7 @@ from manor.cantal.gossip.settings import (
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """One page to ask for."""
+    """A page that has yet to be fetched."""
 
     request: SyncRequest
     source: bytes  # member to ask first
@@ -56,7 +56,7 @@ class TablePull:
         return min((asked.until for asked in self._in_flight.values()), default=None)
 
     def ask(self, now: float) -> list[tuple[bytes, SyncRequest]]:
-        """What to send now: member and request. Call after every page and when `next_timeout_at` has come."""
+        """Return the (member, request) pairs to send. Call after every page and at `next_timeout_at`."""
         for key, asked in list(self._in_flight.items()):
             if asked.until <= now:
                 del self._in_flight[key]
@@ -73,7 +73,7 @@ class TablePull:
         return requests
 
     def receive(self, page: SyncPage, sender: bytes) -> bool:
-        """Was this page asked for? If there is more in its range, that is asked for next."""
+        """Return whether this page was requested, and queue the rest of its range."""
         asked = self._in_flight.get((page.cursor, page.high))
         if asked is None or sender not in self._sources:
             return False

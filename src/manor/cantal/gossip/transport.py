@@ -47,7 +47,7 @@ class TransportCounts:
     sent_bytes: int = 0
     received: int = 0
     received_bytes: int = 0
-    failed: int = 0  # bugs: logged, and the next packet is looked at
+    failed: int = 0  # a bug: log it and continue with the next packet
 
 
 class GossipTransport:

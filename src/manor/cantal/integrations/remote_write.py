@@ -95,7 +95,7 @@ class RemoteWrite:
             self.sent_until += interval_ms
 
     def _newest(self, after: int, upto: int) -> list[Sample]:
-        """The newest sample of each series between two moments, ends of series included."""
+        """The newest sample of each series in a time range, including stale markers."""
         view, found = self._store.view(), dict[Labels, tuple[int, float]]()
         for matchers in self._selectors:
             selected = view.select(matchers, upto - after, upto, upto)

@@ -214,7 +214,7 @@ def histogram_quantile(q: Floats, uppers: Floats, counts: Floats) -> Floats:
 
 
 def histogram_fraction(low: Floats, high: Floats, uppers: Floats, counts: Floats) -> Floats:
-    """Which share of what was observed lies between two values."""
+    """Estimate the fraction of observations between two values."""
     if uppers[-1] != np.inf:
         return np.full(counts.shape[1], np.nan)
     every = counts[-1]
@@ -224,7 +224,7 @@ def histogram_fraction(low: Floats, high: Floats, uppers: Floats, counts: Floats
 
 
 def _upto(value: Floats, uppers: Floats, counts: Floats) -> Floats:
-    """How many observations are at or below a value, by a straight line through its bucket."""
+    """Estimate the number of observations up to a value, by linear interpolation in its bucket."""
     steps = np.arange(counts.shape[1])
     bucket = np.minimum(np.searchsorted(uppers, value, side="left"), len(uppers) - 1)
     below = np.where(bucket > 0, counts[bucket - 1, steps], 0.0)

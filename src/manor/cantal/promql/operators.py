@@ -34,7 +34,7 @@ def _values(side: Vector | Floats) -> Floats:
 
 
 def _outcome(binary: Binary, vector: Vector, kept: Floats, found: Floats | Mask, *, drops_name: bool) -> Vector:
-    """A comparison keeps what is true, with its value; with `bool` it says 0 or 1."""
+    """A comparison filters samples; with `bool` it returns 0 or 1 instead."""
     present, values = vector.present, found
     if binary.operator in COMPARISONS and not binary.as_bool:
         present, values = present & found.astype(bool), kept
@@ -46,7 +46,7 @@ def _outcome(binary: Binary, vector: Vector, kept: Floats, found: Floats | Mask,
 
 
 def _signature(binary: Binary) -> Callable[[Labels], Hashable]:
-    """What must be equal for two series to match."""
+    """The key on which two series are matched."""
     names = frozenset(binary.labels)
     if binary.on:
         return lambda labels: tuple(pair for pair in labels if pair[0] in names)

@@ -49,7 +49,7 @@ class Gathered(NamedTuple):
 
 
 class Windows:
-    """A block of series, seen through one window a step: later than `starts`, not later than `ends` (ms)."""
+    """A block of series with one window per step, covering (`starts`, `ends`] in milliseconds."""
 
     def __init__(self, samples: Samples, starts: Times, ends: Times, asked: Times) -> None:
         self.times = samples.times
@@ -67,7 +67,7 @@ class Windows:
 
     @cached_property
     def newest(self) -> Places:
-        """By tick: the place of the newest sample at or before it, -1 if there is none."""
+        """Per tick, the index of the newest sample at or before it, or -1."""
         assert self.present is not None
         places = np.where(self.present, np.arange(len(self.times)), -1)
         return np.maximum.accumulate(places, axis=1) if places.size else places
@@ -130,7 +130,7 @@ class Windows:
         return Result(np.broadcast_to(values, shape), np.broadcast_to(self.count >= least, shape))
 
     def running(self, happened: Mask) -> NDArray[np.float64]:
-        """How often something happened between the samples of a window; `happened` by tick, against the one before."""
+        """Count events in each window. `happened` compares each tick with the previous one."""
         counted = np.cumsum(happened, axis=1, dtype=np.float64)
         return _taken(counted, self.last) - _taken(counted, self.first)
 
@@ -273,7 +273,7 @@ def _quantile(windows: Windows, q: Floats) -> Result:
 
 
 def _regression(windows: Windows) -> tuple[Floats, Floats]:
-    """Slope, and the value of the line at the moment that was asked for. Least squares."""
+    """Least-squares slope, and the fitted value at the evaluation time."""
     slope = np.full((len(windows.values), len(windows.lo)), np.nan)
     value = slope.copy()
     for part in windows.gathered():

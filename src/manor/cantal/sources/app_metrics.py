@@ -47,7 +47,7 @@ UNKNOWN_WRITER_TICKS: Final = 4
 SLOW_AGAIN_S: Final = 10.0  # retry delay after one slow open, which may be due to load
 LEFT_ALONE_S: Final = 3600.0  # a path that hangs
 HUNG_MAX: Final = 4  # then no new directories are opened
-YOUNG_S: Final = 60.0  # so long a missing directory is looked for at every tick
+YOUNG_S: Final = 60.0  # how long a missing directory is retried at every tick
 LOOKED_FOR_EVERY_S: Final = 10.0
 UNREADABLE_TICKS: Final = (10, 150)  # the first and the longest wait for an environment that cannot be read
 DEFECT_LOGGED_EVERY_S: Final = 600.0
@@ -81,7 +81,7 @@ class OpenedDirectory(NamedTuple):
 
 
 class DirectoryListing(NamedTuple):
-    """What is in a directory now: inodes by name, and files newly opened."""
+    """A directory's current inodes by name, and its newly opened files."""
 
     inodes: dict[str, int]
     opened: dict[str, int]
@@ -243,7 +243,7 @@ class PendingProcess:
 
     process: Process
     next_at: float = 0.0
-    ticks: int = 0  # between two looks at an unreadable environment
+    ticks: int = 0  # retry interval for an unreadable environment
     asked: bool = False
 
 
@@ -427,7 +427,7 @@ class AppMetrics:
         self._trusted = frozenset({0, *_user("verwalter")})
 
     def scan(self, tick: Tick, looked_at: list[Process], gone: list[Process]) -> None:
-        """`looked_at`: processes that are there for the second tick, or run another program."""
+        """`looked_at`: processes that are in their second tick, or have executed another program."""
         for process in gone:
             self._waiting.pop(process, None)
         for process in (*gone, *looked_at):  # exec replaces the environment

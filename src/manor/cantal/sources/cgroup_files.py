@@ -29,7 +29,7 @@ GroupFile = Callable[[object, DeviceName], FileSource]
 
 @dataclass(frozen=True)
 class Metric:
-    """One number: its name without `container_`, what it is divided by, further labels."""
+    """A metric: its name without `container_`, its divisor and extra labels."""
 
     name: str
     over: float = 1.0

@@ -185,7 +185,7 @@ class Containers:
     # -- discovery -----------------------------------------------------------------------------------------------------
 
     def refresh(self, tick: Tick) -> None:
-        """Find out which containers there are now."""
+        """Discover the current containers."""
         if self._mounts < 0 or any(events & (select.POLLERR | select.POLLPRI) for _, events in self._poll.poll(0)):
             self._detect(tick)
         for tree, _ in self._trees.values():
@@ -225,7 +225,7 @@ class Containers:
             self._root.feeds.append(SourceReader(source, os.fspath(self._proc_root), self._fds, self._root.labels))
 
     def _seen_here(self, mount_point: Path) -> Path:
-        """Where the host's /sys is for us."""
+        """The path at which the host's /sys is visible."""
         try:
             return self._sys_root / mount_point.relative_to("/sys")
         except ValueError:
@@ -352,7 +352,7 @@ class Containers:
         container.network[1].scan(tick)
 
     def _device_name(self, number: str) -> str:
-        """`8:0` -> `/dev/sda`; the number itself if nobody knows it."""
+        """`8:0` -> `/dev/sda`; an unknown device keeps its number."""
         try:
             return "/dev/" + os.readlink(self._sys_root / "dev" / "block" / number).rpartition("/")[2]
         except OSError:

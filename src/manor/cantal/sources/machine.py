@@ -187,7 +187,7 @@ def _snmp6_labels(names: Sequence[bytes]) -> list[Labels | None]:
 
 
 def parse_sockstat(text: bytes) -> Reading:
-    """Lines `TCP: inuse 5 mem 1`. Pages are told as bytes too. Shape: (protocol, name) of each number."""
+    """Lines `TCP: inuse 5 mem 1`. Pages are also reported as bytes. Shape: (protocol, name) of each number."""
     names, numbers = [], []
     for line in text.splitlines():
         protocol, *words = line.split()

@@ -47,7 +47,7 @@ class Malformed(ValueError):
 
 
 class Mode(Enum):
-    """How values of several writers become one."""
+    """How the values of several writers are aggregated."""
 
     SUM = "sum"
     BUCKET = "bucket"  # a sum, and then added up from the smallest `le` on
@@ -58,7 +58,7 @@ class Mode(Enum):
 
 
 class Kind(NamedTuple):
-    """What the name of a file says."""
+    """The information encoded in a file's name."""
 
     type: str
     mode: Mode
@@ -84,7 +84,7 @@ def kind_of(name: str) -> Kind | None:
 
 @dataclass
 class Entries:
-    """What is known of one file: which series its values belong to (-1: refused), and where they are."""
+    """A file's index: the series of each value (-1 if refused), and its position."""
 
     kind: Kind
     used: int = HEADER_BYTES
@@ -95,7 +95,7 @@ class Entries:
     value_bytes: int = 16  # 8 in files without timestamps
 
     def gather(self, data: bytes) -> None:
-        """Read all values anew."""
+        """Reread all values."""
         if len(self.offsets):
             doubles, index = np.frombuffer(data, np.float64, len(data) // 8), self.offsets // 8
             self.values = doubles[index]
@@ -177,7 +177,7 @@ class Merged:
     """The series of one directory. Values of files that will not change any more are kept in a base."""
 
     def __init__(self, admit: Callable[[Key], Labels | None]) -> None:
-        """`admit` says what a new series is called here; None: it is refused."""
+        """`admit` returns the local identity of a new series, or None to refuse it."""
         self.meanings: dict[str, Metadata] = {}
         self.labels: list[Labels] = []
         self._admit = admit
@@ -188,7 +188,7 @@ class Merged:
         self._lost = _Totals(0)  # the part of the base that is in no file any more
 
     def learn(self, entries: Entries, data: bytes) -> list[str]:
-        """Parse what has been appended to a file. Returns what is wrong with single entries. Raises Malformed."""
+        """Parse newly appended entries and return their individual errors. Raises Malformed."""
         problems = []
         places, offsets = [], []
         try:

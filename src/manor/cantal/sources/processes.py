@@ -40,11 +40,10 @@ COMMAND_LINE_BYTES_MAX: Final = 4096
 ALWAYS: Final = frozenset({"lithos_tree", "verwalter"})  # and this agent
 
 Numbers = NDArray[np.int64]
-_LETTERS = b"abcdefghijklmnopqrstuvwxyz_:"
 
 
 class Stats(NamedTuple):
-    """What stat files say, one row a process; `good` are the places of the texts that could be read."""
+    """Parsed stat files, one row per process. `good` holds the indices of the readable ones."""
 
     names: list[bytes]
     states: list[str]
@@ -77,7 +76,7 @@ def _matrix(tails: Sequence[bytes]) -> Numbers | None:
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """What is remembered of a process between ticks."""
+    """Per-process state between ticks."""
 
     pid: int
     start: int  # kernel ticks after boot; with the pid it names the process for good
@@ -116,11 +115,11 @@ class Table(NamedTuple):
 
 
 class _Read(NamedTuple):
-    """What the stat files said in this tick."""
+    """The parsed stat files of this tick."""
 
     alive: list[Process]
     before: list[int]  # their rows in the tick before, -1 for new ones
-    changed: list[int]  # rows that say something else than before
+    changed: list[int]  # rows that changed
     texts: list[bytes]  # of those
 
 
@@ -290,7 +289,7 @@ class Processes:
     # -- /v1/processes -------------------------------------------------------------------------------------------------
 
     def described(self, *, hide_command_lines: bool) -> list[dict[str, object]]:
-        """All processes as documents. What costs more than the table is read now."""
+        """Return all processes as documents, reading the expensive fields on demand."""
         found = []
         for process, numbers in zip(*self.table, strict=True):
             row = numbers.tolist()
@@ -400,7 +399,7 @@ def _columns(process: Process) -> tuple[Columns, Columns]:
 
 
 def _open_files(path: str) -> float:
-    """Since Linux 6.2 the size of the directory; before, somebody has to count."""
+    """Use the directory's size on Linux 6.2 and later; count its entries on older kernels."""
     try:
         return float(os.stat(path).st_size or len(os.listdir(path)))
     except OSError:

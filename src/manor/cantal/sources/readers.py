@@ -21,7 +21,7 @@ from manor.cantal.store.series import NO_IDS, Columns, Ids, SeriesTable
 READ_BYTES: Final = 4096  # what most files of /proc fit in
 READ_BYTES_MAX: Final = 16 << 20
 KEPT_SHARE: Final = 0.8  # of the limit on open files; the rest is for sockets and whatever is opened briefly
-SLOW: Final = 5  # ticks between two readings of what changes slowly
+SLOW: Final = 5  # ticks between reads of slowly changing sources
 ALIGNED_WITHIN_MS: Final = 5  # wake-up jitter is rounded away, because evenly spaced samples are faster to query
 ENDED: Final = np.array([STALE_BITS], np.uint64).view(np.float64)[0]
 NOT_A_NUMBER: Final = float("nan")
@@ -45,7 +45,7 @@ class Descriptors:
 
 
 class CachedFile:
-    """One file. `read` gives its present content or raises OSError (ESRCH, ENODEV when what it is about is gone)."""
+    """A file whose `read` returns its current content or raises OSError (ESRCH, ENODEV if its subject is gone)."""
 
     __slots__ = ("_descriptors", "_fd", "path")
 

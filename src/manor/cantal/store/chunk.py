@@ -73,7 +73,7 @@ class OpenChunk:
         return self._rows == CHUNK_TICKS
 
     def append(self, time: int, ids: Ids, values: Floats) -> None:
-        """One tick. Of an id that is there twice the later value counts."""
+        """Append one tick. If an id occurs twice, the later value wins."""
         assert not self.is_full
         row, columns = self._rows, self._columns(ids)
         self._values[row, columns] = values
@@ -91,7 +91,7 @@ class OpenChunk:
 
     def reading(self) -> OpenRows:
         """Return a snapshot for readers."""
-        rows = self._rows  # asked first: arrays only ever get more rows and columns after this
+        rows = self._rows  # read first: the arrays can only grow after this
         return OpenRows(rows, self._times, self._ids[: self._width], self._values, self._present)
 
     def _columns(self, ids: Ids) -> Ids:

@@ -27,7 +27,7 @@ REMEMBERED_MATCHERS_MAX: Final = 256  # more than a busy dashboard has
 
 
 def distinct(ids: NDArray[Any]) -> Ids:
-    """Each once, ascending; none is negative. (`np.unique` imports masked arrays, which nobody here needs.)"""
+    """Sort and deduplicate non-negative values. Avoids `np.unique`, which imports masked arrays."""
     return np.flatnonzero(np.bincount(ids)).astype(np.int32)
 
 
@@ -75,7 +75,7 @@ class SeriesTable:
         self._resting: deque[list[int]] = deque()
         self._having: dict[str, dict[str, _Postings]] = defaultdict(dict)  # the inverted index: label -> value -> ids
         self._remembered: dict[Matcher, tuple[tuple[int, int], Mask]] = {}
-        self._grown = 0  # how many series ever came
+        self._grown = 0  # total number of series ever added
 
     def __len__(self) -> int:
         return len(self._ids)
@@ -136,7 +136,7 @@ class SeriesTable:
         return new
 
     def _shared(self, pair: tuple[str, str]) -> tuple[str, str]:
-        """The same pair as another series has it, if there is one: most pairs are on thousands."""
+        """Intern a label pair: most are shared by thousands of series."""
         having = _listed(self._having[pair[0]].get(pair[1]))
         labels = self._by_id[having[0]] if having else None
         return next((one for one in labels if one == pair), pair) if labels else pair
@@ -145,7 +145,7 @@ class SeriesTable:
         return [self._by_id[i] or () for i in ids]
 
     def periods(self, ids: Ids) -> NDArray[np.int32]:
-        """How many ticks lie between two samples of each."""
+        """The sample interval of each series, in ticks."""
         return self._period[ids]
 
     def matching(self, matchers: Sequence[Matcher]) -> Ids:
@@ -165,7 +165,7 @@ class SeriesTable:
         return np.fromiter((one is not None for one in list(self._by_id)), bool)
 
     def _mask(self, matcher: Matcher) -> Mask:
-        """Each matcher looks once at each text of its label, and is remembered until series come or go."""
+        """Each matcher tests each label value once; results are cached until the set of series changes."""
         state = (self.generation, self._grown)
         known = self._remembered.get(matcher)
         if known is not None and known[0] == state:
@@ -248,7 +248,7 @@ class Columns:
         self._ids: Ids = NO_IDS
 
     def ids(self, table: SeriesTable) -> Ids:
-        """One id a series, REFUSED where there was no room. The same array as long as nothing was forgotten."""
+        """One id per series, REFUSED if over the limit. The array is reused until a series is evicted."""
         if self._generation != table.generation:
             found = (table.intern(labels, self._period, self._owners) for labels in self.labels)
             self._ids = np.fromiter(found, np.int32, len(self.labels))

@@ -22,7 +22,7 @@ from manor.cantal.promql.syntax import Matcher
 from manor.cantal.store.chunk import Block, OpenChunk, OpenRows, SealedChunk, seal
 from manor.cantal.store.series import Ids, SeriesTable, distinct
 
-SERIES_MAX: Final = 200_000  # if the configuration says nothing else
+SERIES_MAX: Final = 200_000  # the default
 PERIODS_UNTIL_STALE: Final = 5  # as Prometheus, whose 5 minutes are made for one scrape a minute
 CACHED_BYTES_MAX: Final = 16 << 20
 READ_BYTES_MAX: Final = 32 << 20  # unpacked at once for a query

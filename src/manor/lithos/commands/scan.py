@@ -83,7 +83,7 @@ def _masters() -> Iterator[tuple[int, Path]]:
                     words = (directory / "cmdline").read_bytes().decode(errors="replace").split("\0")
                     yield int(name), _config_of(words, Path(os.readlink(directory / "cwd")))
             except OSError:
-                continue  # it ended, or is not ours to look at
+                continue  # it exited, or access is denied
 
 
 def _is_master(directory: Path) -> bool:
@@ -153,7 +153,7 @@ def _is_helper(pid: int) -> bool:
 
 
 def usage(pid: int, booted_at: int) -> Usage | None:
-    """A process with everything below it; None when it has ended. Sums hold for those that could be read."""
+    """Usage of a process and its readable descendants; None if it has exited."""
     read = [fields for one in (pid, *process.descendants(pid)) if (fields := _fields(one)) is not None]
     if not read or read[0][0] != pid:
         return None

@@ -201,7 +201,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
         return ("http", "port") if self.http is not None else ("tcp",)
 
     def describe(self) -> str:
-        """What an error message calls this probe."""
+        """The probe's name in error messages."""
         kind = next(kind for kind in PROBE_KINDS if getattr(self, kind) is not None)
         value = self.http.port + self.http.path if self.http else getattr(self, kind)
         return f"{kind} probe {value if isinstance(value, str) else json.dumps(value)}"

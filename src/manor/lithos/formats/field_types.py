@@ -128,7 +128,7 @@ def normal(path: str) -> str:
 
 
 def is_below(path: str, directory: str) -> bool:
-    """True if the path is the directory or lies in it; both are normal paths."""
+    """Whether the path is the directory or is inside it. Both must be normalised."""
     return directory == "/" or path == directory or path.startswith(directory + "/")
 
 
@@ -157,7 +157,7 @@ class IdMapEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def id_map_problems(name: str, entries: Sequence[IdMapEntry]) -> Iterable[tuple[OptionPath, str]]:
-    """What is wrong with one map: sums too large, ranges that overlap on either side."""
+    """Check an id map for overflow, and for overlapping ranges on either side."""
     for index, entry in enumerate(entries):
         for side in ("inside", "outside"):
             start = getattr(entry, side)

@@ -80,7 +80,7 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Places(msgspec.Struct, frozen=True, kw_only=True):
-    """Every path of one master, absolute. Made once from the master config and the directory it lies in."""
+    """The absolute paths of one master, derived from the master config and its directory."""
 
     config_file: Path
     sandboxes: Path

@@ -106,7 +106,7 @@ def decode_record(text: bytes, file: Path) -> Record:
 
 
 def _is_usable(name: str, value: object) -> bool:
-    """Does a field of another version hold what this program expects there?"""
+    """Whether a field written by another version has the expected type."""
     try:
         msgspec.convert(value, _TYPES[name])
     except msgspec.ValidationError:
@@ -154,7 +154,7 @@ LIFE_BYTES_MAX: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How a process ended: exactly one of code and signal."""
+    """An exit status: exactly one of code and signal."""
 
     code: int | None = None
     signal: int | None = None

@@ -94,7 +94,7 @@ class NotifySockets:
 
 def _received(held: socket.socket) -> list[str]:
     found: dict[str, None] = {}
-    with contextlib.suppress(OSError):  # nothing more is there, or it was closed meanwhile
+    with contextlib.suppress(OSError):  # drained, or closed concurrently
         for _ in range(MESSAGES_AT_ONCE):
             message, fds, _, _ = socket.recv_fds(held, MESSAGE_BYTES_MAX, DESCRIPTORS_MAX, socket.MSG_CMSG_CLOEXEC)
             for fd in fds:

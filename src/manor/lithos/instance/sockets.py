@@ -28,7 +28,7 @@ class SharedSockets:
         self._sockets: dict[Address, socket.socket] = {}
 
     def get(self, port: Port, owner: tuple[int, int]) -> socket.socket:
-        """The socket of an address, opened if nobody has it yet. Raises StartRefused."""
+        """Return the socket for an address, opening it on first use. Raises StartRefused."""
         held = self._sockets.get(port.address)
         if held is None:
             held = self._sockets[port.address] = open_listening(port, owner)

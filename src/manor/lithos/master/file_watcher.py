@@ -33,7 +33,7 @@ class _WatchedLog:
     limits: SandboxConfig
     cgroup: str
     watch: int | None = None
-    noted: int = -1  # its length when it was last looked at
+    noted: int = -1  # its length at the last check
     timer: asyncio.TimerHandle | None = None
 
 
@@ -157,7 +157,7 @@ class FileWatcher:
             kept.timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_again, container_id, kept)
 
     def _note(self, kept: _WatchedLog) -> bool:
-        """True if the log has changed since it was last looked at."""
+        """Whether the log has changed since the last check."""
         if self._length(kept) == kept.noted:
             return False
         try:

@@ -58,7 +58,7 @@ STARTS_AT_ONCE_MAX: Final = 8
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
-NOTICES_EVERY_S: Final = 0.1  # how often one container's notifications are looked at
+NOTICES_EVERY_S: Final = 0.1  # how often one container's notifications are read
 LAST_SIGNALS_TURNS: Final = 3  # event loop iterations from a signal to its handler
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
 
@@ -250,7 +250,7 @@ class Master:
                 self._records.write(record)
                 self._network.record_changed(record)
             case e.SendSignal(container_id, number):
-                with contextlib.suppress(ProcessLookupError):  # it ended by itself meanwhile
+                with contextlib.suppress(ProcessLookupError):  # it has already exited
                     send_signal(self._pidfds[container_id], number)
             case e.Remove(record, retired):
                 self._spawn(record.id, self._remove(record, retired=retired))  # first, whatever fails below

@@ -67,7 +67,7 @@ class Configured:
 
 @dataclass(frozen=True, slots=True)
 class Alternate:
-    """A processes file to be looked at instead of the one of a sandbox."""
+    """A processes file to validate in place of a sandbox's current one."""
 
     sandbox: str
     file: str

@@ -141,7 +141,7 @@ def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity |
 
 
 def _chosen(wanted: int | None, default: int | None, allowed: Sequence[Span]) -> int | None:
-    """What the image asks for, else the sandbox's default, else the only id that is allowed."""
+    """The id that the image requests, else the sandbox's default, else the only allowed id."""
     only = allowed[0].low if len(allowed) == 1 and allowed[0].low == allowed[0].high else None
     return next((number for number in (wanted, default, only) if number is not None), None)
 

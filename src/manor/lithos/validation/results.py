@@ -204,7 +204,7 @@ class Broken:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredState:
-    """What should run on this machine, as the files say at one moment.
+    """A snapshot of this machine's desired state, from its config files.
 
     Attributes:
         instances, broken: by name.

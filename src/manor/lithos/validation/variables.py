@@ -28,7 +28,7 @@ _NAME: Final = re.compile(r"[0-9a-zA-Z_-]+")
 
 
 def substitute(text: str, values: Mapping[str, str]) -> str:
-    """Replace each `@{name}`; what is put in is not looked at again. Unknown names must have been refused before."""
+    """Substitute each `@{name}`, without recursion. The caller must have rejected unknown names."""
     return REFERENCE.sub(lambda match: values.get(match[1].strip(), match[0]), text)
 
 
@@ -37,7 +37,7 @@ def references(text: str) -> list[str]:
 
 
 def value_problem(kind: VariableType, value: str) -> str | None:
-    """What is wrong with a value for a variable of this type, or None. Whether a port is allowed is not asked here."""
+    """Return an error if a value is invalid for this variable type, else None. Does not check allowed ports."""
     if isinstance(kind, TcpPortVariable):
         if not (value.isascii() and value.isdecimal()) or not 1 <= int(value) <= 65535:
             return f"`{value}` is not a port; write a number 1..65535"
@@ -57,7 +57,7 @@ def _is_dotted_name(value: str) -> bool:
 
 
 def value_findings(config: ContainerConfig, given: Mapping[str, str], entry: str) -> Iterator[Finding]:
-    """Every declared variable has a value valid for its type; values nobody declared are ignored."""
+    """Check that every declared variable has a valid value. Undeclared values are ignored."""
     for name, kind in config.variables.items():
         if name not in given:
             yield processes(

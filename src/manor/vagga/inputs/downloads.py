@@ -36,7 +36,7 @@ REPOSITORY_VARIABLES: Final = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GI
 
 
 def url_problem(url: str) -> str | None:
-    """What is wrong with the `url` of a step."""
+    """Validate the `url` of a step."""
     if url.startswith((*SCHEMES, "./", "/volumes/")) and ".." not in url.split("/"):
         return None
     return f"`{url}` cannot be fetched; write https://…, `./FILE` of the project, or `/volumes/NAME/…`"

@@ -22,7 +22,7 @@ RULES_MAX: Final = 1_000  # every path is matched against every rule
 
 
 class _Match(enum.IntEnum):
-    """How precisely a rule names a path; a higher one wins."""
+    """The specificity of a match; the higher one wins."""
 
     NO = 0
     INHERITED = 1
@@ -49,7 +49,7 @@ class Rule:
     parts: tuple[re.Pattern[str] | None, ...]
 
     def match(self, path: str, *, is_directory: bool) -> _Match:
-        """How this rule names the path."""
+        """How specifically this rule matches the path."""
         if (is_directory or not self.directories_only) and self.exact.fullmatch(path):
             return _Match.EXACT if self.anchored else _Match.ANY_DEPTH
         return _Match.INHERITED if self.below.match(path) else _Match.NO
@@ -152,7 +152,7 @@ def _joined(patterns: Sequence[str | None]) -> str:
 
 
 def _glob_begins(pattern: tuple[re.Pattern[str] | None, ...], parts: Sequence[str]) -> bool:
-    """Could a path that begins with these parts and goes on match the pattern?"""
+    """Whether a path below this prefix could match the pattern."""
     if not pattern:
         return False
     if not parts or pattern[0] is None:

@@ -37,7 +37,7 @@ ProjectPath = Annotated[str, Check(_in_project)]
 
 
 def below_work(path: str) -> str | None:
-    """The path relative to the project if it lies in /work (`.` for /work itself), else None."""
+    """The project-relative form of a path in /work (`.` for /work itself), else None."""
     words = [word for word in path.split("/") if word and word != "."]
     return ("/".join(words[1:]) or ".") if words[:1] == ["work"] else None
 

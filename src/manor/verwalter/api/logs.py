@@ -52,7 +52,7 @@ class ReadingLogs:
         for path in sorted((self._logs.directory / "changes").glob("*.log"), reverse=True):
             here = []
             for line in path.read_text(errors="replace").splitlines():
-                with contextlib.suppress(ValueError):  # what a crash or a full disk has cut off
+                with contextlib.suppress(ValueError):  # truncated by a crash or a full disk
                     at, hash, text = line.split(" ", 2)
                     here.append({"at": _ms(at), "hash": hash, "text": text})
             lines = here + lines

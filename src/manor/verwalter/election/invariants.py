@@ -25,17 +25,17 @@ from manor.verwalter.election.scenario import Event, Scenario
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.storage import ElectionState
 
-TRANSCRIPT_LINES: Final = 2_000  # the end is what explains a failure; longer ones nobody reads
+TRANSCRIPT_LINES: Final = 2_000  # only the tail is needed to explain a failure
 SETTLE_LIMIT_S: Final = 60.0  # in all seeds; 20 s in 99 of 100 is judged over many runs
 TWO_LEADERS_LIMIT_S: Final = 5.0
-CUT_FELT_S: Final = 3.0  # who lost pings during a cut may still stand for election after it
+CUT_FELT_S: Final = 3.0  # a node that missed pings in a partition may start an election after it
 LOSS_WITH_LIVENESS: Final = 0.1
 FACTS_SETTLED_AFTER_S: Final = 60.0  # an election, downloads that are tried again, some rounds
 MINORITY_SEEN_AFTER_S: Final = 30.0 + 10.0 + 5.0  # silence, cantal's agreement, a poll and a message time-out
 
 
 class Machine(Protocol):
-    """What is looked at of a simulated machine."""
+    """The checker's view of a simulated machine."""
 
     id: NodeId
     node: Node
@@ -46,7 +46,7 @@ class Machine(Protocol):
 
 
 class World(Protocol):
-    """What is looked at of the simulated world."""
+    """The checker's view of the simulation."""
 
     clock: Clock
     network: Network[NodeId]
@@ -95,8 +95,9 @@ class InvariantChecker:
         self.sample_every_s = 0.5 if len(world.machines) <= 20 else 1.0
         self._epochs: dict[tuple[NodeId, int], int] = {}
         self._targets: dict[tuple[NodeId, int], NodeId] = {}
-        self._given: set[tuple[NodeId, int, NodeId]] = set()  # votes, also of those who have lost their disk since
-        self._leads: dict[NodeId, int] = {}  # id -> life, of those who are Leader now
+        # votes, including those of nodes that later lost their disk
+        self._given: set[tuple[NodeId, int, NodeId]] = set()
+        self._leads: dict[NodeId, int] = {}  # id -> life, for current leaders
         self._pings: dict[NodeId, tuple[float, int, int]] = {}  # leader -> since, first epoch, beats
         self._pairs: dict[tuple[NodeId, NodeId], float] = {}
         self._settling: dict[frozenset[NodeId], _Settling] = {}
@@ -107,7 +108,7 @@ class InvariantChecker:
         self._stable: dict[NodeId, Envelope] = {}
         self._last_ping: dict[NodeId, bytes] = {}
 
-    # What nodes and the world report.
+    # Events from the nodes and the simulation.
 
     def event(self, event: Event) -> None:
         self._write(str(event))
@@ -115,14 +116,14 @@ class InvariantChecker:
             self._disturb()
 
     def forgot(self, node: Machine) -> None:
-        """The node lost its `election.json`, and with it what binds it."""
+        """The node lost its `election.json`, so its earlier votes no longer bind it."""
         for key in [key for key in self._targets if key[0] == node.id]:
             del self._targets[key]
         self._lasting.pop(node.id, None)
         self._stable.pop(node.id, None)
 
     def crashed(self, node: Machine) -> None:
-        """What a full disk did not take is gone; what was promised still binds."""
+        """Writes that failed on a full disk are lost, but earlier promises still apply."""
         written = node.schedule_file
         if written is None:
             self._lasting.pop(node.id, None)
@@ -225,7 +226,7 @@ class InvariantChecker:
                 self._complain("I4", f"{node.id} leads with {answering} of {view.needed} needed answers")
 
     def _check_pairs(self, now: float) -> None:
-        # A new machine whose cantal still lists nobody believes to be alone, and cannot know better.
+        # A new machine whose cantal lists no peers yet cannot know that it is not alone.
         leaders = [node for node in self.world.leaders() if now >= node.stalled_until and node.node.membership.known]
         present: set[tuple[NodeId, NodeId]] = set()
         for index, one in enumerate(leaders):

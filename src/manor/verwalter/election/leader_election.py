@@ -51,10 +51,10 @@ class View:
 
     own_id: NodeId
     peers: frozenset[NodeId]  # everyone known and not forgotten, without the node itself
-    responsive: frozenset[NodeId]  # those of them that are believed to live
-    fresh_since: float | None  # since when the local cantal answers; None: it does not
+    responsive: frozenset[NodeId]  # those considered alive
+    fresh_since: float | None  # since when the local cantal responds; None if it is down
     minority_allowed: bool = False
-    candidate: bool = True  # false: votes and follows, never stands
+    candidate: bool = True  # false: votes and follows, but is never a candidate
     resign_requested: bool = False
 
     @property
@@ -111,7 +111,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class _Heard(msgspec.Struct):
-    """One message and everything its row may look at."""
+    """A message and the context that its transition rule may use."""
 
     message: Message
     source: NodeId
@@ -162,7 +162,7 @@ class Election:
         return self.state.leader if isinstance(self.state, Follower) else None
 
     def may_stand(self, now: float, view: View) -> bool:
-        """Whether to stand for election: allowed to, not under a penalty, and with a view to count votes by."""
+        """Whether this node may be a candidate: it is eligible, has no penalty, and has a membership view."""
         return view.candidate and view.fresh and now >= self._penalty_until
 
     def tick(self, now: float, view: View) -> list[Action]:
@@ -189,7 +189,7 @@ class Election:
             self.counts["outdated"] += 1
             return []
         if isinstance(self.state, Leader) and _overslept(self, now, view):
-            # What waits in the socket of a process that was stopped must not look like a living quorum.
+            # Packets queued while the process was stopped must not count as a live quorum.
             self.counts["overslept"] += 1
             self._become_starting(now, "overslept")
         heard = _Heard(message, source, now, view)
@@ -199,7 +199,7 @@ class Election:
                 return row.then(self, heard, row.counter)
         raise AssertionError(f"the message table has no row for {message} in {self.state}")
 
-    # What rows do. Each returns its actions; `reason` is the word under which the change is shown.
+    # Message transitions. Each returns its actions; `reason` labels the state change.
 
     def _ignore(self, _heard: _Heard, _reason: str) -> list[Action]:
         return []
@@ -252,10 +252,10 @@ class Election:
         self.deadline = heard.now + self.times.heartbeat
         return [*actions, PingAll(self.epoch)]
 
-    # What the time table does.
+    # Timeout transitions.
 
     def _look_again(self, now: float, view: View, reason: str) -> list[Action]:
-        """Stay in Starting until the view is there, has been there for long enough, or shows somebody."""
+        """Stay in Starting until a membership view exists and either is old enough or lists a peer."""
         if not isinstance(self.state, Starting):
             self._become_starting(now, reason)
         if not view.fresh:
@@ -322,7 +322,7 @@ class Election:
         self._silence_s = self._rng.uniform(*self.times.start_timeout)
 
     def _set_epoch(self, epoch: int, voted_for: NodeId | None = None) -> list[Action]:
-        """Take an epoch over, with the vote given in it if there is one; changes are persisted before anything else."""
+        """Adopt an epoch and its vote, if any. Changes are persisted before any other action."""
         assert epoch >= self.epoch, "an epoch never decreases"
         if epoch == self.epoch and voted_for in (None, self.voted_for):
             return []
@@ -348,7 +348,7 @@ def _view_is_stale(_machine: Election, _now: float, view: View) -> bool:
 
 
 def _too_early(machine: Election, now: float, view: View) -> bool:
-    """The silence is not over yet, or nobody is known and cantal may still find somebody."""
+    """The quiet period is not over, or no peer is known and cantal may still discover one."""
     lonely = not view.peers and now < (view.fresh_since or 0.0) + machine.times.alone_after
     return lonely or now < machine._begins_at(view)
 
@@ -465,7 +465,7 @@ MESSAGE_TABLE: Final[tuple[Row, ...]] = (
     # The first matching row applies. Messages of older epochs are only counted.
     # Split brain heals: two leaders of one epoch meet. A new election merges their schedules.
     Row(2, Ping, "equal", _leading, Election._stand_above, "elect_conflict"),
-    # Two leaders of one epoch who cannot reach each other: a node between them stays with the one it has.
+    # Split brain within one epoch: a node that reaches both leaders keeps its current one.
     Row(3, Ping, "equal", _following_another, Election._ignore, "other_leader"),
     Row(3, Ping, "equal", _any, Election._follow, "ping"),
     Row(4, Ping, "newer", _any, Election._follow, "newer_ping"),

@@ -19,7 +19,7 @@ from manor.verwalter.storage import Member
 
 PEERS_MAX: Final = 10_000  # ten times the largest cluster we claim
 DAY_S: Final = 86_400.0
-LAST_HEARD_MS: Final = 60_000  # so exact is what is written of the times; they count in days
+LAST_HEARD_MS: Final = 60_000  # resolution of the persisted times; expiry takes days
 
 NodeState = Literal["alive", "unmanaged", "suspect", "dead"]
 
@@ -37,7 +37,7 @@ class ListedPeer(msgspec.Struct, frozen=True):
 
 
 class Rights(msgspec.Struct, frozen=True):
-    """What the flags and the state of this node allow it in elections."""
+    """This node's eligibility in elections, from its flags and state."""
 
     minority_allowed: bool = False
     candidate: bool = True
@@ -45,7 +45,7 @@ class Rights(msgspec.Struct, frozen=True):
 
 
 class Membership:
-    """The peers of one node. `learn` each good answer of cantal, `hear` each packet, then ask for the `view`."""
+    """One node's peers. Pass cantal's responses to `learn` and packets to `hear`, then read `view`."""
 
     def __init__(self, own_id: NodeId, settings: Settings, remembered: Sequence[Member] = ()) -> None:
         self.own_id = own_id
@@ -55,20 +55,20 @@ class Membership:
         self._settings = settings
         self._last_good_at: float | None = None
         self._fresh_since: float | None = None
-        self._doubted_at = float("-inf")  # when cantal last did not answer, or listed nobody though there are members
+        self._doubted_at = float("-inf")  # when cantal last failed, or listed no peers despite known members
         self._heard_at: dict[NodeId, float] = {}  # of any sign of life: packet, report, cantal's word
         self._spoke_at: dict[NodeId, float] = {}  # of the peer's verwalter itself
         self._dead: set[NodeId] = set()
         self._said: tuple[list[ListedPeer], frozenset[str]] = ([], frozenset())  # what was learnt last, and of it:
-        self._vouched_for: frozenset[NodeId] = frozenset()  # who lives
-        self._gone: set[NodeId] = set()  # who left, or is to be forgotten
+        self._vouched_for: frozenset[NodeId] = frozenset()  # live members
+        self._gone: set[NodeId] = set()  # members that left or are to be forgotten
         self._responsive: frozenset[NodeId] = frozenset()
         self._known: frozenset[NodeId] = frozenset(self.members)
         self._view: View | None = None
         self._view_of: tuple[float | None, Rights] | None = None
 
     def learn(self, answer: Iterable[ListedPeer], now: float, wall_ms: int, forgotten: Collection[str] = ()) -> None:
-        """Take over a good answer; `forgotten` are ids or host names that operators named."""
+        """Apply a peer list from cantal. `forgotten` holds ids or host names that operators removed."""
         if not self.fresh(now):
             self._fresh_since = now
             if self._last_good_at is not None:
@@ -111,7 +111,7 @@ class Membership:
         return self._last_good_at is not None and now - self._last_good_at <= self._settings.election.hosts_fresh
 
     def stale_for(self, now: float) -> float:
-        """Seconds since cantal's last good answer; infinite before the first."""
+        """Seconds since cantal's last valid response; infinite before the first."""
         return float("inf") if self._last_good_at is None else now - self._last_good_at
 
     def view(self, now: float, rights: Rights) -> View:
@@ -140,7 +140,7 @@ class Membership:
 
     @property
     def known(self) -> frozenset[NodeId]:
-        """All who are counted: listed now or remembered, not forgotten."""
+        """The members that count towards the quorum: listed or remembered, and not forgotten."""
         return self._known
 
     def silence_s(self, peer: NodeId, now: float, led_since: float) -> float:

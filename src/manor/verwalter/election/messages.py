@@ -64,7 +64,7 @@ class PingAll(msgspec.Struct, frozen=True):
 
 
 class VoteAll(msgspec.Struct, frozen=True):
-    """Ask for votes: everybody, or at the repetition only those who have not answered."""
+    """Request votes from all peers or, on a retry, from those that have not responded."""
 
     epoch: int
     answered: frozenset[NodeId] = frozenset()
@@ -191,7 +191,7 @@ class _Stamp(msgspec.Struct):
 
 
 class _Body(msgspec.Struct):
-    """What a packet may say."""
+    """The fields of a packet."""
 
     type: Literal["Ping", "Pong", "Vote"]
     id: _Id

@@ -25,7 +25,7 @@ from manor.verwalter.settings import Identity
 
 log = logging.getLogger(__name__)
 
-SLEEP_MAX_S: Final = 1.0  # a node with nothing to do still looks once a second
+SLEEP_MAX_S: Final = 1.0  # an idle node still wakes once a second
 CANTAL_WITHIN_S: Final = 1.0
 FIRST_BYTE_WITHIN_S: Final = 3.0
 SECONDS_PER_MIB: Final = 1.0
@@ -64,7 +64,7 @@ class Peers:
             sent["Authorization"] = sign(
                 keys, method=method, path=signed_path, body=body, node_id=own_id, to=to, now=time.time()
             )
-        if len(body) > COMPRESS_ABOVE_BYTES:  # the signature is over what is in it
+        if len(body) > COMPRESS_ABOVE_BYTES:  # the signature covers its content
             body, sent["Content-Encoding"] = gzip.compress(body, compresslevel=1), "gzip"
         url = URL(f"{self._scheme}://{address}{path}", encoded=True)  # as sent: this is what was signed
         return self.session.request(method, url, data=body or None, headers=sent, allow_redirects=False)
@@ -75,7 +75,7 @@ class DownloadFailed(ManorError):
 
     def __init__(self, text: str, holders: tuple[str, ...] = ()) -> None:
         super().__init__(text)
-        self.holders = holders  # addresses of others who have it, as the asked node says
+        self.holders = holders  # other holders, according to the queried node
 
 
 class Listener(Protocol):
@@ -87,7 +87,7 @@ class Listener(Protocol):
 
 
 class Network(asyncio.DatagramProtocol):
-    """Implements `node.Outside`: what is not network goes to the listener."""
+    """The real I/O behind a `Node`. Events that do not concern the network go to the listener."""
 
     node: Node
 
@@ -155,7 +155,7 @@ class Network(asyncio.DatagramProtocol):
                 self.node.tick()
 
     async def poll_cantal(self, url: str) -> None:
-        """Who belongs to the cluster, once a second, until cancelled. A failed answer is counted, never fatal."""
+        """Poll cantal for the membership once a second until cancelled. Failures are counted, never fatal."""
         async with Client(url, timeout=CANTAL_WITHIN_S) as cantal:
             while True:
                 next_at = time.monotonic() + self.node.settings.election.refresh
@@ -193,7 +193,7 @@ class Network(asyncio.DatagramProtocol):
         except BadSchedule as error:
             if known is None:
                 raise DownloadFailed(str(error)) from error
-            return await self._get(order, address, None)  # a patch that does not fit: the whole is asked for
+            return await self._get(order, address, None)  # the patch does not apply: fetch the full schedule
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise DownloadFailed(f"{what}: {error or type(error).__name__}") from error
         if envelope.hash != order.hash:
@@ -202,7 +202,7 @@ class Network(asyncio.DatagramProtocol):
 
 
 def _listed(peer: Any) -> ListedPeer:
-    """What of cantal's answer matters for membership."""
+    """Extract the membership fields from cantal's response."""
     address = next(iter(peer.addresses), None)
     return ListedPeer(
         id=peer.id.lower(),

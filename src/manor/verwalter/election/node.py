@@ -73,10 +73,10 @@ class Outside(Protocol):
         """To this IP address, at the port that all nodes share."""
 
     def fetch(self, order: Fetch, address: str) -> None:
-        """Download a schedule from `HOST:PORT`; then say `fetched` or `fetch_failed`."""
+        """Download a schedule from `HOST:PORT`, then call `fetched` or `fetch_failed`."""
 
     def changed(self) -> None:
-        """Something happened: whoever waits should look again."""
+        """Notify waiters of a state change."""
 
     def adopted(self, envelope: Envelope) -> None:
         """This schedule is in force here."""
@@ -105,7 +105,7 @@ class Node:
         self.outside = outside
         self.errors = errors
         self.cluster_keys = cluster_keys
-        self.may_schedule = False  # no scheduler was ever loaded: do not stand
+        self.may_schedule = False  # no scheduler was ever loaded: do not be a candidate
         self.errors_counted: Callable[[], int] = lambda: len(errors)  # of this node, for its leader
         self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
         self.bad_packets: Counter[str] = Counter()
@@ -117,7 +117,7 @@ class Node:
         self._logged_at: dict[str, float] = {}
         self._unwritten = False  # epoch or vote are not on the disk: no vote leaves
         self._disk_failing_since: float | None = None
-        self._leader: NodeId | None = None  # as the transport was told
+        self._leader: NodeId | None = None  # as last passed to the replicator
         self._last_leader: NodeId | None = None  # before the present one
         self._led = 0  # how often this node had become leader then
         self._leads_since = float("inf")
@@ -159,7 +159,7 @@ class Node:
             self._carry(self.transport.ponged(packet.sender, packet.schedule, now))
 
     def learn(self, answer: Iterable[ListedPeer]) -> None:
-        """A good answer of cantal."""
+        """Handle a valid response from cantal."""
         now = self.outside.now()
         self.membership.learn(answer, now, self.outside.wall_ms(), self._forgotten())
         self.transport.nodes = 1 + len(self.membership.known)
@@ -181,7 +181,7 @@ class Node:
         self.errors.set("nodes", _shared_names(shared) if shared else None, "names")
 
     def cantal_failed(self, reason: str) -> None:
-        """No answer, or nonsense; the last view is kept as long as it is fresh."""
+        """Handle a missing or invalid response. The last view is kept while it is fresh."""
         if self.membership.stale_for(self.outside.now()) >= CANTAL_DOWN_AFTER_S:
             self.errors.set("cantal", reason)
 
@@ -189,7 +189,7 @@ class Node:
         self._carry(self.transport.fetched(envelope, source, self.outside.now()))
 
     def fetch_failed(self, order: Fetch, reason: str, holders: Iterable[str] = ()) -> None:
-        """`holders` are addresses that the asked node named."""
+        """`holders` are alternative sources named by the queried node."""
         log.info("schedule.download_failed reason=%s", reason)
         by_address = {self.api_address(id): id for id in self.membership.members}
         named = [by_address[holder] for holder in holders if holder in by_address]
@@ -244,7 +244,7 @@ class Node:
     # Performing the state machines' actions.
 
     def _after(self, actions: list[Action], reply_to: str | None = None) -> None:
-        """The election was called: tell the transport, then send."""
+        """After an election step, update the replicator, then send packets."""
         self._follow_election()
         if not actions:
             return
@@ -312,7 +312,7 @@ class Node:
         return encode(packet, self.packet_keys)
 
     def _follow_election(self) -> None:
-        """Tell the transport, and whoever waits for it, who leads: once for each change."""
+        """Notify the replicator and its waiters once per leader change."""
         election, now = self.election, self.outside.now()
         led, before = election.counts["became_leader"], self._leader
         if election.leader == before and (before != self.identity.id or led == self._led):
@@ -382,7 +382,7 @@ class Node:
     # Helpers.
 
     def _check(self, packet: Packet, address: str) -> None:
-        """Raises BadPacket for what is not for this node, or not from whom it says."""
+        """Raises BadPacket if the recipient or the claimed sender is wrong."""
         if packet.cluster != self.identity.cluster:
             raise BadPacket("other cluster", packet.cluster)
         if packet.sender == self.identity.id:
@@ -404,7 +404,7 @@ class Node:
             log.warning("packet.dropped source=%s reason=%s", address, error)
 
     def _forgotten(self) -> list[str]:
-        """Nodes that operators told the scheduler to forget; it keeps them in its state, so that all nodes agree."""
+        """Nodes that operators removed. They are stored in the scheduler's state, so that all nodes agree."""
         known = self.transport.last_known
         part = found_at(known.data, "state", "_cluster", "forgotten") if known is not None else None
         return [name for name in part if isinstance(name, str)] if isinstance(part, dict | list) else []

@@ -18,11 +18,11 @@ from typing import Final
 from manor.verwalter.election.messages import NodeId
 from manor.verwalter.schedule import KEPT, Envelope, ScheduleCache, Stamp, in_order, is_leftover, true_parents
 
-ANSWERS_WITHIN_S: Final = 1.6  # three pings: who has not answered then is not waited for
-PARENTS_WITHIN_S: Final = 10.0  # what has not been fetched then may still become a late parent
+ANSWERS_WITHIN_S: Final = 1.6  # three pings; slower peers are not awaited
+PARENTS_WITHIN_S: Final = 10.0  # a schedule fetched later may still become a late parent
 JOIN_AFTER_S: Final = 1.0  # a download that takes longer is joined by one from another holder
 RETRY_S: Final = (0.1, 0.3)  # a holder that failed is left alone that long
-SPREAD_S: Final = 0.5  # in large clusters followers do not all ask the leader at once
+SPREAD_S: Final = 0.5  # avoids a thundering herd on the leader in large clusters
 SPREAD_ABOVE_NODES: Final = 50
 LATE_PARENTS_MAX: Final = 8  # in one round
 LATE_TRIES: Final = 3
@@ -34,7 +34,7 @@ HASHES_MAX: Final = 64  # distinct schedules fetched by one new leader
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Ask `source` for the schedule; then say `fetched` or `failed`."""
+    """Request the schedule from `source`, then call `fetched` or `failed`."""
 
     hash: str
     source: NodeId
@@ -67,7 +67,7 @@ class _Wanted:
     hash: str
     holders: list[NodeId]
     not_before: float  # of the next request
-    running: dict[NodeId, float] = field(default_factory=dict)  # source -> asked at
+    running: dict[NodeId, float] = field(default_factory=dict)  # source -> request time
     resting: dict[NodeId, float] = field(default_factory=dict)  # source that failed -> until
     failures: int = 0
 
@@ -204,7 +204,7 @@ class Replicator:
         return self.tick(now)
 
     def failed(self, hash: str, source: NodeId, now: float, holders: Iterable[NodeId] = ()) -> list[Action]:
-        """A download failed; `holders` are others that the asked one named."""
+        """Handle a failed download. `holders` are alternative sources named by the queried node."""
         wanted = self._wanted.get(hash)
         if wanted is None or wanted.running.pop(source, None) is None:
             return []
@@ -251,7 +251,7 @@ class Replicator:
 
     @property
     def stamp(self) -> Stamp | None:
-        """What this node's packets say."""
+        """The replication state that this node advertises in its packets."""
         if isinstance(self.state, Prefetching | StableLeader):
             return None if self.owned is None else self.owned.stamp
         return None if self.last_known is None else self.last_known.stamp
@@ -313,7 +313,7 @@ class Replicator:
         return own is None or (stamp.key != own.key and stamp.key not in own.ancestors)
 
     def _is_late_parent(self, stamp: Stamp) -> bool:
-        if not self._is_foreign(stamp):  # nearly always: asked first, as it comes with every pong
+        if not self._is_foreign(stamp):  # fast path: true for nearly every pong
             return False
         if stamp.hash in self._tried or stamp.hash in self._late or stamp.hash in dict(self._own_hashes):
             return False
@@ -340,7 +340,7 @@ class Replicator:
             wanted.holders.append(holder)
 
     def _ask(self, wanted: _Wanted, now: float) -> list[Action]:
-        """At most two requests at a time: one, and after a second without answer another."""
+        """Hedge requests: send a second one after a second without a response, and never more than two."""
         if now < self._next_request(wanted):
             return []
         free = [h for h in self._holders_to_ask(wanted) if wanted.resting.get(h, 0.0) <= now]
@@ -351,7 +351,7 @@ class Replicator:
         return [Fetch(wanted.hash, source)]
 
     def _holders_to_ask(self, wanted: _Wanted) -> list[NodeId]:
-        """A follower asks its leader, who is the first holder, and others only from the second failure on."""
+        """A follower fetches from its leader (the first holder), and from others only after the second failure."""
         only_leader = isinstance(self.state, Replicating) and wanted.failures < 2
         holders = wanted.holders[:1] if only_leader else wanted.holders
         return [holder for holder in holders if holder not in wanted.running]

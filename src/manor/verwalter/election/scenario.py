@@ -55,7 +55,7 @@ OneNode = Annotated[dict[NodeName, Duration], Length(1)]
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One line of the file: a moment, and what happens then."""
+    """One scenario entry: a time and an event."""
 
     at: Duration
     split: tuple[tuple[NodeName, ...], ...] | None = None
@@ -123,7 +123,7 @@ def storm(
     while at < end:
         events.extend(_trouble(rng, names, at))
         at += rng.uniform(1.0, 2 * every_s)
-    # Those who are up already do not notice the restart.
+    # Restarting has no effect on nodes that are already up.
     events.append(Event(at=end, heal=True, restart=tuple(names)))
     low = rng.choice((0.0005, 0.005))
     return Scenario(

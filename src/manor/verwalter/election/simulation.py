@@ -53,7 +53,7 @@ def node_id(name: str) -> NodeId:
 
 @dataclass(frozen=True, slots=True)
 class _Sight:
-    """Who could see whom from a moment on."""
+    """Reachability between nodes from a given time on."""
 
     since: float
     down: frozenset[NodeId]
@@ -62,14 +62,14 @@ class _Sight:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a run showed. It is good when there are no problems."""
+    """The result of a run. It passed if there are no problems."""
 
     nodes: int
     seed: int
     minutes: float
     problems: tuple[Problem, ...]
     transcript: tuple[str, ...]
-    settled_s: tuple[float, ...]  # how long each component took to agree after each disturbance
+    settled_s: tuple[float, ...]  # convergence time of each component after each fault
     leader_changes: int
     packets: int
 
@@ -169,7 +169,7 @@ class Machine:
         if self.now() < self.full_until:
             raise StorageError(f"{self.id}: No space left on device")
 
-    # What drives the node.
+    # Inputs to the node.
 
     def _receive(self, packet: bytes, source: NodeId) -> None:
         if self.now() < self.stalled_until:
@@ -179,7 +179,7 @@ class Machine:
         self._stepped()
 
     def wake_from_stall(self) -> None:
-        """The operating system does not say what it gives first: the timers or what lies in the socket."""
+        """The operating system may deliver timers and queued packets in either order."""
         if not self.up or self.now() < self.stalled_until:
             return
         if self._rng.random() < 0.5:
@@ -198,7 +198,7 @@ class Machine:
         self._stepped()
 
     def _poll(self, life: int) -> None:
-        """Ask cantal, every second, when nothing prevents it."""
+        """Poll cantal every second, unless a fault prevents it."""
         if life != self.life:
             return
         if self.now() >= max(self.stalled_until, self.stale_until):
@@ -387,7 +387,7 @@ class World:
         machine.start()
 
     def _flap(self, node: NodeId, every_s: float, *, off: bool) -> None:
-        """Cut one node off and let it back, again and again."""
+        """Repeatedly isolate and reconnect one node."""
         for other in self.machines:
             if other != node:
                 for pair in ((node, other), (other, node)):

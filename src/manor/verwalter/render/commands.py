@@ -102,7 +102,7 @@ class Task:
                 stderr=self.output,
                 cwd=self.directory,
                 env=environment,
-                process_group=0,  # to end what it started along with it
+                process_group=0,  # so that its children can be killed with it
                 user=account.pw_uid if account is not None else None,
                 group=account.pw_gid if account is not None else None,
                 extra_groups=os.getgrouplist(account.pw_name, account.pw_gid) if account is not None else None,
@@ -114,7 +114,7 @@ class Task:
         except subprocess.TimeoutExpired as error:
             _kill(process)
             raise CommandFailed(f"`{shown}`: still running after {self.timeout_s:g} s, killed") from error
-        except BaseException:  # we are told to end
+        except BaseException:  # we are being terminated
             _kill(process)
             raise
         if status != 0:
@@ -140,18 +140,18 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 
 
 class _Command(msgspec.Struct, frozen=True, kw_only=True):
-    """What most commands have in common."""
+    """The base class of most commands."""
 
     def texts(self) -> Iterable[str]:
         """Every string that will be expanded."""
         raise NotImplementedError
 
     def directories(self) -> Iterable[str]:
-        """Directories to be looked at before the first command, unexpanded."""
+        """The directories to snapshot before the first command, unexpanded."""
         return ()
 
     def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
-        """Why this node does not allow it; asked before any command runs, with names that are known to be complete."""
+        """Why this node forbids the command. Called before any command runs, with all names defined."""
         raise NotImplementedError
 
     def execute(self, task: Task) -> None:
@@ -257,7 +257,7 @@ def _is_expression(text: str) -> str | None:
 
 
 class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
-    """`!SplitText {section, validate, src, dest, mode}`: a rendered file cut into several, all of them or none."""
+    """`!SplitText {section, validate, src, dest, mode}`: split a rendered file into several, all or nothing."""
 
     section: Annotated[str, Check(_is_expression)]  # found in the line that begins a section; group 1 is its name
     validate: Annotated[str, Check(_is_expression)]

@@ -98,7 +98,7 @@ def read_limits(directory: Path) -> Limits:
 
 
 def trusted_config_dir(asked: Path) -> Path:
-    """Where limits and templates come from. When sudo made us root, only what is root's own counts.
+    """Return the directory of limits and templates. Under sudo, only files owned by root are trusted.
 
     Raises:
         BadInput: the path that is missing, or not root's alone.

@@ -165,7 +165,7 @@ class Reporter:
         self._sent: bytes = b""
 
     def machine(self, values: Mapping[str, Any]) -> tuple[dict[str, Any], str | None]:
-        """The facts of `machine/` with what was measured, and what is wrong with them; that part is left out."""
+        """Combine `machine/` with measured facts. Invalid parts are omitted and reported."""
         facts = {**values}
         problem = machine_problem(facts)
         if problem is not None:
@@ -173,12 +173,12 @@ class Reporter:
         return {**facts, "capacity": measured_capacity() | facts.get("capacity", {})}, problem
 
     def look_at_images_soon(self) -> None:
-        """An image may just have come."""
+        """Signal that an image may have arrived."""
         self._images_at = float("-inf")
         self.woken.set()
 
     def look_for_lithos(self) -> None:
-        """Read lithos' configuration: at the start, and again now and then, since sandboxes come and go."""
+        """Read lithos' configuration, at startup and periodically, because sandboxes change."""
         try:
             self.lithos = find_lithos(Path(self._node.settings.lithos.master))
         except (ConfigError, OSError) as error:
@@ -289,7 +289,7 @@ class Reporter:
         self._node.errors.set("config", text if before and before == self._dead_master else None, "lithos_tree")
 
     def _is_watched(self, watches: Watches) -> bool:
-        """Whether we are told when lithos replaces its status."""
+        """Whether lithos' status file is being watched."""
         try:
             if self.lithos is not None:
                 watches.add(self.lithos.status_file.parent, RENAMED_OR_GONE)

@@ -52,7 +52,7 @@ class Work:
     output: int  # descriptor
     command_timeout_s: float = 120.0
     dry_run: bool = False
-    known_text: str = ""  # hash of the last success: if nothing else comes out, no command runs
+    known_text: str = ""  # hash of the last success: unchanged output runs no commands
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ def _prepared(work: Work, templates: Templates, private: Path) -> Iterator[_Read
 
 
 def _check(file: RenderFile, names: Mapping[str, str], limits: Limits, at: Any) -> None:
-    """Find unknown names and what is not allowed, before the first command of any render file runs."""
+    """Check for unknown names and forbidden commands before any command runs."""
     for number, command in enumerate(file.commands):
         position: Position = at(number)
         try:
@@ -183,7 +183,7 @@ def _give_to(user: str | None, private: Path) -> None:
             os.chown(path, account.pw_uid, account.pw_gid)
 
 
-# Without rendering: what `verwalter --check` finds.
+# Static checks for `verwalter --check`.
 
 
 def template_problems(templates: Path) -> Iterator[str]:

@@ -101,7 +101,7 @@ class _WithSchedule(jinja2.runtime.Context):
 
 
 class Templates:
-    """The templates of one directory; all are parsed when this is made.
+    """The templates of one directory, all parsed on construction.
 
     Raises:
         BadTemplate: with the file and line.
@@ -174,7 +174,7 @@ class Templates:
             yield item
 
     def _place(self, error: BaseException, name: str) -> str:
-        """Where in the templates it happened: the innermost frame whose file is one of ours. Columns are not known."""
+        """Locate an error by its innermost template frame. Columns are not available."""
         place = f"{self._directory / name}:1:1"
         known = {str(self._directory / one) for one in self._sources}
         trace = error.__traceback__
@@ -203,7 +203,7 @@ def _read_sources(directory: Path, root: Path) -> Iterator[tuple[str, str]]:
 
 
 def template_files(directory: Path, root: Path) -> list[str]:
-    """Paths below the directory, sorted; hidden and backup files and what lies in hidden directories are left out.
+    """List the paths below the directory in order, skipping hidden files, hidden directories and backups.
 
     Raises:
         BadTemplate: a link that leads out of `root`, or too many files.
@@ -246,11 +246,11 @@ def _processor_time_at_most(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGVTALRM, before)
 
 
-# What templates can do to a value beyond Jinja2's own filters: mostly, write it safely into another language.
+# Additional Jinja2 filters, mostly for escaping values in other languages.
 
 
 class TemplateError(Exception):
-    """A template says itself that something is wrong, or a value does not fit its place."""
+    """An error raised by a template itself, or a value that is invalid where it is used."""
 
 
 def fail(text: str) -> None:

@@ -22,7 +22,7 @@ class TooManyActions(ManorError):
 
 class Ending(Enum):
     ANSWERED = "answered"
-    UNANSWERED = "unanswered"  # a round succeeded and said nothing
+    UNANSWERED = "unanswered"  # a round succeeded without responding to it
     LOST = "lost"  # the leadership ended
 
 
@@ -43,7 +43,7 @@ class PendingActions:
         self._last_id = 0
 
     def register(self, document: Any, now_ms: int, tell: Tell) -> int:
-        """The id of the action: its time of arrival, or the next free number. `tell` is called once.
+        """Queue an action and return its id: the arrival time, or the next free number. `tell` is called once.
 
         Raises TooManyActions."""
         if len(self._pending) >= PENDING_MAX:
@@ -59,7 +59,7 @@ class PendingActions:
         return {str(id): document for id, (document, _) in sorted(self._pending.items())}
 
     def succeeded(self, given: Mapping[str, Any], answers: Mapping[str, Any]) -> tuple[str, ...]:
-        """A round that was given these actions succeeded. Returns ids that were answered but never asked."""
+        """Complete the actions of a successful round. Return the ids of responses that match no action."""
         for key in given:
             pending = self._pending.pop(int(key), None)
             if pending is not None:

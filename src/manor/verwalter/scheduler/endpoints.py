@@ -13,7 +13,7 @@ Instances = dict[str, dict[str, list[dict[str, Any]]]]  # role -> daemon -> elem
 
 
 def add_instances(data: dict[str, Any], document: Mapping[str, Any]) -> dict[str, Any]:
-    """The schedule with `instances`, unless its scheduler gave them, and `addresses`; without what would be empty."""
+    """Add `addresses` and, unless the scheduler supplied them, `instances`. Empty ones are omitted."""
     found = data["instances"] if "instances" in data else instances_of(data, document)
     addresses = _addresses(data, found, document.get("parents") or [])
     if network := service_map(data, document):

@@ -34,11 +34,11 @@ class SchedulerFailed(ManorError):
 
     def __init__(self, error: str, log: str = "") -> None:
         super().__init__(error)
-        self.log = log  # what the scheduler had said until then
+        self.log = log  # the scheduler's output before the failure
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run gave. `reasons` only if they were asked for, and only from engines that know them."""
+    """The result of a run. `reasons` is set only on request, by engines that support it."""
 
     schedule: dict[str, Any]
     log: str = ""
@@ -73,7 +73,7 @@ class Engine:
     module: str
 
 
-ENGINES: Final = (  # the first whose file is there decides
+ENGINES: Final = (  # the first engine whose file exists is used
     Engine("lua", "main.lua", "manor.verwalter.scheduler.lua_engine"),
     Engine("python", "main.py", "manor.verwalter.scheduler.python_engine"),
     Engine("roles", "roles.yaml", "manor.verwalter.scheduler.roles.round"),
@@ -85,7 +85,7 @@ BUILT_IN: Final = Sources(directory="built-in", files={"roles.yaml": b"schema: 1
 
 
 def read_sources(directory: Path) -> Sources:
-    """Raises SchedulerLoadFailed: not there, unreadable, or too large."""
+    """Raises SchedulerLoadFailed if the sources are missing, unreadable or too large."""
     files: dict[str, bytes] = {}
     left = SOURCES_BYTES_MAX
     try:
@@ -121,9 +121,9 @@ def engine_of(sources: Sources) -> tuple[Engine, tuple[str, ...]]:
 
 
 def load(sources: Sources) -> Run:
-    """Raises SchedulerLoadFailed with the reason in one line, or several for a file with several problems.
+    """Load a scheduler. Raises SchedulerLoadFailed, with one line per problem.
 
-    Outside of the worker's process only what administrators trust may be loaded: the code is theirs.
+    Loading runs its code, so outside the worker process load only sources that administrators trust.
     """
     engine, _ = engine_of(sources)
     try:
@@ -163,7 +163,7 @@ def _find_non_finite(value: object) -> str | None:
 
 
 class Log:
-    """What a scheduler prints, up to the limit."""
+    """A scheduler's captured output, limited in size."""
 
     def __init__(self) -> None:
         self._pieces: list[str] = []

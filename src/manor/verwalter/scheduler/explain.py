@@ -25,7 +25,7 @@ def difference(old: Mapping[str, Any], new: Mapping[str, Any], *, state: bool = 
 
 
 async def replay(round: Round, run: Callable[[msgspec.Raw], Awaitable[Result]]) -> dict[str, Any]:
-    """The stored input once more: the same bytes, or what differs."""
+    """Rerun a stored input and report whether the result is identical, or how it differs."""
     try:
         result = await run(round.input)
     except (SchedulerFailed, SchedulerLoadFailed) as error:
@@ -42,8 +42,8 @@ def planned(last: Round, result: Result, in_force: Mapping[str, Any]) -> dict[st
 
 
 def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], result: Result) -> dict[str, Any]:
-    """Why each instance is where it is, and each missing one is not there. Engines that know no reasons give what is
-    placed, and the lines of their log that name the role."""
+    """Explain each placed and unplaced instance. For engines that give no reasons, return the placements and
+    the log lines that mention the role."""
     reasons = result.reasons.get(role) or {}
     daemons: dict[str, Any] = reasons.get("daemons") or {}
     part = (data.get("roles") or {}).get(role) or {}
@@ -102,7 +102,7 @@ def counted(data: Mapping[str, Any], nodes: Mapping[str, Any]) -> dict[str, dict
 
 
 def _reported(node: Mapping[str, Any], name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:
-    """What the node's lithos says of an instance, or why it says nothing."""
+    """An instance's status according to its node's lithos, or why it is unavailable."""
     report = node.get("report")
     found = ((report or {}).get("instances") or {}).get(name)
     if found is not None:

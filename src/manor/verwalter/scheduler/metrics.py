@@ -23,7 +23,7 @@ class Metrics:
     """The latest result of each query, by name."""
 
     cantal: Client
-    _values: dict[str, tuple[float, str, Samples]] = field(default_factory=dict)  # when, which query, what
+    _values: dict[str, tuple[float, str, Samples]] = field(default_factory=dict)  # time, query, result
     _errors: dict[str, str] = field(default_factory=dict)
 
     async def ask(self, queries: Mapping[str, Any], now: float) -> None:

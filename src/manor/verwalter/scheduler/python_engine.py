@@ -53,10 +53,10 @@ class _FromMemory(importlib.abc.MetaPathFinder, importlib.abc.InspectLoader):
 def load(sources: Sources) -> Run:
     sys.modules.pop("main", None)
     sys.meta_path.insert(0, _FromMemory(sources))
-    random.seed(0)  # what is drawn while it loads is the same on every node
+    random.seed(0)  # random numbers drawn while loading are the same on every node
     try:
         scheduler = getattr(importlib.import_module("main"), "scheduler", None)
-    except BaseException as error:  # the program is somebody's: whatever it raises is its own
+    except BaseException as error:  # user code may raise anything
         raise SchedulerLoadFailed(f"cannot load {_told(error, sources)}") from error
     if not callable(scheduler):
         raise SchedulerLoadFailed(f"cannot load {sources.directory}/main.py: it defines no function `scheduler(input)`")
@@ -78,7 +78,7 @@ def load(sources: Sources) -> Run:
 
 
 def _told(error: BaseException, sources: Sources) -> str:
-    """`scheduler/v1/main.py:12: KeyError: 'site'`, and below it the calls that led there."""
+    """Format an error as `scheduler/v1/main.py:12: KeyError: 'site'`, followed by its traceback."""
     frames = [one for one in traceback.extract_tb(error.__traceback__) if one.filename.startswith(sources.directory)]
     place = f"{frames[-1].filename}:{frames[-1].lineno}: " if frames else f"{sources.directory}/main.py: "
     if isinstance(error, SyntaxError):

@@ -51,17 +51,17 @@ class Job(msgspec.Struct, kw_only=True):
 
 
 class MachineFacts(msgspec.Struct, kw_only=True):
-    """What is looked at of the files below `machine/`; a node may report more."""
+    """The validated fields of the files in `machine/`. A node may report more."""
 
     labels: dict[str, Label] = {}
     capacity: dict[str, float] = {}
 
 
 class NodeReport(msgspec.Struct, kw_only=True):
-    """The whole document. Fields that are not known are kept out of the scheduler's sight.
+    """A node's report. Unknown fields are hidden from the scheduler.
 
-    A field that moves by itself, such as a load, has to be left out of both comparisons: `_essence` below, or there is
-    a round for each report; and the one in `render/node_report.py`, or there is a report every second.
+    Exclude volatile fields, such as load, from both comparisons: `_essence` below, or each report triggers a round;
+    and the one in `render/node_report.py`, or a report is sent every second.
     """
 
     id: str
@@ -81,7 +81,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:
-    """Why no scheduler could use these facts; None if it can."""
+    """Return an error if these machine facts are invalid, else None."""
     try:
         msgspec.convert(machine, MachineFacts)
     except msgspec.ValidationError as error:
@@ -97,7 +97,7 @@ class Reports:
         self.clock_offsets_ms: dict[str, int] = {}  # by id: how far the node's clock was ahead in its last report
 
     def accept(self, body: bytes, signer: str | None, now_ms: int) -> tuple[str, bool]:
-        """The id of the node that reported, and whether it said anything new.
+        """Accept a report. Return the node's id and whether the report changed.
 
         Args:
             signer: the node whose signature the report bore, None where there is no cluster key.
@@ -116,7 +116,7 @@ class Reports:
         return report.id, self.put(report, now_ms)
 
     def put(self, report: NodeReport, now_ms: int) -> bool:
-        """Keep it; whether it says anything new."""
+        """Store a report and return whether it changed."""
         self.clock_offsets_ms[report.id] = report.at - now_ms
         _move_times(report, now_ms - report.at)
         document: dict[str, Any] = msgspec.to_builtins(report)

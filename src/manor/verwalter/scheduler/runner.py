@@ -123,7 +123,7 @@ class Runner:
         if child is None:
             return
         child.writer.close()
-        with contextlib.suppress(ProcessLookupError):  # it ended by itself
+        with contextlib.suppress(ProcessLookupError):  # it has already exited
             os.killpg(child.process.pid, signal.SIGKILL)
         await child.process.wait()
         if child.reading is not None:
@@ -177,7 +177,7 @@ class Runner:
             await self.close()
             raise SchedulerFailed(f"scheduler exceeded its limit of {within_s:g} s") from None
         except ConnectionError:
-            return await answer  # the reader says why it died
+            return await answer  # the reader reports why it died
 
     async def _read(self, child: _Child) -> None:
         """Match responses to requests in order, and fail all pending ones when the process exits."""
@@ -186,7 +186,7 @@ class Runner:
                 size = int.from_bytes(await child.reader.readexactly(LENGTH_BYTES), "big")
                 answer = _DECODER.decode(await child.reader.readexactly(size))
                 waiting = child.asked.popleft()
-                if not waiting.done():  # nobody waits any more
+                if not waiting.done():  # the caller has stopped waiting
                     waiting.set_result(answer)
         except (asyncio.IncompleteReadError, ConnectionError, msgspec.MsgspecError):
             with contextlib.suppress(ProcessLookupError):

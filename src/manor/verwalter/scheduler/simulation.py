@@ -141,7 +141,7 @@ class ClusterSimulation:
         self._cluster = cluster
         self._events = sorted(cluster.events, key=lambda event: event.at)
         self._loads: dict[str, float] = {}
-        self._versions: dict[str, NewVersion] = {}  # image -> what is special about it
+        self._versions: dict[str, NewVersion] = {}  # image -> its simulated behaviour
         self._cut: set[str] = set()
         self._round = 0
         self._stopped_at = 0  # when an instance was last stopped: its node's report triggers a round
@@ -165,7 +165,7 @@ class ClusterSimulation:
             self.now = following
 
     def round(self) -> SimulatedRound:
-        """Run the scheduler once, now, and do what it says."""
+        """Run the scheduler once and apply its schedule."""
         self._round += 1
         document = self._input()
         result = self._run(document, False)
@@ -217,7 +217,7 @@ class ClusterSimulation:
                 self._loads[event.load.query] = event.load.value
 
     def _release(self, version: NewVersion) -> None:
-        """A version like another one, with an image of its own."""
+        """Copy a version, giving it a new image."""
         of_role = self.runtime[version.role]
         image = f"{version.role}.{version.name}"
         of_role[version.name] = {
@@ -228,7 +228,7 @@ class ClusterSimulation:
         }
         self._versions[image] = version
 
-    # What the scheduler sees.
+    # Scheduler input.
 
     def _input(self) -> dict[str, Any]:
         hosts = sorted(self.machines)
@@ -305,7 +305,7 @@ class ClusterSimulation:
             found[name] = [{"labels": {}, "value": float(value)}]
         return found
 
-    # What the cluster does.
+    # Simulated cluster behaviour.
 
     def _apply(self, data: Mapping[str, Any]) -> dict[str, int]:
         """Start and stop instances on nodes that live; role/daemon -> how many are wanted."""

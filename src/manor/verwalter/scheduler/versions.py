@@ -78,7 +78,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """What `runtime/ROLE` offers. Keys that do not look like versions are parameters of the role."""
+    """The releases in `runtime/ROLE`. Keys that do not look like versions are parameters of the role."""
 
     usable: dict[str, Version] = field(default_factory=dict)
     bad: dict[str, str] = field(default_factory=dict)  # version -> why not

@@ -71,7 +71,7 @@ class RunFailed(msgspec.Struct, frozen=True, kw_only=True, tag="failed"):
 
     error: str
     log: str = ""
-    stopped: bool = False  # by another order, not by itself
+    stopped: bool = False  # preempted by another request
 
 
 ToWorker = Load | RunRequest | Stop
@@ -89,7 +89,7 @@ def main() -> int:
     assert isinstance(order, Load)
     try:
         engine, warnings = engine_of(order.sources)
-        importlib.import_module(engine.module)  # a checkout may lie where nobody else may look
+        importlib.import_module(engine.module)  # a checkout may be unreadable for other users
         _give_up_rights(order)
         run = load(order.sources)
     except (ManorError, OSError, KeyError) as error:
@@ -104,7 +104,7 @@ def main() -> int:
 
 
 def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load) -> ToWorker | None:
-    """Answer one run; the order that ended it, if one did."""
+    """Serve one run. Return the request that preempted it, if any."""
     result = os.memfd_create("result", os.MFD_CLOEXEC)
     before = _resident_bytes(os.getpid())
     child = os.fork()
@@ -151,10 +151,10 @@ def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load)
 def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:
     """Runs, and never returns."""
     status = 1
-    gc.disable()  # it would go through millions of objects again and again; the process ends with the run
+    gc.disable()  # it would rescan millions of objects; the process exits after the run
     try:
         process.set_parent_death_signal(signal.SIGKILL)
-        address_space = _address_space_bytes() + 2 * limits.memory_bytes  # for what allocates faster than we look
+        address_space = _address_space_bytes() + 2 * limits.memory_bytes  # for code that allocates faster than we poll
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
         answer = _answer(run, ask, limits)
         content = memoryview(msgspec.json.encode(answer))

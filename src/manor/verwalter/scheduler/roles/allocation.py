@@ -60,7 +60,7 @@ class Allocator:
                 state = this.state.scaling.get(key, Scaling(count=max(rules.min, 0)))
                 load = this.load(f"{key}.scale")
                 trouble = this.troubles.get(f"{this.name}.{key}.scale")
-                if override.count is not None:  # `auto` goes on from here: nothing that serves is taken away at once
+                if override.count is not None:  # `auto` resumes from this count, avoiding a sudden scale-down
                     state = Scaling(count=min(max(override.count, rules.min), rules.max))
                 elif not stopped:
                     state = scale(rules, state, load, this.now, complete=trouble is None)
@@ -175,7 +175,7 @@ class Allocator:
         )
 
     def _avoided(self, role: str, key: str) -> dict[str, str]:
-        """Host name -> the daemon there that must not share a node with this one, whichever of the two says so."""
+        """Anti-affinity: host name -> the conflicting daemon on it, whichever of the two declares the rule."""
         found: dict[str, str] = {}
         mine = {role, f"{role}/{key}"}
         rules = self.rounds[role].role.daemons[key].placement.not_with

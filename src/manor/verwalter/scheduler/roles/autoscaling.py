@@ -14,7 +14,7 @@ STEP_MS_MAX: Final = 60_000  # a clock that jumps further counts as this
 
 
 def scale(rules: Autoscale, state: Scaling, load: float | None, now: int, *, complete: bool = True) -> Scaling:
-    """The next count. The same object if nothing was decided.
+    """Compute the next instance count. Return the same object if nothing changes.
 
     Args:
         load: of all instances together; None where it is not known: then nothing changes.
@@ -58,5 +58,5 @@ def _step(state: Scaling, goal: int, speed: Speed | None, now: int) -> Scaling:
 
 
 def next_step_at(rules: Autoscale, state: Scaling) -> int | None:
-    """When the decline may begin, if nothing changes until then."""
+    """The earliest time of a scale-down, if nothing changes until then."""
     return None if state.low_since is None else state.low_since + int(rules.decline_delay * 1000)

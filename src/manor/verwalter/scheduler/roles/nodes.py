@@ -24,7 +24,7 @@ class Node:
     leaves_at_once: bool  # its drain has a deadline that has passed
     reported: bool  # without a report its labels, images and instances are not known, not empty
     labels: dict[str, str]
-    capacity: Mapping[str, float]  # reserved amounts are taken off; what is not in it is unlimited
+    capacity: Mapping[str, float]  # excludes reserved amounts; unlisted resources are unlimited
     reserved_ports: tuple[PortRange, ...]
     sandboxes: Mapping[str, Mapping[str, Any]]
     instances: Mapping[str, Mapping[str, Any]] | None  # by `SANDBOX/PROCESS.N`; None: there is no lithos

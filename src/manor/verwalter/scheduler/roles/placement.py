@@ -18,7 +18,7 @@ from manor.verwalter.scheduler.roles.declaration import Placement
 from manor.verwalter.scheduler.roles.nodes import Node
 
 Counts = dict[str, int]  # host name -> instances
-Needs = Mapping[str, float]  # of the nodes' capacity, what one instance takes
+Needs = Mapping[str, float]  # one instance's share of the nodes' capacity
 
 
 class NodeUsage:
@@ -77,7 +77,7 @@ class Request:
     images: Mapping[str, str]  # slot -> image
     needs: Mapping[str, Needs]  # slot -> of one instance
     most: Mapping[str, int] = field(default_factory=dict)  # host name -> instances, where ports limit them
-    avoid: Mapping[str, str] = field(default_factory=dict)  # host name -> who is there that must not be beside it
+    avoid: Mapping[str, str] = field(default_factory=dict)  # host name -> conflicting daemon (anti-affinity)
     locations: Mapping[str, Location | None] = field(default_factory=dict)  # by slot
     outgoing: str | None = None  # a slot that `rules` do not evict from: they belong to the release that replaces it
     in_place: bool = False  # stop-first: new instances go where old ones have stopped
@@ -122,7 +122,7 @@ def place(
 ) -> Placed:
     """Place the instances of one daemon. `before` is slot -> host name -> instances of the round before."""
     result = Placed({slot: {} for slot in request.wanted})
-    # Each side is spread for itself: when the other one is gone, what is left is even.
+    # Spread each slot separately, so that the placement stays balanced when the other is removed.
     tallies = {slot: _Tally(request.rules.spread, nodes) for slot in request.wanted}
     if request.in_place:
         tallies = dict.fromkeys(request.wanted, _Tally(request.rules.spread, nodes))
@@ -233,7 +233,7 @@ class _Ties:
 
 
 class _Tally:
-    """How many instances of the daemon are on every node, and on all nodes of one value of each spread label."""
+    """The daemon's instance counts per node and per value of each spread label."""
 
     def __init__(self, spread: tuple[str, ...], nodes: Mapping[str, Node]) -> None:
         self.total: Counts = defaultdict(int)
@@ -278,12 +278,12 @@ class _Queue:
         return on_host, self._room.share(host), self._ties[host], host
 
     def take_best(self, has_room: Callable[[str], bool]) -> str | None:
-        """The node with the least tuple that has room, taken out of the queue; None if there is none."""
+        """Pop the best-ranked node that has capacity; None if there is none."""
         best: tuple[tuple[int, ...], tuple[float, int, str]] | None = None
         best_heap: list[tuple[int, float, int, str]] | None = None
         for heap in self._groups.values():
             while heap and not has_room(heap[0][3]):
-                heapq.heappop(heap)  # what is full stays full while only this daemon is placed
+                heapq.heappop(heap)  # a full node stays full while this daemon is placed
             if heap:
                 candidate = (self._tally.counts(heap[0][3]), heap[0][1:])
                 if best is None or candidate < best:

@@ -14,7 +14,7 @@ from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState, Ports
 
-RESTS_MS: Final = 60_000  # before somebody else gets a port that was released
+RESTS_MS: Final = 60_000  # before a released port is reused
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class PortAllocator:
         return found
 
     def give(self, this: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
-        """A new instance gets the lowest number and ports that are free; what left is written down as released."""
+        """Give new instances the lowest free number and ports, and record those of removed ones as released."""
         before = this.state.ports.get(key, {})
         ports: Ports = {key: {}}
         own: dict[str, set[int]] = defaultdict(set)
