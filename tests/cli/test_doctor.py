@@ -45,6 +45,6 @@ def test_a_controller_that_systemd_has_not_enabled_is_reported(tmp_path, monkeyp
     layout = cgroups.Layout((cgroups.Hierarchy(tmp_path, "cgroup2", "", ("cpu", "memory", "pids")),))
     monkeypatch.setattr(cgroups, "layout", lambda: layout)
     monkeypatch.setattr(resource_limits, "MASTER_CONFIG", tmp_path / "master.yaml")
-    (finding,) = resource_limits.control_groups()
+    (finding,) = resource_limits.check_cgroups()
     assert finding.verdict.value == "warning"
     assert finding.text == "cpu limits have no effect: not enabled in apps.slice; set CPUWeight=100 in lithos.service"

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 from typing import Unpack
 
-from manor.container.launch import Container, Surroundings, launch
+from manor.container.launch import Container, LaunchOptions, launch
 from manor.container.plan import Mount, Plan
 
 USR: Mount = ("read-only", ("/usr", ""), "/usr", 0, 0)
@@ -34,10 +34,10 @@ class Containers:
         mounts = (first, USR, *fields.get("mounts", ()))
         return {"argv": words, "environment": ENVIRONMENT, **fields, "mounts": mounts}
 
-    def start(self, plan: Plan, around: Surroundings | None = None, stdin: int | None = None) -> Container:
+    def start(self, plan: Plan, around: LaunchOptions | None = None, stdin: int | None = None) -> Container:
         self.output = self.directory / f"output.{next(self._numbers)}"
         with open(self.output, "ab") as output:
-            started = launch(plan, (stdin, output.fileno(), output.fileno()), around or Surroundings())
+            started = launch(plan, (stdin, output.fileno(), output.fileno()), around or LaunchOptions())
         self._running.append(started)
         return started
 

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from manor.container import launch as launcher
-from manor.container.launch import LaunchFailed, Surroundings, launch, open_source
+from manor.container.launch import LaunchFailed, LaunchOptions, launch, open_source
 from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, capability_mask
 from manor.kernel import cgroups, process
 from tests.container.container_starts import USR, Containers
@@ -54,7 +54,7 @@ def test_a_program_finds_what_the_plan_says_and_nothing_else(containers: Contain
         "/usr/bin/python3", "-c", program,
         environment=("A=b c", "LC_ALL=C.UTF-8"), pid_variables=("PID",), directory="/data", umask=0o27,
     )  # fmt: skip
-    assert containers.wait(containers.start(plan, Surroundings(passed={7: reading}))) == 0
+    assert containers.wait(containers.start(plan, LaunchOptions(passed={7: reading}))) == 0
     os.close(reading)
     os.close(writing)
     said = containers.said.decode()
@@ -70,7 +70,7 @@ def test_statuses_come_out_even_of_programs_that_end_at_once(containers: Contain
     def many(number: int) -> None:
         for index in range(25):
             plan = containers.plan("/bin/sh", "-c", f"exit {number + index}")
-            started = launcher.launch(plan, (None, None, None), Surroundings())
+            started = launcher.launch(plan, (None, None, None), LaunchOptions())
             os.close(started.pidfd)
             if os.waitstatus_to_exitcode(os.waitpid(started.pid, 0)[1]) != number + index:
                 wrong.append(number + index)
@@ -216,7 +216,7 @@ def test_many_starts_at_once_leave_the_hosts_devices_alone(containers: Container
                 "/bin/sh", "-c", script,
                 mounts=(("device", (str(devices), ""), "/dev", 0, 0),), user=(0, 0), ids=ids, system=True,
             )  # fmt: skip
-            started = launcher.launch(plan, (None, None, None), Surroundings())
+            started = launcher.launch(plan, (None, None, None), LaunchOptions())
             os.close(started.pidfd)
             if os.waitpid(started.pid, 0)[1]:
                 failures.append(ids)
@@ -306,7 +306,7 @@ def test_orphans_are_reaped_and_the_end_takes_all_along(containers: Containers) 
 
 def test_a_container_ends_with_its_line(containers: Containers) -> None:
     reading, writing = os.pipe()
-    started = containers.start(containers.plan("/usr/bin/sleep", "1000"), Surroundings(line=reading))
+    started = containers.start(containers.plan("/usr/bin/sleep", "1000"), LaunchOptions(line=reading))
     os.close(reading)
     assert not select.select([started.pidfd], [], [], 0.05)[0]
     os.close(writing)
@@ -316,7 +316,7 @@ def test_a_container_ends_with_its_line(containers: Containers) -> None:
 def test_init_starts_the_program_again_and_keeps_its_state(containers: Containers, tmp_path: Path) -> None:
     life = os.open(tmp_path / "life", os.O_RDWR | os.O_CREAT)
     plan = containers.plan("/bin/sh", "-c", "echo up; exec sleep 1000", restart_s=0.05)
-    started = containers.start(plan, Surroundings(life=life))
+    started = containers.start(plan, LaunchOptions(life=life))
     os.close(life)
     for count in (1, 2, 3):
         wait_for(lambda count=count: containers.output.read_text() == "up\n" * count)
@@ -342,7 +342,7 @@ def test_programs_run_beside_the_main_process(containers: Containers, tmp_path: 
         control.bind(str(tmp_path / "control"))
         control.listen()
         plan = containers.plan("/usr/bin/sleep", "1000", user=(7, 8))
-        started = containers.start(plan, Surroundings(control=control.fileno()))
+        started = containers.start(plan, LaunchOptions(control=control.fileno()))
 
     def ask(*words: str) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -375,7 +375,7 @@ def test_a_program_for_which_no_task_is_left_has_no_status(containers: Container
         control.listen()
         limits = ((resource.RLIMIT_NPROC, 3, 3),)
         plan = containers.plan("/usr/bin/sleep", "1000", user=(61_007, 8), limits=limits)
-        containers.start(plan, Surroundings(control=control.fileno()))
+        containers.start(plan, LaunchOptions(control=control.fileno()))
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.connect(str(tmp_path / "control"))
         connection.send(b"1\0/usr/bin/true\0")
@@ -411,7 +411,7 @@ def test_a_container_can_have_ids_and_an_overlay_of_its_own(containers: Containe
     plan = containers.plan("python3", "-c", program)  # searched in its PATH
     plan["overlays"] = ((str(place), "userxattr,lowerdir={0}:{1}", ((str(upper), ""), (str(containers.root), ""))),)
     plan["mounts"] = (("device", (str(place), ""), "/", 0, 0), USR)
-    around = Surroundings(ids=("0 0 1000\n", "0 0 1000\n"), ignored=(signal.SIGHUP,), adopts=False)
+    around = LaunchOptions(ids=("0 0 1000\n", "0 0 1000\n"), ignored=(signal.SIGHUP,), adopts=False)
     assert containers.wait(containers.start(plan, around)) == 0
     first, ignored = containers.said.decode().splitlines()
     assert first == "0 ['0', '0', '1000'] True" and int(ignored, 16) & 1
@@ -427,9 +427,9 @@ def test_a_container_can_have_ids_and_an_overlay_of_its_own(containers: Containe
 def test_without_leave_the_program_is_not_started(containers: Containers, tmp_path: Path) -> None:
     plan = containers.plan("/usr/bin/touch", "/data/x", mounts=(("writable", (str(tmp_path), ""), "/data", 0, 0),))
     with pytest.raises(LaunchFailed):
-        containers.start(plan, Surroundings(allowed=lambda: False))
+        containers.start(plan, LaunchOptions(allowed=lambda: False))
     assert not (tmp_path / "x").exists()
-    assert containers.wait(containers.start(plan, Surroundings(allowed=lambda: True))) == 0
+    assert containers.wait(containers.start(plan, LaunchOptions(allowed=lambda: True))) == 0
     assert (tmp_path / "x").exists()
 
 
@@ -437,7 +437,7 @@ def test_the_hosts_settings_cannot_be_changed_by_root_inside(containers: Contain
     program = "import os; print(os.access('/proc/sys/kernel/core_pattern', os.W_OK))"
     for ids in (None, ("0 0 4294967295\n",) * 2):
         plan = containers.plan("/usr/bin/python3", "-c", program, capabilities=USUAL_CAPABILITIES)
-        assert containers.wait(containers.start(plan, Surroundings(ids=ids))) == 0
+        assert containers.wait(containers.start(plan, LaunchOptions(ids=ids))) == 0
         assert containers.said == b"False\n"
 
 
@@ -447,7 +447,7 @@ def test_the_hosts_devices_serve_root_inside_and_stay_as_they_are(containers: Co
     script = f"cd /dev; for d in {names}; do chmod 666 $d && echo changed $d; done; echo x > null && head -c 1 zero"
     for ids in (None, ("0 0 65536\n",) * 2):
         plan = containers.plan("/bin/sh", "-c", script, capabilities=USUAL_CAPABILITIES)
-        assert containers.wait(containers.start(plan, Surroundings(ids=ids))) == 0
+        assert containers.wait(containers.start(plan, LaunchOptions(ids=ids))) == 0
         assert b"changed" not in containers.said and containers.said.endswith(b"\0"), containers.said
 
 
@@ -459,7 +459,7 @@ def test_a_killed_bubblewrap_leaves_nobody_who_waits_for_it(containers: Containe
         killer = threading.Thread(target=_kill_bubblewrap, args=(round_ / 4000, others))
         killer.start()
         try:
-            started = containers.start(containers.plan("/bin/sleep", "1000"), Surroundings(line=reading, adopts=False))
+            started = containers.start(containers.plan("/bin/sleep", "1000"), LaunchOptions(line=reading, adopts=False))
         except LaunchFailed:
             killer.join()
         else:
@@ -531,7 +531,7 @@ def test_a_bubblewrap_that_was_born_in_its_group_is_watched_too(
     killed.chmod(0o755)
     monkeypatch.setattr(launcher, "BWRAP", str(killed))
     with group_of_v2(GROUP) as born_in, pytest.raises(LaunchFailed, match=r"^it was killed while it started$"):
-        containers.start(containers.plan("/bin/true"), Surroundings(born_in=born_in))
+        containers.start(containers.plan("/bin/true"), LaunchOptions(born_in=born_in))
 
 
 def _kill_bubblewrap(after_s: float, others: Collection[int]) -> None:
@@ -568,14 +568,14 @@ def test_a_failure_between_fork_and_exec_is_reported(containers: Containers) -> 
 
 def test_a_cancelled_start_says_so(containers: Containers) -> None:
     with pytest.raises(LaunchFailed, match="cancelled the start"):
-        containers.start(containers.plan("true"), Surroundings(allowed=lambda: False))
+        containers.start(containers.plan("true"), LaunchOptions(allowed=lambda: False))
 
 
 @pytest.mark.slow
 def test_concurrent_starts_in_user_namespaces_lose_no_status_or_output(containers: Containers) -> None:
     def run(number: int) -> tuple[int, bytes]:
         plan = containers.plan("sh", "-c", f"echo {number}; exit {number % 100}", user=(5, 5))
-        around = Surroundings(ids=("0 0 65536\n",) * 2, allowed=lambda: True, adopts=number % 2 == 0)
+        around = LaunchOptions(ids=("0 0 65536\n",) * 2, allowed=lambda: True, adopts=number % 2 == 0)
         with open(os.memfd_create("output"), "rb") as output:
             started = launch(plan, (None, output.fileno(), output.fileno()), around)
             os.close(started.pidfd)

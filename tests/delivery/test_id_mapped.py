@@ -13,7 +13,7 @@ from manor.delivery.id_mapped import open_id_map
 from manor.delivery.manifest import build
 from manor.delivery.push import send
 from manor.delivery.receiver import Place, Receiver
-from manor.delivery.rsync import Way
+from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source
 
 pytestmark = pytest.mark.system
@@ -106,7 +106,7 @@ def deliver(root: Path, shell: Path, node: Path) -> None:
     with open_id_map(source, str(shell)) as inside:
         manifest, set_id = inside.read(source.root)
         begun = receiver.begin("site", "deploy", manifest.text)
-        send(source, manifest, begun, "10.0.0.9", Way(rsh=str(shell)), inside, lambda _percent: None)
+        send(source, manifest, begun, "10.0.0.9", RsyncTransport(rsh=str(shell)), inside, lambda _percent: None)
         receiver.commit("site", "deploy", manifest.id)
     print(set_id)
 

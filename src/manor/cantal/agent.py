@@ -21,7 +21,7 @@ from manor.cantal.addresses import PORT, BadAddress, parse_target
 from manor.cantal.machine_id import parse_machine_id
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.kernel.threads import preload_msgspec_types, take_short_turns
+from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.trust.keys import CLUSTER_KEY_FILE
 from manor.trust.tokens import TOKENS_FILE
 
@@ -55,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     logging.getLogger("aiohttp").setLevel(logging.WARNING)
     preload_msgspec_types()
-    take_short_turns()
+    shorten_gil_interval()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # many small files stay open between ticks
     try:

@@ -15,7 +15,7 @@ from manor.config.errors import ManorError
 from manor.config.units import parse_duration, parse_size
 from manor.delivery.progress import open_display
 from manor.delivery.push import Options, push
-from manor.delivery.rsync import Way
+from manor.delivery.rsync import RsyncTransport
 from manor.http.client import Client
 from manor.verwalter.ctl.session import URL, read_token
 
@@ -69,14 +69,16 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def way_into(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, Way]:
+def way_into(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
     """Return an API client and the rsync settings for the first node that responds."""
     agent = replace(cluster.any_agent(), answer_within_s=COMMIT_WITHIN_S)
     logins = tuple((host.name, host.login) for host in cluster.file.hosts)
-    return agent, Way(host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins)
+    return agent, RsyncTransport(
+        host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins
+    )
 
 
-def _way(arguments: argparse.Namespace) -> tuple[Client, Way]:
+def _way(arguments: argparse.Namespace) -> tuple[Client, RsyncTransport]:
     if arguments.url is None:
         try:
             return way_into(choose_cluster(arguments.cluster), arguments.limit)
@@ -84,7 +86,7 @@ def _way(arguments: argparse.Namespace) -> tuple[Client, Way]:
             if arguments.cluster is not None:
                 raise
     agent = Client(arguments.url or URL, read_token(arguments.token_file), answer_within_s=COMMIT_WITHIN_S)
-    return agent, Way(
+    return agent, RsyncTransport(
         host=arguments.ssh,
         user=arguments.ssh_user,
         rsh=arguments.rsh,
@@ -93,7 +95,7 @@ def _way(arguments: argparse.Namespace) -> tuple[Client, Way]:
     )
 
 
-def _options(arguments: argparse.Namespace, way: Way) -> Options:
+def _options(arguments: argparse.Namespace, way: RsyncTransport) -> Options:
     names = ("image", "sandbox", "name", "nodes", "role", "version", "metadata", "wait", "direct", "dry_run")
     return Options(way=way, timeout_s=arguments.timeout, **{name: getattr(arguments, name) for name in names})
 

@@ -55,7 +55,7 @@ class Container:
         self.report = report
 
 
-class Surroundings:
+class LaunchOptions:
     """Launch options that are not plain data, mostly open descriptors. All are optional.
 
     Attributes:
@@ -111,7 +111,7 @@ class Surroundings:
         self.copies = copies
 
 
-def launch(plan: Plan, stdio: Sequence[int | None], around: Surroundings, init: str = INIT) -> Container:
+def launch(plan: Plan, stdio: Sequence[int | None], around: LaunchOptions, init: str = INIT) -> Container:
     """Start a container and return once its program runs. The caller's descriptors stay open.
 
     Raises LaunchFailed, or OSError for a mount source that cannot be opened. Nothing is left running then.
@@ -301,7 +301,7 @@ def create_user_namespace(ids: tuple[str, str], init: str = INIT) -> int:
         descriptors.close()
 
 
-def _host_arguments(plan: Plan, around: Surroundings, descriptors: _Descriptors, info: int, init: str) -> list[str]:
+def _host_arguments(plan: Plan, around: LaunchOptions, descriptors: _Descriptors, info: int, init: str) -> list[str]:
     """Build the `manor-init --before` prefix that enters cgroups and namespaces; empty if none is needed."""
     words: list[str] = []
     for fd in around.groups:
@@ -371,7 +371,7 @@ def _bind(kind: str, source: object, place: str, descriptors: _Descriptors) -> l
 
 
 def _init_arguments(
-    plan: Plan, stdio: Sequence[int | None], around: Surroundings, descriptors: _Descriptors
+    plan: Plan, stdio: Sequence[int | None], around: LaunchOptions, descriptors: _Descriptors
 ) -> list[str]:
     """Build manor-init's arguments, except for `--move`."""
     stderr = stdio[2] if stdio[2] is not None else descriptors.empty()
@@ -410,7 +410,7 @@ def _init_arguments(
     return words + ["--system"] * bool(plan.get("system")) + ["--wait-all"] * bool(plan.get("wait_all"))
 
 
-def _wait(first: int, report: int, info: int, around: Surroundings) -> tuple[int, int]:
+def _wait(first: int, report: int, info: int, around: LaunchOptions) -> tuple[int, int]:
     """Wait until the program runs. Return the PID and pidfd of the process that exits with its status."""
     text = _read_report(report, first, info)
     init, born = parse_pids(os.pread(info, REPORT_BYTES_MAX, 0))

@@ -116,7 +116,7 @@ def build(root: Path, *, uid_map: IdMap | None = None, gid_map: IdMap | None = N
     top = os.fsencode(root) + b"/"
     found = dict(sorted(_walk(top)))
     was_delivered = found.pop(_RESERVED, None) is not None
-    noted = noted_hashes(root.parent / "files")
+    noted = read_cached_hashes(root.parent / "files")
     entries = {path: _entry(top, path, status, noted.get(path)) for path, status in found.items()}
     unhashed = [entry for entry in entries.values() if entry.kind in "fx" and not entry.hash]
     for entry, digest in map_files(lambda entry: hash_file(os.open(top + entry.path, os.O_RDONLY)), unhashed):
@@ -140,7 +140,7 @@ def map_files(function: Callable[[Entry], T], entries: Sequence[Entry]) -> list[
     return results
 
 
-def noted_hashes(file: Path) -> dict[bytes, tuple[int, int, str]]:
+def read_cached_hashes(file: Path) -> dict[bytes, tuple[int, int, str]]:
     """Read the file list that vagga writes beside an image, if any: path -> (size, mtime in ns, SHA-256).
 
     Lines are `f MODE OWNER BYTES TIME HASH ATTRIBUTES PATH`. Escaped paths (with a backslash) are skipped.

@@ -30,7 +30,7 @@ def open_display(*, as_json: bool) -> Display:
     return TerminalDisplay() if sys.stdout.isatty() else LinesDisplay()
 
 
-def wording(state: str, percent: int | None, error: str) -> str:
+def format_state(state: str, percent: int | None, error: str) -> str:
     """`waiting`, `40 %`, `verifying`, `ready`, `failed: reason`"""
     if state == "sending" and percent is not None:
         return f"{percent} %"
@@ -49,7 +49,7 @@ class LinesDisplay:
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         if percent is not None:
             percent -= percent % PERCENT_STEP
-        text = wording(state, percent, error)
+        text = format_state(state, percent, error)
         if self._shown.get(name) != text:
             self._shown[name] = text
             self.say(f"{name}: {text}")
@@ -102,7 +102,7 @@ class TerminalDisplay:
         from rich.table import Table
         from rich.text import Text
 
-        self._rows[name] = wording(state, percent, error)
+        self._rows[name] = format_state(state, percent, error)
         table = Table(box=None, show_header=False)
         for row in self._rows.items():
             table.add_row(*map(Text, row))  # a plain string would be read as markup

@@ -37,7 +37,7 @@ TRIES: Final = 3  # uploads to one node, when objects arrive corrupt
 PARALLEL: Final = 8  # nodes contacted at once
 S_PER_FILE: Final = 0.002  # allowed for a commit on a slow disk
 
-DEFAULT_TRANSPORT: Final = rsync.Way()
+DEFAULT_TRANSPORT: Final = rsync.RsyncTransport()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class Options:
     metadata: Path | Mapping[str, Any] | None = None  # a release file, or what is in one
     wait: str = "all"  # or majority, none
     timeout_s: float = 1800.0
-    way: rsync.Way = DEFAULT_TRANSPORT
+    way: rsync.RsyncTransport = DEFAULT_TRANSPORT
     direct: bool = False
     dry_run: bool = False
 
@@ -286,7 +286,7 @@ def send(
     manifest: Manifest,
     begun: Mapping[str, Any],
     address: str,
-    way: rsync.Way,
+    way: rsync.RsyncTransport,
     inside: IdMapped | None,
     on_percent: Callable[[int], None],
 ) -> None:

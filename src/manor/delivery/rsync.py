@@ -22,7 +22,7 @@ _PERCENT: Final = re.compile(rb"\b(\d{1,3})%")
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class RsyncTransport:
     """How rsync connects to a node."""
 
     host: str | None = None  # ssh destination (default: the node's address)
@@ -42,7 +42,7 @@ class Way:
         given = " ".join([self.rsh, *(f"-o {shlex.quote(option)}" for option in self.options)])
         return shlex.join([*SKIP_GREETING, *session_command(shlex.split(given), self.host)]) if self.by_ssh else given
 
-    def to_node(self, name: str) -> Way:
+    def to_node(self, name: str) -> RsyncTransport:
         """Return the settings for another node than the one whose API is used."""
         return replace(self, host=dict(self.logins).get(name))
 

@@ -374,7 +374,7 @@ class Check:
 
         def only_this() -> bool:
             versions = {
-                str(load_generator.who_answers(self.cluster.address(name))["version"]) for name in self.cluster.names
+                str(load_generator.fetch_whoami(self.cluster.address(name))["version"]) for name in self.cluster.names
             }
             if versions != {version}:
                 raise NotYet(f"releases {', '.join(sorted(versions))} answer")

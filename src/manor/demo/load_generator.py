@@ -80,7 +80,7 @@ def sign_book(host: str, name: str, text: str) -> None:
         raise SiteFailed(f"http://{host}:{BALANCER_PORT}/: status {answer.status} to a new entry, 302 expected")
 
 
-def who_answers(host: str) -> dict[str, str | int]:
+def fetch_whoami(host: str) -> dict[str, str | int]:
     """Request /whoami: the node, instance, worker and version that served it, and the visit count."""
     answer = ask(host, "/whoami")
     if answer.status != 200:
@@ -162,7 +162,7 @@ class SteadyLoad:
         told: dict[str, str | int] = {}
         failure = ""
         try:
-            told = who_answers(host)
+            told = fetch_whoami(host)
         except (SiteFailed, ValueError) as error:
             failure = str(error)
         took_s = time.monotonic() - began

@@ -218,7 +218,7 @@ class Playground:
     def _answers_everywhere(self) -> bool:
         from manor.demo import load_generator
 
-        versions = {load_generator.who_answers(address)["version"] for address in self._living_addresses()}
+        versions = {load_generator.fetch_whoami(address)["version"] for address in self._living_addresses()}
         return versions == {str(self._release)}
 
     def _about_broken(self) -> tuple[str, str | None]:

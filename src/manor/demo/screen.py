@@ -24,13 +24,13 @@ def show_until_stopped(book: GuestBook) -> None:
     if not console.is_terminal:
         while True:
             time.sleep(REFRESH_S)
-    with Live(picture(book), console=console, auto_refresh=False) as live:
+    with Live(render_dashboard(book), console=console, auto_refresh=False) as live:
         while True:
             time.sleep(REFRESH_S)
-            live.update(picture(book), refresh=True)
+            live.update(render_dashboard(book), refresh=True)
 
 
-def picture(book: GuestBook) -> Table:
+def render_dashboard(book: GuestBook) -> Table:
     table = Table(title="manor demo (Ctrl-C stops and removes the cluster)", title_justify="left")
     for heading in ("node", "site", "verwalter", "peers", "running"):
         table.add_column(heading)
@@ -56,7 +56,7 @@ def attempt(line: Callable[[], str]) -> str:
 
 
 def site_line(book: GuestBook, name: str) -> str:
-    told = load_generator.who_answers(book.cluster.address(name))
+    told = load_generator.fetch_whoami(book.cluster.address(name))
     return f"release {told['version']}, visit {told['visits']}, by {told['node']}"
 
 

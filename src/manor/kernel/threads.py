@@ -11,7 +11,7 @@ import msgspec
 SHORT_TURN_S: Final = 0.0005
 
 
-def take_short_turns() -> None:
+def shorten_gil_interval() -> None:
     """Shorten the GIL switch interval. By default a thread may wait 5 ms after each system call."""
     sys.setswitchinterval(SHORT_TURN_S)
 

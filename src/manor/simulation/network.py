@@ -19,7 +19,7 @@ Address = TypeVar("Address", bound=Any)
 
 
 @dataclass(slots=True)
-class Weather:
+class LinkConditions:
     """Delay, loss and duplication of packets. `Network.set_weather` overrides them per direction."""
 
     delay_s: tuple[float, float] = (0.001, 0.001)  # uniform between the two, per packet
@@ -54,14 +54,14 @@ class Clock:
 class Network(Generic[Address]):
     """Delivers messages with seeded delay, loss, duplication, link failures and network partitions."""
 
-    def __init__(self, clock: Clock, rng: random.Random, weather: Weather | None = None) -> None:
+    def __init__(self, clock: Clock, rng: random.Random, weather: LinkConditions | None = None) -> None:
         self.clock = clock
         self.rng = rng
-        self.weather = weather or Weather()
+        self.weather = weather or LinkConditions()
         self.sent = 0  # packets handed to `send`, delivered or not
         self.delivered = 0
         self._receivers: dict[Address, Callable[[Any, Address], None]] = {}
-        self._directed: dict[tuple[Address, Address], Weather] = {}
+        self._directed: dict[tuple[Address, Address], LinkConditions] = {}
         self._cuts: set[tuple[Address, Address]] = set()
         self._side: dict[Address, int] = {}
 
@@ -73,7 +73,7 @@ class Network(Generic[Address]):
         """Drop all packets for the address, including those in flight."""
         self._receivers.pop(address, None)
 
-    def set_weather(self, source: Address, target: Address, weather: Weather | None) -> None:
+    def set_weather(self, source: Address, target: Address, weather: LinkConditions | None) -> None:
         """Override the link conditions in one direction; None removes the override."""
         if weather is None:
             self._directed.pop((source, target), None)

@@ -23,7 +23,7 @@ from manor.cantal.gossip.messages import (
     rank_of,
 )
 from manor.cantal.gossip.settings import DEFAULTS, GossipSettings
-from manor.simulation.network import Clock, Network, Weather
+from manor.simulation.network import Clock, LinkConditions, Network
 
 EPOCH_MS = 1_700_000_000_000
 FROZEN_QUEUE_MAX = 500  # datagrams a socket keeps for a process that stands still
@@ -116,7 +116,7 @@ class Node:
 class World:
     """Nodes by number. Equal seeds give equal logs."""
 
-    def __init__(self, seed: int, weather: Weather | None = None, numbers: GossipSettings = DEFAULTS) -> None:
+    def __init__(self, seed: int, weather: LinkConditions | None = None, numbers: GossipSettings = DEFAULTS) -> None:
         gc.disable()  # millions of small objects and no cycles: the collector would take half of the time
         self.rng = random.Random(seed)
         self.clock = Clock()

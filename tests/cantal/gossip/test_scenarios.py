@@ -15,7 +15,7 @@ import pytest
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.members import BYTES_A_MEMBER_MAX
 from manor.cantal.gossip.messages import Direction, MemberChanged, Packet, Record, State
-from manor.simulation.network import Weather
+from manor.simulation.network import LinkConditions
 from manor.trust.keys import ClusterKeys
 from tests.cantal.gossip.simulated_cluster import EPOCH_MS, Node, World, address_of, seeds, size
 
@@ -70,7 +70,7 @@ def test_s3_one_in_a_hundred_dies_at_once() -> None:
 
 
 def test_s4_five_percent_of_all_packets_are_lost() -> None:
-    world = World(seed=4, weather=Weather(loss=0.05))
+    world = World(seed=4, weather=LinkConditions(loss=0.05))
     world.keep_log = False
     world.start_converged_apart(size(1000, 100))
     world.run(size(600, 60))
@@ -210,7 +210,7 @@ def test_s9_two_clusters_on_one_network_never_meet(what: str) -> None:
 
 
 def test_s10_packets_that_come_twice_late_and_out_of_order() -> None:
-    world = World(seed=10, weather=Weather(delay_s=(0.0, 1.0), duplication=0.1))
+    world = World(seed=10, weather=LinkConditions(delay_s=(0.0, 1.0), duplication=0.1))
     world.keep_log = False
     world.start_converged_apart(size(100, 50))
     world.run(size(600, 60))
@@ -339,7 +339,7 @@ def test_a_machine_whose_clock_was_ahead_is_alive_again_soon_after_its_restart()
 
 def test_equal_seeds_give_equal_logs() -> None:
     def history() -> list[object]:
-        world = World(seed=16, weather=Weather(delay_s=(0.001, 0.3), loss=0.1, duplication=0.1))
+        world = World(seed=16, weather=LinkConditions(delay_s=(0.001, 0.3), loss=0.1, duplication=0.1))
         for number in range(20):
             world.start(number)
         for number in range(1, 20):

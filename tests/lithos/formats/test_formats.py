@@ -31,7 +31,7 @@ from manor.lithos.formats.processes import VARIABLES_MAX
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record, RecordStore, decode_record, encode_record, read_status
 from manor.lithos.instance import log_rotation
-from manor.lithos.instance.health_checks import waits_to_be_accepted
+from manor.lithos.instance.health_checks import is_in_accept_queue
 from manor.lithos.instance.http_check import parse_status_line
 from manor.lithos.log import log, open_log
 from manor.lithos.master import publish
@@ -320,9 +320,9 @@ def test_answers_of_probed_ports() -> None:
             parse_status_line(bad)
     header = "  sl  local_address rem_address   st tx_queue:rx_queue tr:tm->when retrnsmt   uid  timeout inode\n"
     row = "   1: 0100007F:1F40 0100007F:C350 01 00000000:00000000 00:00000000 00000000     0        0 {} 1\n"
-    assert waits_to_be_accepted(header + row.format(0), 8000, 50000)
-    assert not waits_to_be_accepted(header + row.format(77), 8000, 50000)
-    assert not waits_to_be_accepted(header + row.format(0), 8000, 50001)
+    assert is_in_accept_queue(header + row.format(0), 8000, 50000)
+    assert not is_in_accept_queue(header + row.format(77), 8000, 50000)
+    assert not is_in_accept_queue(header + row.format(0), 8000, 50001)
 
 
 def test_ps_draws_a_tree() -> None:

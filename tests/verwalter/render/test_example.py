@@ -12,7 +12,7 @@ import pytest
 
 from manor.lithos.process_config import parse_processes
 from manor.verwalter.render.deployer import variables_of_node
-from manor.verwalter.render.protocol import BUILT_IN, template_place
+from manor.verwalter.render.protocol import BUILT_IN, locate_template
 from manor.verwalter.render.renderer import main
 from manor.verwalter.schedule import parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
@@ -185,7 +185,7 @@ def test_the_limits_of_the_nodes_allow_what_the_templates_ask_for(
     role: str, schedule: dict[str, Any], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     variables = variables_of_node(schedule, "gamma")[role] | {"role": role}
-    templates, _ = template_place(EXAMPLE, variables["template"])
+    templates, _ = locate_template(EXAMPLE, variables["template"])
     file = tmp_path / "schedule.json"
     file.write_text(json.dumps(schedule))
     arguments = [json.dumps(variables), "--schedule", str(file), "--config-dir", str(EXAMPLE)]

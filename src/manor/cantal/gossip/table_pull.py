@@ -17,7 +17,7 @@ from manor.cantal.gossip.settings import (
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class PendingPage:
     """A page that has yet to be fetched."""
 
     request: SyncRequest
@@ -26,8 +26,8 @@ class Wanted:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    wanted: Wanted
+class InFlightPage:
+    wanted: PendingPage
     source: bytes
     until: float
 
@@ -42,10 +42,10 @@ class TablePull:
         edges = [(2**128 * part // count).to_bytes(17, "big")[1:] for part in range(count)]
         highs = [*edges[1:], b""]
         self._waiting = [
-            Wanted(SyncRequest(low, high), sources[number % len(sources)])
+            PendingPage(SyncRequest(low, high), sources[number % len(sources)])
             for number, (low, high) in enumerate(zip(edges, highs, strict=True))
         ]
-        self._in_flight: dict[tuple[bytes, bytes], Asked] = {}
+        self._in_flight: dict[tuple[bytes, bytes], InFlightPage] = {}
 
     @property
     def done(self) -> bool:
@@ -66,9 +66,9 @@ class TablePull:
         while self._waiting and len(self._in_flight) < PULL_PAGES_IN_FLIGHT:
             wanted = self._waiting.pop()
             source = wanted.source if wanted.tries == 0 else self._rng.choice(self._sources)
-            again = Wanted(wanted.request, wanted.source, wanted.tries + 1)
+            again = PendingPage(wanted.request, wanted.source, wanted.tries + 1)
             key = (wanted.request.cursor, wanted.request.high)
-            self._in_flight[key] = Asked(again, source, now + PULL_TIMEOUT_S)
+            self._in_flight[key] = InFlightPage(again, source, now + PULL_TIMEOUT_S)
             requests.append((source, wanted.request))
         return requests
 
@@ -79,5 +79,5 @@ class TablePull:
             return False
         del self._in_flight[page.cursor, page.high]
         if page.next_cursor and page.next_cursor > page.cursor:
-            self._waiting.append(Wanted(SyncRequest(page.next_cursor, page.high), asked.wanted.source))
+            self._waiting.append(PendingPage(SyncRequest(page.next_cursor, page.high), asked.wanted.source))
         return True

@@ -11,7 +11,7 @@ from typing import Final
 
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.firewall import firewall
-from manor.cli.doctor.resource_limits import control_groups
+from manor.cli.doctor.resource_limits import check_cgroups
 from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
 
 KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers
@@ -116,7 +116,7 @@ CHECKS: Final[tuple[Callable[[], Iterator[Finding]], ...]] = (
     launcher,
     id_maps,
     overlay,
-    control_groups,
+    check_cgroups,
     programs,
     machine_id,
     cluster_key,

@@ -24,7 +24,7 @@ THROTTLED_WITHIN_S: Final = 10.0
 UNIT_SETTINGS: Final = {"cpu": "CPUWeight=100", "memory": "MemoryAccounting=yes", "pids": "TasksAccounting=yes"}
 
 
-def control_groups() -> Iterator[Finding]:
+def check_cgroups() -> Iterator[Finding]:
     try:
         verdict, text = _check(cgroups.layout(), _lithos_cgroup())
     except OSError as error:

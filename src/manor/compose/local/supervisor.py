@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from manor.compose.local.network import Namespaces
-from manor.container.launch import LaunchFailed, Surroundings, end_holders, launch, send_signal
+from manor.container.launch import LaunchFailed, LaunchOptions, end_holders, launch, send_signal
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.vagga.warm_start import runner
 
@@ -141,7 +141,7 @@ class Supervisor:
                 for stack, fd in ((passed, line), (passed, writer), (held, lifeline), (held, output)):
                     stack.callback(os.close, fd)
                 os.fchmod(writer, 0o622)  # any user in the container may reopen /dev/stdout
-                around = Surroundings(
+                around = LaunchOptions(
                     line=line, joins=self._namespaces.user, network=self._namespaces.networks[process.service],
                     control=self._listen(name, passed), adopts=False,
                 )  # fmt: skip

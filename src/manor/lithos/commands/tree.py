@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from manor.kernel.threads import preload_msgspec_types, take_short_turns
+from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.lithos.commands.options import add_config, add_log_options, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
 from manor.lithos.master.bootstrap import MULTIPROC_DIR, PROCESS_NAME, block_signals, read_master_config
@@ -38,7 +38,7 @@ def run(options: argparse.Namespace) -> int:
         )
 
         preload_msgspec_types()
-        take_short_turns()
+        shorten_gil_interval()
         life = MasterProcess(config, places, log_stderr=options.log_stderr, log_level=options.log_level)
         if not life.live():
             return 0

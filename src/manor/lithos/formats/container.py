@@ -132,7 +132,7 @@ Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | SecretFile | Image
 RESERVED_PLACES: Final = ("/proc", "/sys", "/dev")
 
 
-def reserved_place(path: str) -> str | None:
+def reserved_mount_point(path: str) -> str | None:
     """Return /proc, /sys or /dev if a normalised path is in it."""
     return next((place for place in RESERVED_PLACES if path == place or path.startswith(f"{place}/")), None)
 
@@ -145,7 +145,7 @@ def _mount_point_problem(path: str) -> str | None:
     if ".." in path.split("/"):
         return f"mount point `{path}` has `..`; write the path itself"
     place = normal(path)
-    if place == "/" or (reserved_place(place) and place != "/dev/shm"):
+    if place == "/" or (reserved_mount_point(place) and place != "/dev/shm"):
         return f"mount point `{path}` is reserved; mount at another place"
     return None
 

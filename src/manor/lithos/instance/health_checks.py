@@ -175,11 +175,11 @@ async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.Stre
 def _queued(record: Record, port: int, remote_port: int) -> str | None:
     """Check the container's TCP tables for an unaccepted connection. Takes 0.1 s with 10,000 connections."""
     tables = (Path(f"/proc/{record.init_pid}/net/{name}") for name in TCP_TABLES)
-    waits = any(waits_to_be_accepted(table.read_text(), port, remote_port) for table in tables if table.exists())
+    waits = any(is_in_accept_queue(table.read_text(), port, remote_port) for table in tables if table.exists())
     return "not accepted" if waits else None
 
 
-def waits_to_be_accepted(table: str, port: int, remote_port: int) -> bool:
+def is_in_accept_queue(table: str, port: int, remote_port: int) -> bool:
     """Is the server's end of a connection still in the queue? It then has no inode. Source: proc_pid_net(5), tcp."""
     local, remote = f":{port:04X} ", f":{remote_port:04X} "
     at = -1

@@ -21,7 +21,7 @@ from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import make_directories_inside, open_inside
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, ImagePath, Readonly, reserved_place
+from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, ImagePath, Readonly, reserved_mount_point
 from manor.lithos.instance.data_volumes import ensure_volume
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
@@ -70,7 +70,7 @@ def assemble_rootfs(
                 shm = mount
             else:
                 root.mount_volume(volume, mount)
-        if not reserved_place(instance.container.workdir):
+        if not reserved_mount_point(instance.container.workdir):
             os.close(root.open_directory(instance.container.workdir))
     if not instance.container.writable_root:
         mounts.mount("none", ROOT, "none", mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_RDONLY | MOUNT_FLAGS)
@@ -127,7 +127,7 @@ class _Root:
             raise StartRefused(f"cannot create the mount point `{path}`: {error.strerror}") from error
         with closing_fd(fd):
             resolved = os.readlink(f"/proc/self/fd/{fd}").removeprefix(self._path)
-            if not resolved or reserved_place(resolved):
+            if not resolved or reserved_mount_point(resolved):
                 raise StartRefused(f"mount point `{path}` is a symlink to `{resolved or '/'}`; mount at another place")
             yield fd
 

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from manor.container import seccomp, seccomp_allowlist
-from manor.container.launch import Container, LaunchFailed, Surroundings
+from manor.container.launch import Container, LaunchFailed, LaunchOptions
 from manor.container.launch import launch as launch_container
 from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import remove_tree
@@ -98,7 +98,7 @@ def start(request: Request, host: Host) -> Started:
             lacking, groups, born_in = opened.enter_context(_group(instance, record.cgroup, host))
             record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=host.layout))
             prepared = _prepare(request, record, host)
-            around = Surroundings(
+            around = LaunchOptions(
                 passed={fd: ours for fd, ours in request.sockets.items() if fd != 0},
                 groups=groups,
                 born_in=born_in,
@@ -124,7 +124,7 @@ def start(request: Request, host: Host) -> Started:
 
 
 def _launch(
-    request: Request, prepared: Prepared, stdio: Sequence[int | None], around: Surroundings, host: Host
+    request: Request, prepared: Prepared, stdio: Sequence[int | None], around: LaunchOptions, host: Host
 ) -> Container:
     instance = request.instance
     plan = container_plan(instance, prepared)
@@ -424,7 +424,7 @@ def _open_output(request: Request, devices: Path, opened: contextlib.ExitStack) 
 
 
 def _piped_stdio(
-    request: Request, output: int, around: Surroundings, opened: contextlib.ExitStack
+    request: Request, output: int, around: LaunchOptions, opened: contextlib.ExitStack
 ) -> tuple[int | None, int, int]:
     """Return the container's standard streams, and have manor-init copy its output to the log.
 

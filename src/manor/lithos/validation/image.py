@@ -15,7 +15,15 @@ from typing import Final
 from manor.container.launch import open_source
 from manor.kernel.process import kernel_version
 from manor.kernel.rooted_paths import open_inside, stat_inside
-from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Readonly, Statedir, Tmpfs, reserved_place
+from manor.lithos.formats.container import (
+    DataVolume,
+    ImagePath,
+    Persistent,
+    Readonly,
+    Statedir,
+    Tmpfs,
+    reserved_mount_point,
+)
 from manor.lithos.formats.field_types import normal
 from manor.lithos.validation.results import Finding, HostPath, Instance, PlannedVolume, container, sandbox
 from manor.lithos.validation.volumes import volume_above
@@ -135,7 +143,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
 def _workdir_findings(instance: Instance) -> Iterator[Finding]:
     path = normal(instance.container.workdir)
     above = volume_above(instance.volumes, path, or_at=True)
-    if (place := reserved_place(path)) and above is None:
+    if (place := reserved_mount_point(path)) and above is None:
         yield container("workdir", f"working directory `{path}` is in `{place}`; name one of image or volumes")
         return
     if above is None:
@@ -184,7 +192,7 @@ def _is_own_directory(image: Path, path: str) -> bool:
     except OSError:
         return False
     try:
-        return not reserved_place(os.readlink(f"/proc/self/fd/{fd}").removeprefix(os.path.realpath(image)))
+        return not reserved_mount_point(os.readlink(f"/proc/self/fd/{fd}").removeprefix(os.path.realpath(image)))
     finally:
         os.close(fd)
 

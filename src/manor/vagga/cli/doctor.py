@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.container.launch import BWRAP, INIT, LaunchFailed, Surroundings, launch
+from manor.container.launch import BWRAP, INIT, LaunchFailed, LaunchOptions, launch
 from manor.container.plan import Plan
 from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
 from manor.kernel import mounts
@@ -123,7 +123,7 @@ def _container() -> None:
     plan = Plan(mounts=(("read-only", ("/", ""), "/", 0, 0),), argv=["/bin/true"], environment=(), user=(0, 0))
     try:
         ids = maps_for(ALL_IDS, ALL_IDS).texts
-        started = launch(plan, (None, None, None), Surroundings(ids=ids, adopts=False))
+        started = launch(plan, (None, None, None), LaunchOptions(ids=ids, adopts=False))
     except LaunchFailed as error:
         advice = "" if "proc" not in str(error) else "; if this is a container itself, it must show all of /proc"
         raise PreparationError(f"{error}{advice}") from None

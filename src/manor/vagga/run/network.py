@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.config.errors import ManorError
-from manor.container.launch import INIT, Surroundings
+from manor.container.launch import INIT, LaunchOptions
 from manor.container.plan import Plan
 from manor.kernel import namespaces, netlink
 from manor.kernel.files import remove_tree
@@ -119,7 +119,7 @@ class Network:
             setattr(self, name, os.open(self.directory / name, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC))
         self._apply(connections(list(self.nodes), ["fullmesh"]))
 
-    def surroundings(self, name: str, plan: Plan, around: Surroundings, hostname: str) -> None:
+    def surroundings(self, name: str, plan: Plan, around: LaunchOptions, hostname: str) -> None:
         """Attach a container to its node's namespace, or to the bridge's."""
         around.ids, around.joins = None, self.user
         around.network = self.nodes.get(name, self.bridge)

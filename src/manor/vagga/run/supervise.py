@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from manor.container.launch import Container as Started
-from manor.container.launch import LaunchFailed, Surroundings, end_holders, launch
+from manor.container.launch import LaunchFailed, LaunchOptions, end_holders, launch
 from manor.vagga.build.garbage_collection import widest_maps
 from manor.vagga.errors import is_quiet
 from manor.vagga.project.config import BridgeCommand, Supervise
@@ -153,7 +153,7 @@ class _Group:
         line, ours = os.pipe()
         output, said = os.pipe() if self._prefix else (None, None)
         passed = {} if plan["socket"] is None else {3: plan["socket"]}
-        around = Surroundings(passed=passed, line=line, ids=plan["ids"], ignored=self._ignored, adopts=False)
+        around = LaunchOptions(passed=passed, line=line, ids=plan["ids"], ignored=self._ignored, adopts=False)
         child = self._command.children[name]
         if self._network is not None and (isinstance(child, BridgeCommand) or child.network is not None):
             hostname = (

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from manor.container.launch import LaunchFailed, Surroundings, launch
+from manor.container.launch import LaunchFailed, LaunchOptions, launch
 from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan
 from manor.kernel import rooted_paths
 from manor.kernel.files import remove_tree
@@ -248,7 +248,7 @@ class BuildRoot:
         output, said = os.pipe()
         line, ours = os.pipe()
         try:
-            started = launch(plan, (None, said, said), Surroundings(line=line, adopts=False))
+            started = launch(plan, (None, said, said), LaunchOptions(line=line, adopts=False))
         except LaunchFailed as error:
             os.close(output)
             searched = "" if "/" in words[0] else f", searched in PATH={variables['PATH']}"
@@ -280,7 +280,7 @@ class BuildRoot:
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)
         terminal = SharedTerminal()
         line, ours = os.pipe()
-        started = launch(plan, (fd, fd, fd), Surroundings(line=line, adopts=False))
+        started = launch(plan, (fd, fd, fd), LaunchOptions(line=line, adopts=False))
         os.waitpid(started.pid, 0)
         terminal.give_back()
         os.close(ours)

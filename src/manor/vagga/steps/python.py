@@ -21,7 +21,7 @@ from manor.vagga.inputs.python_project import LOCK_FILES, NESTED, PythonInputs, 
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
 from manor.vagga.steps.packages import distribution, install_packages
 from manor.vagga.steps.step import CacheInputs, Problems, Step, content_fields
-from manor.vagga.steps.uv import UV_ENVIRON, lend_uv
+from manor.vagga.steps.uv import UV_ENVIRON, mount_uv
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
@@ -182,7 +182,7 @@ class _Installer:
         if (python := name if "/" in name else guest.which(name)) is None:  # to uv a bare `python3` means any version
             raise PreparationError(f"`{name}` was not found in PATH; install it, or name another with `python-exe`")
         self._python = python
-        self._uv = lend_uv(guest)
+        self._uv = mount_uv(guest)
         self._environ = {**UV_ENVIRON, "UV_PYTHON": python, **({} if project else {"UV_NO_CONFIG": "1"})}
         self._environ |= guest.fetch() if mentions_ssh(text) else {}
         self._scratch = guest.own_directory(guest.cache("uv").parent)

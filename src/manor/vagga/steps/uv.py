@@ -25,7 +25,7 @@ UV_ENVIRON: Final = {
 }
 
 
-def lend_uv(guest: BuildRoot) -> list[str]:
+def mount_uv(guest: BuildRoot) -> list[str]:
     """Mount uv and its cache, and return the command that starts it.
 
     uv is linked against the host's C library. An image with another one, such as Alpine, borrows that too.

@@ -55,7 +55,7 @@ def find(words: Sequence[str]) -> tuple[list[CommandPlan], str, Files] | None:
             continue
         if len(words) > 1 and name == _names(root, words[:1])[0] and not plans[-1]["takes_words"]:
             continue
-        if caller == caller_now(root) and all(map(_link_unchanged, links)):
+        if caller == caller_fingerprint(root) and all(map(_link_unchanged, links)):
             return plans, here[len(root) :].lstrip("/"), files
     return None
 
@@ -86,7 +86,7 @@ def save(
     if place is None or any(entry is not None and max(entry[3:]) + SETTLED_NS > began_ns for entry in known.values()):
         return
     leading = tuple((link, os.readlink(link)) for link in links)
-    content = marshal.dumps((caller_now(root), tuple(known.items()), leading, list(plans)))  # type: ignore[arg-type]
+    content = marshal.dumps((caller_fingerprint(root), tuple(known.items()), leading, list(plans)))  # type: ignore[arg-type]
     names = _names(root, words if exact else words[:1])
     if len(content) > PLAN_BYTES_MAX or (exact and len(words) > 1 and len(names) == 1):
         return
@@ -131,7 +131,7 @@ def cache_directory() -> str | None:
     return place if status.st_uid == os.geteuid() and not status.st_mode & 0o022 else None
 
 
-def caller_now(root: str) -> tuple[object, ...]:
+def caller_fingerprint(root: str) -> tuple[object, ...]:
     """Return what a plan depends on besides files: versions, user and environment variables."""
     return (FORMAT, VERSION, sys.version, root, os.getuid(), os.getgid(), *(os.environ.get(name) for name in VARIABLES))
 

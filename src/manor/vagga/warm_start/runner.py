@@ -15,7 +15,7 @@ import sys
 if __name__ == "__main__":  # started by `exec_runner`, without any path but Python's own
     sys.path.insert(0, os.path.abspath(__file__).rpartition("/manor/vagga/")[0])
 
-from manor.container.launch import Container, LaunchFailed, Surroundings, end_holders, launch, open_source
+from manor.container.launch import Container, LaunchFailed, LaunchOptions, end_holders, launch, open_source
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ def run(plan: CommandPlan, words: Sequence[str], inner: str, holds: Callable[[],
     views = make_views(plan, container)
     reading, line = os.pipe()
     passed = {} if plan["socket"] is None else {3: plan["socket"]}
-    around = Surroundings(passed=passed, line=reading, ids=plan["ids"], ignored=ignored, adopts=False)
+    around = LaunchOptions(passed=passed, line=reading, ids=plan["ids"], ignored=ignored, adopts=False)
     around.allowed = lambda: holds() and not _pending_termination(ignored)
     try:
         started = launch(container, [None if fd in closed else fd for fd in (0, 1, 2)], around)

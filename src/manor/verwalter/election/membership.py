@@ -36,7 +36,7 @@ class ListedPeer(msgspec.Struct, frozen=True):
     state: str  # the cluster's common opinion: alive, suspect, dead, left, unconfirmed
 
 
-class Rights(msgspec.Struct, frozen=True):
+class Eligibility(msgspec.Struct, frozen=True):
     """This node's eligibility in elections, from its flags and state."""
 
     minority_allowed: bool = False
@@ -65,7 +65,7 @@ class Membership:
         self._responsive: frozenset[NodeId] = frozenset()
         self._known: frozenset[NodeId] = frozenset(self.members)
         self._view: View | None = None
-        self._view_of: tuple[float | None, Rights] | None = None
+        self._view_of: tuple[float | None, Eligibility] | None = None
 
     def learn(self, answer: Iterable[ListedPeer], now: float, wall_ms: int, forgotten: Collection[str] = ()) -> None:
         """Apply a peer list from cantal. `forgotten` holds ids or host names that operators removed."""
@@ -114,7 +114,7 @@ class Membership:
         """Seconds since cantal's last valid response; infinite before the first."""
         return float("inf") if self._last_good_at is None else now - self._last_good_at
 
-    def view(self, now: float, rights: Rights) -> View:
+    def view(self, now: float, rights: Eligibility) -> View:
         """The same object as long as nothing has changed."""
         of = (self._fresh_since if self.fresh(now) else None, rights)
         if self._view is None or self._view_of != of:

@@ -109,7 +109,7 @@ class Network(asyncio.DatagramProtocol):
     def error_received(self, error: Exception) -> None:
         """A packet could not be delivered, for example to a host that is off: the machine expects losses."""
 
-    # node.Outside
+    # node.NodeEnvironment
 
     def now(self) -> float:
         return time.monotonic()

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.verwalter.election.leader_election import Election, Follower, Leader, View
-from manor.verwalter.election.membership import ListedPeer, Membership, Rights, shared_hostnames
+from manor.verwalter.election.membership import Eligibility, ListedPeer, Membership, shared_hostnames
 from manor.verwalter.election.messages import (
     Action,
     BadPacket,
@@ -62,7 +62,7 @@ class Disk(Protocol):
         """Raises StorageError."""
 
 
-class Outside(Protocol):
+class NodeEnvironment(Protocol):
     """The injected clock, network and callbacks. None of them blocks."""
 
     def now(self) -> float:
@@ -95,7 +95,7 @@ class Node:
         identity: Identity,
         settings: Settings,
         disk: Disk,
-        outside: Outside,
+        outside: NodeEnvironment,
         rng: random.Random,
         errors: Errors,
         cluster_keys: ClusterKeys | None = None,
@@ -220,7 +220,7 @@ class Node:
     def view(self) -> View:
         settings = self.settings
         candidate = settings.candidate and self.may_schedule
-        rights = Rights(settings.allow_minority_cluster, candidate, self._resign)
+        rights = Eligibility(settings.allow_minority_cluster, candidate, self._resign)
         return self.membership.view(self.outside.now(), rights)
 
     def wake_at(self) -> float:

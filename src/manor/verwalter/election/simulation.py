@@ -15,7 +15,7 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.ports import VERWALTER_PORT
-from manor.simulation.network import Clock, Network, Weather
+from manor.simulation.network import Clock, LinkConditions, Network
 from manor.verwalter.election.invariants import InvariantChecker, Problem
 from manor.verwalter.election.leader_election import Leader
 from manor.verwalter.election.membership import ListedPeer
@@ -75,7 +75,7 @@ class Outcome:
 
 
 class Machine:
-    """The clock, the disk and the network of one node, and its troubles. Implements `node.Outside` and `node.Disk`."""
+    """The clock, disk, network and faults of one node. Implements `node.NodeEnvironment` and `node.Disk`."""
 
     def __init__(self, id: NodeId, world: World, rng: random.Random) -> None:
         self.id = id
@@ -117,7 +117,7 @@ class Machine:
     def leads(self) -> bool:
         return self.up and isinstance(self.node.election.state, Leader)
 
-    # node.Outside
+    # node.NodeEnvironment
 
     def now(self) -> float:
         return self.world.clock.now
@@ -273,7 +273,7 @@ class World:
         self.scenario = scenario
         self.settings = Settings(allow_minority_cluster=scenario.minority_allowed)
         self.clock = Clock()
-        weather = Weather(delay_s=scenario.delay, loss=scenario.loss, duplication=scenario.duplication)
+        weather = LinkConditions(delay_s=scenario.delay, loss=scenario.loss, duplication=scenario.duplication)
         self.network: Network[NodeId] = Network(self.clock, random.Random(rng.random()), weather)
         self.down: set[NodeId] = set()
         self.sides: dict[NodeId, int] = {}

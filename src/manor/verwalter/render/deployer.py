@@ -38,8 +38,8 @@ from manor.verwalter.render.protocol import (
     RenderRequest,
     RenderResult,
     answer_instances,
+    locate_template,
     resolve_addresses,
-    template_place,
     template_problem,
 )
 from manor.verwalter.schedule import BackupJob, Envelope
@@ -289,7 +289,7 @@ class Deployer:
             works.append(RoleWork(role, variables, str(variables.get("template") or ""), refusal))
         for role in sorted(self.deployed.keys() - roles.keys()):
             known = self.deployed[role]
-            directory, _ = template_place(self._options.config_dir, known.template)
+            directory, _ = locate_template(self._options.config_dir, known.template)
             if template_problem(known.template) is None and any(
                 path.name.endswith(REMOVE_SUFFIX) for path in _files_below(directory)
             ):
@@ -310,7 +310,7 @@ class Deployer:
     def _template_hash(self, template: str) -> tuple[str, bool]:
         if template not in self._templates:
             digest, mentions = hashlib.sha256(), False
-            directory, _ = template_place(self._options.config_dir, template)
+            directory, _ = locate_template(self._options.config_dir, template)
             safe = template_problem(template) is None
             for path in _files_below(directory) if safe else ():
                 with contextlib.suppress(OSError):  # the renderer will say what is wrong with it

@@ -64,7 +64,7 @@ def template_problem(template: object) -> str | None:
     return None
 
 
-def template_place(config_dir: Path, template: str) -> tuple[Path, Path]:
+def locate_template(config_dir: Path, template: str) -> tuple[Path, Path]:
     """A template's directory, and the root that its symlinks must stay in. A local `lithos` overrides the built-in."""
     root = config_dir / "templates"
     if template == LITHOS and not (root / template).exists():

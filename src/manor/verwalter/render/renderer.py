@@ -31,7 +31,7 @@ from manor.config.errors import ManorError
 from manor.verwalter.render.errors import BadInput
 from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_dir
 from manor.verwalter.render.pipeline import Work, check_names, render_role
-from manor.verwalter.render.protocol import RenderRequest, RenderResult, template_place
+from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_template
 from manor.verwalter.render.templates import ScheduleLookups
 from manor.verwalter.schedule import BackupJob
 
@@ -97,7 +97,7 @@ def render_by_hand(options: argparse.Namespace) -> None:
     if checking is not None:
         template_dir = root = checking.absolute()
     else:
-        template_dir, root = template_place(config_dir, str(variables["template"]))
+        template_dir, root = locate_template(config_dir, str(variables["template"]))
     render_role(
         Work(
             role=variables["role"],
@@ -204,7 +204,7 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
         if order.kind != "render":
             return RenderResult(number=number, status=_run_lithos(order))
         check_names(order.variables)
-        template_dir, root = template_place(config_dir, order.variables["template"])
+        template_dir, root = locate_template(config_dir, order.variables["template"])
         text = render_role(
             Work(
                 role=order.variables["role"],

@@ -247,7 +247,7 @@ def _time(value: object, now: int) -> int | None:
     return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
-def end_modes(cluster: ClusterState, busy: set[str], now: int, say: Callable[[str], None]) -> None:
+def update_node_modes(cluster: ClusterState, busy: set[str], now: int, say: Callable[[str], None]) -> None:
     """End expired maintenance, and record which draining nodes are empty."""
     for host, mode in list(cluster.modes.items()):
         if mode.mode == "maintenance" and mode.until_ts is not None and now >= mode.until_ts:

@@ -383,7 +383,9 @@ class _Round:
             if part.images and part.role.get("sandbox"):
                 images[part.role["sandbox"]] |= set(part.images)
         busy = self.allocator.busy_hosts()
-        operator_actions.end_modes(self.cluster, busy, self.now, lambda text: self.changes.append(f"{CLUSTER}: {text}"))
+        operator_actions.update_node_modes(
+            self.cluster, busy, self.now, lambda text: self.changes.append(f"{CLUSTER}: {text}")
+        )
         for mode in self.cluster.modes.values():
             if mode.until_ts is not None:
                 self.wake(mode.until_ts)
