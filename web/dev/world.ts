@@ -258,6 +258,7 @@ export class World {
           waits_for: `${own.at(-1)!.node} to be ready`,
         },
         error: null,
+        restart_error: null,
         waits_for: null,
         bad_versions: {},
         failed: {},
