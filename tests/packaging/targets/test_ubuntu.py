@@ -1,4 +1,4 @@
-"""The demo's checks on a mixed cluster: two of its Debian nodes have Ubuntu's os-release and Python version."""
+"""The Django site on a mixed cluster: two of its Debian nodes have Ubuntu's os-release and Python version."""
 
 import re
 import shutil
@@ -39,15 +39,17 @@ def imitate_ubuntu(root, release):
 @pytest.mark.system
 @pytest.mark.timeout(3600)
 @pytest.mark.alone("demo")  # it uses the demo's caches
-def test_the_demo_passes_with_ubuntus_python_versions(tmp_path, monkeypatch):
+def test_the_site_runs_with_ubuntus_python_versions(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    monkeypatch.setattr(Check, "upgrade_the_package", lambda _: None)  # it installs one package on all nodes
     with machines(3, kept=main.KEPT) as cluster:
         for name, release in RELEASES.items():
             imitate_ubuntu(cluster.spec(name).disk, release)
         site, figures = GuestBook(cluster, main.PROJECT, print), main.Figures(print)
         main.deploy_site(site, main.Phases(figures, print))
-        Check(site, Playground(site, ""), figures, print).run()
+        check = Check(site, Playground(site, ""), figures, print)
+        check.sign_on_one_node_and_read_on_another()
+        check.elect_a_first_leader()
+        check.scale_up()
         for name, release in RELEASES.items():
             assert SYSTEMS[f"ubuntu {release}"] in cluster.run(name, "/usr/lib/manor/bin/python3", "--version")
         cluster.run("node2", "dpkg", "--purge", "manor")

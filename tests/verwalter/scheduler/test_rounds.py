@@ -113,3 +113,22 @@ def test_a_load_that_timed_out_is_retried(tmp_path, monkeypatch):
 
     asyncio.run(main())
     assert "scheduler_load" not in rounds.node.errors
+
+
+def test_a_query_that_fails_after_the_leadership_ended_leaves_no_error(tmp_path):
+    rounds = rounds_of(leader().node, Scheduler({}), tmp_path)
+
+    async def ask(*_):
+        rounds.end()
+
+    async def run():
+        rounds.begin(())
+        rounds.leadership.queries = {"load": "up"}
+        asking = asyncio.create_task(rounds.ask_metrics())
+        await asyncio.sleep(0)
+        asking.cancel()
+
+    rounds.metrics.ask, rounds.metrics.errors = ask, lambda: {"load": "timed out"}
+    asyncio.run(run())
+    assert rounds.leadership is None
+    assert "metrics" not in rounds.node.errors
