@@ -45,6 +45,7 @@ def test_the_tutorials_job_from_building_to_broken_networks() -> None:
     assert limits == ["3.5", "4", "25", "2", "8", "8"], demo.stdout[-6000:]  # beside what verwalter needed
     for figure in (
         "nothing has changed",
+        "the Compose project answers on every node",
         "`manor logs -f`",
         "killed: removed from nginx",
         "connected again: one leader",

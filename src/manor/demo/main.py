@@ -23,6 +23,7 @@ from manor.demo import example_site
 from manor.demo.base_image import base_tree
 from manor.demo.check import Check, Figures
 from manor.demo.cluster import NODES_MAX, Cluster, clean
+from manor.demo.compose_example import deploy_counter
 from manor.demo.example_site import NAME, GuestBook
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
@@ -89,7 +90,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="manor demo", description="Run a cluster on this machine and deploy a Django site to it. Needs root."
+        prog="manor demo",
+        description="Run a cluster on this machine, with a Django site and a Compose project. Needs root.",
     )
     parser.add_argument(
         "--nodes", type=int, default=3, metavar="N", help=f"number of nodes, 1 to {NODES_MAX} (default: 3)"
@@ -151,10 +153,13 @@ def run(options: argparse.Namespace, figures: Figures, say: Progress) -> int:
             if options.check:
                 say("running the checks")
                 Check(book, playground, figures, say).run()
+                phase("the Compose project answers on every node", lambda: deploy_counter(book))
                 show_figures(figures)
                 return 0
+            counter_url = try_compose_project(book, phase)
             pages_url = f"http://{options.listen}:{PAGES_PORT}/"
-            print(f"\n  the web UI     {pages_url}\n  the site       {site_url}\n", flush=True)
+            print(f"\n  the web UI     {pages_url}\n  the site       {site_url}")
+            print(f"  Compose app    {counter_url}\n", flush=True)
             if options.keep:
                 return 0
             from manor.demo.screen import show_until_stopped
@@ -176,6 +181,14 @@ def run(options: argparse.Namespace, figures: Figures, say: Progress) -> int:
         else:
             say("removing the cluster")
             take_down(cluster)
+
+
+def try_compose_project(book: GuestBook, phase: Phases) -> str:
+    """Return its URL, or why it failed. It needs a newer kernel than the rest of the demo, which goes on without it."""
+    try:
+        return phase("manor deploy, with compose.yaml", lambda: deploy_counter(book))
+    except ManorError as error:
+        return f"failed: {error}"
 
 
 def take_down(cluster: Cluster) -> None:
