@@ -27,6 +27,7 @@ BENCHMARKS = (
     "verwalter_round",
     "volume_move",
     "service_network",
+    "ingress",
     "delivery",
     "pages_frames",
 )

@@ -3,6 +3,8 @@
 The machines and their bridge live in a network namespace of the test, which also plays the host outside the cluster.
 """
 
+import contextlib
+import http.client
 import json
 import os
 import shlex
@@ -18,18 +20,21 @@ from manor.demo.main import CACHE
 from manor.kernel import namespaces, netlink
 from manor.packaging.deb import build_package
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.verwalter.ingress.nginx import STREAM_MODULE
+from manor.verwalter.ingress.runner import NGINX
 from tests.demo.machines import machines
 from tests.lithos.machine import BIN, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster")]
 
 SANDBOX = "image-dir: /var/lib/lithos/containers/shop\nallow-users: [1000]\nallow-groups: [0]\nnetwork: routed\n"
+SANDBOX += "allow-published-ports: [80, 443, 8080]\n"
 ROLES = """
 schema: 1
 roles:
   shop:
     daemons:
-      web: {instances: 2, listen: [80], placement: {require: ["!host=node1"]}}
+      web: {instances: 2, domains: ["shop.test:80"], publish: ["8080:80"], placement: {require: ["!host=node1"]}}
     commands: {get: {}}
 """
 WEB = """
@@ -101,7 +106,20 @@ class User:
     def fetch(self):
         """From node1, which runs no instance."""
         code = f"import urllib.request as r; print(r.urlopen({self.url!r}, timeout=5).read().decode(), end='')"
-        return self.cluster.run("node1", "sh", "-c", 'python3 -c "$0" || true', code)
+        return self.cluster.run("node1", "sh", "-c", 'python3 -c "$0" 2>&1 | tail -n 1', code)
+
+    def browse(self, node, port=80):
+        """Through the ingress, from outside."""
+        connection = http.client.HTTPConnection(self.cluster.address(node), port, timeout=60)
+        with contextlib.closing(connection), contextlib.suppress(OSError):
+            connection.request("GET", "/", headers={"Host": "shop.test"})
+            return connection.getresponse().read().decode()
+
+    def describe(self):
+        script = (
+            "cat /var/lib/verwalter/services.json; journalctl -n 25 -u verwalter -u manor-ingress; wg; lithos_ps; :"
+        )
+        return "\n".join([self.fetch(), *(self.cluster.run(node, "sh", "-c", script) for node in ("node1", "node2"))])
 
     def open_ports(self, node):
         """Of all TCP ports on which the node listens or forwards, those that accept a connection from outside."""
@@ -124,8 +142,9 @@ def test_services_across_real_nodes(tmp_path):
         netlink.set_up("lo")
         with machines(3) as cluster:
             user = User(cluster, tmp_path, package)
-            for step in (deploy_and_resolve, update_under_load, stay_closed, encrypt, lose_a_node):
+            for step in (deploy_and_resolve, publish, update_under_load, stay_closed, encrypt, lose_a_node):
                 step(user)
+                print(time.strftime("%X"), step.__name__, "done")
 
     network = namespaces.new_network_namespace()
     try:
@@ -138,12 +157,27 @@ def deploy_and_resolve(user):
     user.write({"etc/lithos/sandboxes/shop.yaml": SANDBOX, "etc/verwalter/scheduler/v1/roles.yaml": ROLES})
     user.write({"etc/lithos/master.yaml": "drain-delay: 15s\n"})  # enough for a very busy machine
     user.setup(*user.cluster.names, "--etc", "etc")
+    for node in user.cluster.names:  # no package mirror is reachable from this namespace
+        for path in (NGINX, STREAM_MODULE):
+            user.cluster.file(node, str(path.parent)).mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, user.cluster.file(node, str(path)))
     user.deploy("v1")
     done = user.manor("run", "shop", "get", "http://web/")
     assert done.stdout == "v1" and "to stderr" in done.stderr
     assert "refused" in user.manor("run", "shop", "get", "http://web.shop:81/", status=7).stderr
     assert "shop/cmd.get | wget" in user.manor("logs", "shop", "--since", "1h", "--grep", "refused").stdout
     wait_until(lambda: user.fetch() == "v1")
+
+
+def publish(user):
+    places = [(node, port) for node in user.cluster.names for port in (80, 8080)]
+    wait_until(lambda: all(user.browse(*place) == "v1" for place in places), user.describe)
+    query = ("cantal", "query", "manor_ingress_requests_total")
+    wait_until(lambda: "shop" in user.cluster.run("node1", *query), "request metrics")
+    user.write({"manor.yaml": "roles: {blog: {image: ./shop.v1, release: blog.yaml}}"})
+    user.write({"blog.yaml": 'role: {daemons: {web: {domains: ["shop.test:80"], publish: ["25:80"]}}}'})
+    refusal = user.manor("deploy", status=1).stderr
+    assert "domain shop.test is taken: shop/web" in refusal and "does not allow port 25" in refusal
 
 
 def update_under_load(user):
@@ -159,7 +193,7 @@ def update_under_load(user):
 
 def stay_closed(user):
     rsync_port = 8378  # image transfers, authenticated with the cluster key
-    assert user.open_ports("node2") - {rsync_port} == {22, CANTAL_PORT, VERWALTER_PORT}
+    assert user.open_ports("node2") - {rsync_port} == {22, 80, 443, 8080, CANTAL_PORT, VERWALTER_PORT}
     address = user.cluster.address("node2")
     for port, path in ((CANTAL_PORT, "/v1/peers"), (VERWALTER_PORT, "/v1/schedule")):
         with socket.create_connection((address, port)) as connection:
@@ -183,7 +217,7 @@ def encrypt(user):
     mesh = {f"node{number}": {"address": f"10.212.0.{number}"} for number in (1, 2, 3)}
     wait_until(lambda: all(user.service_map(node)["nodes"] == mesh for node in mesh), lambda: str(user.service_map()))
     wait_until(lambda: user.fetch() == "v2")
-    assert user.url == url and user.open_ports("node2") == {22}
+    assert user.url == url and user.open_ports("node2") == {22, 80, 443, 8080}
     assert "nothing had to be changed" in user.setup().stdout
     findings = user.manor("doctor", "--cluster", "default", status=None).stdout
     assert "node2" in findings and "firewall" not in findings
@@ -193,4 +227,4 @@ def lose_a_node(user):
     user.cluster.kill_node("node3")
     user.manor("setup", "--remove", "node3")
     assert user.cluster.run("node1", "wg", "show", "manor0", "allowed-ips").split()[1::2] == ["10.212.0.2/32"]
-    wait_until(lambda: all(user.fetch() == "v2" for _ in range(8)))
+    wait_until(lambda: all(user.fetch() == "v2" for _ in range(8)), user.describe)
