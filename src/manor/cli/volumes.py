@@ -84,7 +84,7 @@ def _parser() -> argparse.ArgumentParser:
     load.add_argument("file", metavar="FILE", type=Path, help="a tar or tar.gz of the volume's top directory")
     load.add_argument("--node", help="restore it on this node, because its own is dead")
     command(Volumes.move, "copy it live, stop its users, copy the rest").add_argument(
-        "node", metavar="NODE", help="target"
+        "node", metavar="NODE", help="the node to move the volume to"
     )
     remove = command(Volumes.remove, "delete an unused volume, or a stale copy")
     remove.add_argument("--node", help="delete only the copy on this node")

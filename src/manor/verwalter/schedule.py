@@ -101,7 +101,7 @@ def encode(envelope: Envelope) -> bytes:
 
 
 def decode(text: bytes, *, source: str, bytes_max: int, base: Envelope | None = None) -> Envelope:
-    """An envelope from the disk or the network, only if its hash is right.
+    """Decode an envelope from disk or the network, and verify its hash.
 
     Args:
         base: what a `patch` in place of `data` refers to.
@@ -216,7 +216,7 @@ class ScheduleCache:
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """A scheduler's result, cut into what is hashed and what is not."""
+    """A scheduler's result, split into its hashed and unhashed parts."""
 
     data: dict[str, Any]
     changes: tuple[str, ...]
@@ -224,7 +224,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     misshapen: tuple[str, ...]  # what had the wrong type and was treated as empty
 
 
-# What each known part has to be; `*` stands for any key. What is not named here may be anything.
+# The expected type of each known part. `*` matches any key; unlisted parts are not checked.
 _SHAPE: Final[Mapping[str, Any]] = {
     "vars": {},
     "roles": {"*": {}},
@@ -248,7 +248,7 @@ def parse_result(result: Mapping[str, Any]) -> Outcome:
 
 
 def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
-    """The value if it has the shape, else what is empty there. An empty list and an empty object are the same."""
+    """Return the value if it has the expected shape, else an empty one. Empty lists and objects are equivalent."""
     if isinstance(shape, Mapping):
         if value == [] and isinstance(value, list):
             return {}

@@ -184,7 +184,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description="The node's side of `manor volumes`.")
     parser.add_argument("--master", type=Path, default=lithos.DEFAULT_MASTER_CONFIG, help="lithos' master config")
     parser.add_argument("operation", choices=operations, help="see the methods of `Volume`")
-    parser.add_argument("volume", help="SANDBOX/NAME")
+    parser.add_argument("volume", help="the volume to operate on, as SANDBOX/NAME")
     parser.add_argument("id", nargs="?", default="", help="identifies a transfer")
     options = parser.parse_args(argv)
     os.umask(0o022)

@@ -1,4 +1,4 @@
-"""The templates of the example site, rendered for a schedule of its own roles.yaml, read as lithos and nginx read."""
+"""The example site's templates render valid lithos and nginx configs from its roles.yaml."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`verwalter-render`: from templates to commands, what may fail, and what a schedule can never do."""
+"""`verwalter-render`: templates, commands, failures and protection against hostile schedules."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ class Renderer:
         return done
 
     async def close(self) -> None:
-        """No more orders; it ends after the work in progress."""
+        """Stop sending requests. The renderer exits after its current work."""
         if self._channel is not None:
             self._channel.shutdown(socket.SHUT_WR)
         if self._process is not None:
@@ -147,7 +147,7 @@ class Deployer:
     """The deployments and jobs of one daemon. Give it schedules with `want`; `run` until cancelled."""
 
     def __init__(self, options: Options, storage: Storage, errors: Errors, changed: Callable[[], None]) -> None:
-        """`changed` is called after each deployment and job, so that the leader may be told."""
+        """`changed` is called after each deployment and job, to trigger a report to the leader."""
         self.deployed, trouble = storage.read_deployed()
         self.jobs, trouble_of_jobs = storage.read_jobs()
         for text in filter(None, (trouble, trouble_of_jobs)):
@@ -193,7 +193,7 @@ class Deployer:
         self._wake.set()
 
     def forget_orphan(self, role: str) -> bool:
-        """An operator took care of what the role left behind."""
+        """Forget a role that an operator has cleaned up."""
         if role not in self.orphaned or role in self._busy:
             return False
         self.deployed.pop(role, None)
@@ -313,7 +313,7 @@ class Deployer:
             directory, _ = locate_template(self._options.config_dir, template)
             safe = template_problem(template) is None
             for path in _files_below(directory) if safe else ():
-                with contextlib.suppress(OSError):  # the renderer will say what is wrong with it
+                with contextlib.suppress(OSError):  # the renderer will report the error
                     if path.is_file():
                         content = path.read_bytes()
                         digest.update(os.fsencode(path) + b"%d " % len(content) + content)
@@ -340,10 +340,10 @@ class Deployer:
         result = "dry-run" if self._options.dry_run else "same" if same else "done" if done.status == 0 else "failed"
         self.noted(work.role, result)
         took_ms = round(1000 * (time.monotonic() - began), 1)
-        with contextlib.suppress(OSError):  # a full disk is told by the next write of the state
+        with contextlib.suppress(OSError):  # the next state write reports a full disk
             self.logs.deployment(id, work.role, envelope.hash, result, took_ms, done.error, log_name)
         self._remember(work, envelope, done, id if not same or known is None else known.deployment)
-        self._wake.set()  # what came meanwhile
+        self._wake.set()  # work that arrived meanwhile
 
     async def _render(self, work: RoleWork, envelope: Envelope, id: str, known: Any) -> tuple[RenderResult, str | None]:
         if work.refusal is not None:
@@ -494,7 +494,7 @@ class Deployer:
         return done
 
     async def clean(self) -> None:
-        """Have lithos remove images that nobody uses."""
+        """Run lithos' image garbage collection."""
         options = self._options
         order = RenderRequest(
             kind="clean", config_dir=str(options.config_dir), lithos_master=options.settings.lithos.master
@@ -504,7 +504,7 @@ class Deployer:
 
 
 def _files_below(directory: Path) -> list[Path]:
-    """Sorted, links to directories aside; what cannot be looked at is left out, where `rglob` would raise."""
+    """List files in order, skipping directory symlinks and the unreadable entries on which `rglob` would raise."""
     return sorted(Path(folder, name) for folder, _, names in os.walk(directory) for name in names)
 
 

@@ -50,12 +50,12 @@ class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     status: int = 0
     error: str | None = None
-    text: str = ""  # hash of what came out
+    text: str = ""  # hash of the rendered output
     asked: tuple[str, ...] = ()
 
 
 def template_problem(template: object) -> str | None:
-    """Why this cannot be the place of a template directory below `templates/`; None if it can."""
+    """Return an error if this is not a valid directory name below `templates/`, else None."""
     if not isinstance(template, str) or not template:
         return 'no `template` in the variables of this role; a directory below templates/, such as "site/v1"'
     components = template.split("/")

@@ -135,11 +135,11 @@ def _object(text: bytes, what: str) -> dict[str, Any]:
 
 def serve(channel: socket.socket) -> int:
     """Until the daemon closes its end, and the work in progress is done."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a service manager tells the whole group; the daemon decides
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd signals the whole group; the daemon decides
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     waiting = select.poll()
     waiting.register(channel, select.POLLIN)
-    running: dict[int, tuple[int, int, float, int]] = {}  # pidfd -> order, pid, ends at, next signal
+    running: dict[int, tuple[int, int, float, int]] = {}  # pidfd -> request, pid, deadline, next signal
     is_open = True
     while is_open or running:
         for descriptor, _ in waiting.poll(500 if running else None):
@@ -174,7 +174,7 @@ def serve(channel: socket.socket) -> int:
 
 
 def _work(channel: socket.socket, number: int, order_file: int, output: int) -> None:
-    """One order, in a process of its own. Never returns."""
+    """Handle one request in a child process. Never returns."""
     status = 1
     try:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
@@ -300,7 +300,7 @@ def _run_lithos(order: RenderRequest) -> int:
 
 
 def _answer(channel: socket.socket, done: RenderResult) -> None:
-    with contextlib.suppress(BrokenPipeError):  # the daemon died: the next one looks for itself
+    with contextlib.suppress(BrokenPipeError):  # the daemon died; its successor checks the state itself
         channel.send(msgspec.json.encode(done))
 
 

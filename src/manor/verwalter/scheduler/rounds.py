@@ -41,12 +41,12 @@ from manor.verwalter.scheduler.worker import as_json
 
 log = logging.getLogger(__name__)
 
-TOGETHER_S: Final = 0.05  # reasons that come within this time share a round
+TOGETHER_S: Final = 0.05  # triggers within this time share a round
 PAUSE: Final = 2.0  # times as long as the round took: so rounds never take more than a third of the time
 IDLE_S: Final = 30.0
 SAME_METRICS_S: Final = 2.0
 AFTER_FAILURE_S: Final = 1.0
-FIRST_ROUND_WAITS_S: Final = 1.0  # of a new leader, for the reports of those who answered
+FIRST_ROUND_WAITS_S: Final = 1.0  # how long a new leader waits for reports of responsive nodes
 FIRST_SCHEDULE_WAITS_S: Final = 5.0  # likewise for the very first schedule, since instances are never rebalanced
 UNSTORED_S_MAX: Final = 60.0  # then another node may have a better disk
 LOAD_RETRY_S: Final = 10.0
@@ -59,7 +59,7 @@ SHADOW_REST_S: Final = 300.0
 class RoundTimes:
     """Debounces and rate-limits rounds. Times are passed in."""
 
-    reasons: dict[str, float]  # what a round is for -> when
+    reasons: dict[str, float]  # trigger -> due time
     not_before: float = float("-inf")
     failing_since: float | None = None
     failures_in_row: int = 0
@@ -74,7 +74,7 @@ class RoundTimes:
     def starts(self, now: float) -> str:
         """Begin a round and return its triggers; later ones belong to the next round."""
         due = [reason for reason, at in self.reasons.items() if at <= now + TOGETHER_S]
-        self.reasons.clear()  # times that are still to come are told again by the result
+        self.reasons.clear()  # the result requests future wake-ups again
         return ", ".join(due)
 
     def ended(self, began: float, now: float, *, ok: bool) -> None:
@@ -86,13 +86,13 @@ class RoundTimes:
 
 @dataclass(slots=True)
 class Leadership:
-    """What is remembered between the rounds of one leadership."""
+    """State that lasts for one leadership term."""
 
     parents: tuple[Envelope, ...]  # of the first round
     times: RoundTimes
     first_at: float  # without further waiting for reports
     number: int = 0
-    restored: bool = False  # the parent was put there by an operator
+    restored: bool = False  # an operator restored the parent
     late: tuple[Envelope, ...] = ()  # parents that came later and that no successful round has had yet
     queries: dict[str, str] = field(default_factory=dict)
 
@@ -266,7 +266,7 @@ class Rounds:
             await asyncio.sleep(max(0.05, began + self.node.settings.scheduler.round_interval - time.monotonic()))
 
     def _due_at(self, leadership: Leadership) -> float:
-        """The first round also waits a little for the reports of those who answered."""
+        """The first round also waits briefly for the reports of responsive nodes."""
         due_at = leadership.times.next_at()
         if leadership.number == 0:
             answered = {id for id in self.node.heard if id in self.node.membership.responsive}
@@ -364,7 +364,7 @@ class Rounds:
         parents: tuple[Envelope, ...],
         now_ms: int,
     ) -> tuple[Envelope, int | None]:
-        """The schedule in its envelope, and when the scheduler wants to be asked again."""
+        """Return the schedule's envelope and the scheduler's requested wake-up time."""
         node = self.node
         outcome = parse_result(result.schedule)
         node.errors.set("schedule_shape", "; ".join(outcome.misshapen[:5]) or None)

@@ -30,7 +30,7 @@ Name = Annotated[
 
 
 class _Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What all mappings of the file have in common."""
+    """The base class of the file's sections."""
 
 
 class Amount(msgspec.Struct, frozen=True):
@@ -141,7 +141,7 @@ class Placement(_Options, frozen=True, kw_only=True):
 
 
 class Resources(_Options, frozen=True, kw_only=True):
-    """What one instance needs, or a node has."""
+    """An instance's resource requests, or a node's capacity."""
 
     cpu: Annotated[float, Range(0)] | None = None  # cores
     memory: Size | None = None  # bytes
@@ -207,7 +207,7 @@ class Health(_Options, frozen=True, kw_only=True):
 
 
 class Update(_Options, frozen=True, kw_only=True):
-    """How a role goes from one version to another."""
+    """A role's update strategy."""
 
     strategy: Literal["rolling", "restart", "blue-green"] = "rolling"
     steps: tuple[Step, ...] = ()

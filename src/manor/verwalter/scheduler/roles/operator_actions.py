@@ -19,7 +19,7 @@ Action = Mapping[str, Any]
 
 
 class ActionRefused(Exception):
-    """Becomes the answer `{"ok": false, "error": …}`; nothing has changed."""
+    """Produces the response `{"ok": false, "error": …}`. No state has changed."""
 
 
 def apply(this: RoleRound, action: Action) -> str:

@@ -17,7 +17,7 @@ from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.state import Setup, plain
 from manor.verwalter.scheduler.roles.update_health import health_query
 
-SETTLED_MS: Final = 5_000  # within this time a node has rendered what it got, and its instances are seen to restart
+SETTLED_MS: Final = 5_000  # time for a node to render a schedule and report the restarts
 
 
 @dataclass(slots=True)
@@ -172,7 +172,7 @@ def _update(this: RoleRound) -> dict[str, Any]:
 
 
 def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
-    """The role's variables on one node; one in maintenance keeps what it had."""
+    """The role's variables on one node. A node in maintenance keeps its previous ones."""
     state = this.state
     known = (((newest.get("nodes") or {}).get(host) or {}).get("roles") or {}).get(this.name)
     if this.is_in_maintenance(host) and known is not None:
@@ -185,7 +185,7 @@ def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
                 daemons |= _entries(this, key, slot, setup, host, counts[host])
     runs = [run for run in state.runs.values() if run.host == host]
     commands = dict(state.slots[state.slot].commands) if daemons or runs else {}
-    for run in runs:  # where a run is under way its command has the version that the run is for
+    for run in runs:  # a running job's command uses that job's version
         if run.slot in state.slots and run.command in state.slots[run.slot].commands:
             commands[run.command] = state.slots[run.slot].commands[run.command]
     part: dict[str, Any] = {

@@ -190,7 +190,7 @@ class RoleRound:
         return [self.entry(daemon, slot) for daemon in found or daemons]
 
     def trouble(self, slot: str) -> str | None:
-        """Why instances of the slot do not start, as a node says."""
+        """Why the slot's instances fail to start, as reported by a node."""
         pattern = self._instance_pattern(self.changed_daemons(slot), slot)
         for host, node in self.nodes.items():
             said = [(node.roles.get(self.name) or {}).get("error")]

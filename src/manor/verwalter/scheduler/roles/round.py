@@ -59,7 +59,7 @@ CLUSTER: Final = "_cluster"
 # If more than this share of the nodes, and more than one, died recently, suspect a partition and move slowly.
 MASS_DEATH_SHARE: Final = 0.3
 MASS_DEATH_WINDOW_MS: Final = 300_000
-MASS_DEATH_PART: Final = 0.1  # of all instances may be placed anew ...
+MASS_DEATH_PART: Final = 0.1  # of all instances may be rescheduled ...
 MASS_DEATH_EVERY_MS: Final = 10_000  # ... in this time
 
 
@@ -184,7 +184,7 @@ class _Round:
         return Budget(max(1, int(placed * MASS_DEATH_PART)))
 
     def wake(self, at: int) -> None:
-        """Ask for a round at this moment, unless one comes before it anyway."""
+        """Request a round at this time, unless an earlier one is due."""
         if at > self.now:
             self.next_run = min(self.next_run, at)
 

@@ -32,7 +32,7 @@ class _Fixed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Setup(_Fixed, frozen=True, kw_only=True):
-    """What the instances of a daemon, or the runs of a command, are started with."""
+    """The launch settings of a daemon's instances or a command's jobs."""
 
     image: str
     config: str
@@ -62,7 +62,7 @@ class Update(_State, kw_only=True):
     started_ts: int
     step: int = 0  # of the declared steps; after the last one: all the rest
     step_ts: int = 0
-    goals: dict[str, int] = {}  # daemon -> how many of the growing side are asked for by now
+    goals: dict[str, int] = {}  # daemon -> instances requested so far in the growing slot
     goal_ts: int = 0  # when one of them rose
     hold_ts: int | None = None  # since when the present share is reached
     proceed: bool = False
@@ -110,7 +110,7 @@ class Scaling(_Fixed, frozen=True, kw_only=True):
 
 
 class Run(_Fixed, frozen=True, kw_only=True):
-    """A one-shot job that was ordered and is not known to have ended."""
+    """A one-shot job that was requested and is not known to have finished."""
 
     command: str
     host: str
@@ -127,7 +127,7 @@ class Cron(_Fixed, frozen=True, kw_only=True):
 
 
 class RoleState(_State, kw_only=True):
-    """What is remembered of a role."""
+    """A role's persistent state."""
 
     version: str
     version_ts: int
@@ -140,7 +140,7 @@ class RoleState(_State, kw_only=True):
     rejected_setups: dict[str, Setup] = {}  # a change of the declaration that was rolled back
     restart_error: str | None = None  # why the last update, if it kept the version, was rolled back
     pin: str | None = None  # as last seen in the declaration
-    served: bool = False  # whether an instance was ever ready: then there is something to go back to
+    served: bool = False  # whether an instance was ever ready, so that a rollback is possible
     update: Update | None = None
     preparing_ts: int | None = None  # the first version waits for its first commands; when they were tried last
     preparing: int = 0  # which of the steps
@@ -156,7 +156,7 @@ class RoleState(_State, kw_only=True):
     cron: dict[str, Cron] = {}
     backups: dict[str, Cron] = {}  # by volume
     removed: list[str] | None = None  # the versions it had when it was removed; any other one brings it back
-    hosts: list[str] = []  # where the role has, or ever had, something
+    hosts: list[str] = []  # the role's current and former nodes
     renewed_ts: int = 0  # when the last node got a changed template
 
 
@@ -196,12 +196,12 @@ class VolumePin(_Fixed, frozen=True, kw_only=True):
 
 
 class ClusterState(_State, kw_only=True):
-    """What is remembered of the cluster as a whole."""
+    """Persistent cluster-wide state."""
 
     modes: dict[str, Mode] = {}
     forgotten: dict[str, int] = {}
     died: dict[str, int] = {}  # host name -> when it was found dead
-    moved_ts: int = 0  # when instances of many dead nodes were placed anew last
+    moved_ts: int = 0  # time of the last rescheduling after a mass node failure
     released: dict[str, dict[str, int]] = {}  # host name -> port -> when it became free
     volumes: dict[str, VolumePin] = {}  # by `SANDBOX/NAME`; a pin outlives its role, as the data does
 
@@ -257,7 +257,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
     every = [state for _, state in states]
     chosen = max(every, key=lambda state: (state.version_ts, version_key(state.version), state.version))
     update = _merge_updates(every, chosen)
-    # Slots, places and ports belong together: those of the side whose update goes on, else of the chosen version.
+    # Take slots, placements and ports from one parent: the one whose update continues, else the chosen version's.
     base = next((state for state in every if update is not None and state.update == update), chosen)
     by_hash = {parent.hash: state for parent, state in states}
     merged = msgspec.structs.replace(
