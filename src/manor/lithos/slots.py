@@ -84,11 +84,11 @@ class Slot:
     ever_ready: bool = False
     unheard: bool = False  # it may have sent READY=1 while no master was running
     restarts: int = 0
-    oom_kills: int = 0
     started_before: bool = False
     error: str | None = None
     stop_asked_at: float | None = None  # at shutdown, how long to wait for its dependents
     probe: ProbeState | None = None
+    oom_kills: int = 0
 
     @property
     def alive(self) -> bool:

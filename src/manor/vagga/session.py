@@ -68,8 +68,8 @@ class Flags:
 
     switches: set[str] = field(default_factory=set)
     assignments: list[str] = field(default_factory=list)
-    files: list[str] = field(default_factory=list)
     use_env: list[str] = field(default_factory=list)
+    files: list[str] = field(default_factory=list)
 
     def __contains__(self, switch: str) -> bool:
         return switch in self.switches
