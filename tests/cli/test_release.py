@@ -11,10 +11,12 @@ from manor.config.loader import load_data
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import encode_release
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
+from manor.vagga.steps.image_config import GENERATED_MARK
 from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.scheduler.roles.releases import declared_role
 
 RUN = "executable: /bin/true\n"
+GENERATED = f"{GENERATED_MARK}\n{RUN}"
 ENABLED = DefaultSandbox(roles_from_releases=True, config=DEFAULT_SANDBOX_TEXT)
 
 
@@ -22,8 +24,8 @@ def assemble(directory, text=None, web=""):
     files = {
         "app/config/web.yaml": RUN + web,
         "app/config/migrate.yaml": RUN + "kind: Command\n",
-        "app/config/image.yaml": RUN,
-        "pg/config/image.yaml": RUN + "expose: [5432]\nvolumes: {/data: !Volume {name: pgdata}}\n",
+        "app/config/image.yaml": GENERATED,
+        "pg/config/image.yaml": GENERATED + "expose: [5432]\nvolumes: {/data: !Volume {name: pgdata}}\n",
         "release.yaml": text or "",
     }
     for name, content in files.items():
@@ -93,3 +95,9 @@ def test_only_a_role_that_the_cluster_does_not_declare_gets_a_declaration(tmp_pa
 def test_what_exceeds_the_default_sandbox_is_refused_with_the_line_to_add(tmp_path):
     with pytest.raises(DeployFailed, match=r"/config/web.yaml:2:\d+: .*`readonly-paths: \{ /etc: "):
         declare(assemble(tmp_path, web="volumes: {/mnt: !Readonly /etc}\n"))
+
+
+def test_a_handwritten_image_yaml_is_a_daemon_like_any_other(tmp_path):
+    assemble(tmp_path)
+    (tmp_path / "app/config/image.yaml").write_text(RUN)
+    assert list(release_of(tmp_path, "shop", ProjectRole(image="./app")).metadata["daemons"]) == ["image", "web"]

@@ -22,6 +22,7 @@ from manor.http.client import Client, Refused
 from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import SourceFile
+from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.render.protocol import resolve_text
 from manor.verwalter.scheduler.roles.declaration import Role
@@ -29,7 +30,6 @@ from manor.verwalter.scheduler.roles.query_check import promql_problems
 from manor.verwalter.scheduler.roles.releases import declaration_problems, declared_role
 from manor.verwalter.scheduler.versions import Version, read_versions
 
-IMAGE_CONFIG: Final = "/config/image.yaml"  # generated from the config of an OCI image
 ENABLE: Final = "manor setup --default-sandbox"
 
 
@@ -91,11 +91,11 @@ def _find_image(directory: Path, role: str, reference: str) -> tuple[str, Path]:
 
 
 def all_processes(root: Path, image_name: str, role: str = "image") -> dict[str, Any]:
-    """A daemon or command for each file in the image's /config. A lone `image.yaml` is named after the role."""
+    """A daemon or command for each file in the image's /config. A lone generated one is named after the role."""
     configs = {path.stem: f"/config/{path.name}" for path in sorted((root / "config").glob("*.yaml"))}
     if not configs:
         raise DeployFailed(f"{image_name}: there is no /config/*.yaml in the image, which says how to run it")
-    own = {name: config for name, config in configs.items() if config != IMAGE_CONFIG}
+    own = {name: config for name, config in configs.items() if config != IMAGE_CONFIG or has_own_image_config(root)}
     found: dict[str, Any] = {}
     for name, config in (own or {role: IMAGE_CONFIG}).items():
         found.setdefault(_kind(root, config), {})[name] = {"config": config, "image": image_name}

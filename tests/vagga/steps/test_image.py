@@ -133,3 +133,11 @@ def test_an_unusable_image_gets_one_line_and_the_last_one_stays(project):
     project.config("containers: { c: { setup: [!Image { reference: 'oci:layout', architecture: s390x }] } }")
     project.out("_build", "c")
     assert (project.image("c") / "file").exists()
+
+
+def test_a_later_step_can_create_the_config_directory(project):
+    project.settings = "{}"
+    project.config("containers: { c: { setup: [!Image oci:layout, !Sh 'busybox mkdir /config && : > /config/a'] } }")
+    write_layout(project.root / "layout", [busybox_layer()], Cmd=["sh"])
+    project.out("_build", "c")
+    assert sorted(os.listdir(project.image("c") / "config")) == ["a", "image.yaml"]

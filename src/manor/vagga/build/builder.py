@@ -43,7 +43,7 @@ from manor.vagga.redaction import redact_data
 from manor.vagga.settings import Settings
 from manor.vagga.steps.build_root import HOST_FILES, SKELETON, BuildRoot
 from manor.vagga.steps.files import InputChanged
-from manor.vagga.steps.image import TEMPORARY
+from manor.vagga.steps.image import TEMPORARY, write_pending_config
 from manor.vagga.steps.node_modules import installed_modules, link_programs
 from manor.vagga.steps.packages import finish_packages
 from manor.vagga.steps.python import installed_packages
@@ -350,6 +350,7 @@ def finish(guest: BuildRoot, beside: Path) -> None:
     lists.mkdir()
     finish_packages(guest, lists)
     link_programs(guest)
+    write_pending_config(guest)
     if guest.state.pythons:
         (lists / "pip3-freeze.txt").write_text(installed_packages(guest.root))
     if modules := installed_modules(guest.root):

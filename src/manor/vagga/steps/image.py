@@ -15,7 +15,7 @@ from manor.vagga.image_store.oci_layout import read_layout
 from manor.vagga.inputs import archives
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem
 from manor.vagga.inputs.file_digests import ProjectFiles
-from manor.vagga.steps.image_config import IMAGE_CONFIG, lithos_config
+from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config, lithos_config
 from manor.vagga.steps.step import CacheInputs, Problems, Step
 
 if TYPE_CHECKING:
@@ -78,6 +78,19 @@ def import_image(guest: BuildRoot, directory: Path, architecture: str | None) ->
     guest.state.tools["image-temporary"] = {path: guest.list_directory(path) for path in TEMPORARY}
     if config.command() or set(config.labels or ()) != EXPORT_LABELS:  # vagga's own exports come back unchanged
         try:
-            guest.write(IMAGE_CONFIG, lithos_config(guest.root, config).encode())
-        except PreparationError as error:  # the files are still usable as a base
+            text = lithos_config(guest.root, config)
+            if not os.path.lexists(guest.root / "config"):
+                guest.state.tools["image-config"] = {"text": text}
+            elif not has_own_image_config(guest.root):
+                guest.write(IMAGE_CONFIG, text.encode())
+        except (PreparationError, NotADirectoryError, FileExistsError) as error:  # the files are still usable as a base
             warn(f"{IMAGE_CONFIG} is not written: {error}")
+
+
+def write_pending_config(guest: BuildRoot) -> None:
+    """Write the config at the end of the build, because `mkdir /config` or `cp -r deploy /config` may come first."""
+    text, directory = guest.state.tools.pop("image-config", {}).get("text"), guest.root / "config"
+    if text is None or directory.is_symlink() or directory.is_file():
+        return
+    if not os.path.lexists(f"{guest.root}{IMAGE_CONFIG}"):
+        guest.write(IMAGE_CONFIG, text.encode())

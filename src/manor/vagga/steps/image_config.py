@@ -19,6 +19,7 @@ from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.steps.build_root import PATH, find_program
 
 IMAGE_CONFIG: Final = "/config/image.yaml"
+GENERATED_MARK: Final = "# Generated from the image's config."
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 PORT_OPENS_WITHIN_S: Final = 600  # a first start may initialise a database
 GROUPS_MAX: Final = 62
@@ -99,7 +100,7 @@ def lithos_config(
 
     Dumper.add_representer(_AnonymousVolume, lambda dumper, _: dumper.represent_mapping("!Volume", {}))
     given = {key: value for key, value in fields.items() if value not in (None, [], {})}
-    header = f"# Generated from the image's config. Override it in a file with `extends: {IMAGE_CONFIG}`.\n"
+    header = f"{GENERATED_MARK} Override it in a file with `extends: {IMAGE_CONFIG}`.\n"
     return header + yaml.dump(given, Dumper=Dumper, sort_keys=False, width=1 << 30)
 
 
@@ -172,3 +173,11 @@ def _database(root: Path, name: str, columns: int) -> list[list[str]]:
     except OSError:
         return []
     return [row for line in text.splitlines() if len(row := line.split(":")) >= columns and row[2].isdecimal()]
+
+
+def has_own_image_config(root: Path) -> bool:
+    """Whether the image has a /config/image.yaml that vagga did not generate."""
+    try:
+        return not rooted_paths.read_inside(root, IMAGE_CONFIG, 1 << 20).startswith(GENERATED_MARK.encode())
+    except OSError:
+        return False
