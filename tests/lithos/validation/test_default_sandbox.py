@@ -5,6 +5,7 @@ import os
 import pytest
 
 from manor.lithos import process_config as lithos
+from manor.lithos.commands import clean
 from manor.lithos.formats.container import DataVolume, Persistent
 from manor.lithos.validation import image as image_checks
 from manor.lithos.validation.machine_config import read_configured
@@ -125,3 +126,13 @@ def test_lithos_check_refuses_a_bad_seccomp_profile(places, tmp_path, text, erro
     places.sandbox_file("shop").write_text(f"own-ids: true\nseccomp-profile: {tmp_path}/profile.json")
     (line,) = check(places, None, print).sandboxes["shop"]
     assert "shop.yaml:2:18: " in line and error in line
+
+
+def test_cleaning_does_not_take_a_roles_image_directory_for_an_image(tmp_path, capsys):
+    for name in ("sandboxes", "processes", "images/old.1", "images/shop/.objects", "images/shop/web.1"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "master.yaml").write_text(f"runtime-dir: {tmp_path}/run\nlog-dir: {tmp_path}/log\n")
+    (tmp_path / "sandboxes/old.yaml").write_text(f"image-dir: {tmp_path}/images\nused-images-list: /dev/null\n")
+    (tmp_path / "processes/old.yaml").write_text("{}")
+    assert clean.run(clean.parse_options([f"--config={tmp_path}/master.yaml", "--unused"])) == 0
+    assert capsys.readouterr().out == f'"{tmp_path}/images/old.1"\n'

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -20,7 +21,7 @@ from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.bootstrap import read_master_config
-from manor.lithos.process_config import active_sandbox_names, read_processes, sandbox_of
+from manor.lithos.process_config import DELIVERED_OBJECTS, active_sandbox_names, read_processes, sandbox_of
 
 PROGRAM = "lithos_clean"
 UNLISTABLE, UNDELETABLE = 2, 3  # exit statuses beside those of all commands
@@ -89,6 +90,8 @@ def run(options: argparse.Namespace) -> int:
             except OSError as error:
                 print(f"{PROGRAM}: cannot list {error.filename}: {error.strerror}", file=sys.stderr)
                 return UNLISTABLE
+            # The default sandbox's image directories are inside the default `image-dir` of other sandboxes.
+            found = [path for path in found if path not in directories and not os.path.isdir(path / DELIVERED_OBJECTS)]
             unused += (path for path in found if path not in images.used and not _is_recent(path, options.keep_recent))
     failed = 1 if any(images.problem is not None for images in directories.values()) else 0
     if options.delete_unused:
