@@ -282,3 +282,27 @@ def test_a_removed_role_stays_stopped_and_a_new_release_finds_its_volume(play, d
     deploy(play, "v2")
     assert settle(play).ready == {"site/db": 1, "site/web": 3}
     assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}
+
+
+def test_a_release_does_not_take_over_a_sandbox_that_an_administrator_runs(play):
+    foreign = {"site/agent.0": {"state": "ready", "since": 0, "restarts": 0, "image": "agent.1"}}
+    edit_input(play, lambda document: document["nodes"]["n1"]["report"]["instances"].update(foreign))
+    assert "already runs site/agent.0 on n1" in role(after(play, 1))["info"]["error"]
+    assert not any(node["roles"] for node in play.schedule["nodes"].values())
+
+
+def test_a_per_node_daemon_does_not_unpin_the_volume_of_another(play, disks):
+    agent = {"instances": {"per-node": 1}, "volumes": ["data"]}
+    deploy(play, "v1", DECLARATION | {"daemons": DECLARATION["daemons"] | {"agent": agent}}, agent="agent.1")
+    assert "volume `data` is on n2" in role(after(play, 1))["unplaced_reasons"]["agent"]
+    play.machines["n2"].off_since = play.now
+    play.machines["n2"].instances.clear()
+    after(play, 2)
+    assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}
+
+
+def test_a_move_is_refused_while_a_third_node_has_a_stale_copy(play, disks):
+    settle(play)
+    assert volume_action(play, "check_volume_move", node="n1")["ok"]
+    disks["n3"].add("data")
+    assert "n3 has a stale copy" in volume_action(play, "check_volume_move", node="n1")["error"]

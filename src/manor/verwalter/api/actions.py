@@ -36,7 +36,7 @@ class ActionHandlers:
         document = request.json()
         if not isinstance(document, dict):
             raise HttpProblem(400, 'an action is an object, such as {"role": "site", "action": "restart"}')
-        _check_role(document, request)
+        require_role_allowed(document.get("role"), request)
         who = request.identity.name if request.identity is not None else "anonymous"
         if who not in UNNAMED_USERS:
             document = {**document, "by": who}
@@ -133,9 +133,9 @@ class ActionHandlers:
         return Ok()
 
 
-def _check_role(document: dict[str, Any], request: Request) -> None:
-    """An operator may be limited to some of the cluster's roles."""
-    role, identity = document.get("role"), request.identity
+def require_role_allowed(role: object, request: Request) -> None:
+    """A token may be limited to some of the cluster's roles."""
+    identity = request.identity
     if identity is None or "*" in identity.roles_allowed:
         return
     if not isinstance(role, str) or not any(fnmatchcase(role, pattern) for pattern in identity.roles_allowed):

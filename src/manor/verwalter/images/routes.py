@@ -16,6 +16,7 @@ from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
+from manor.verwalter.api.actions import require_role_allowed
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.fetch import Fetcher
@@ -93,6 +94,11 @@ class DeliveryApi:
     async def _put_release(self, request: Request) -> Any:
         """Store a release and, unless a node sent it, pass it on. Unreachable nodes catch up later."""
         role, version = request.parameters["role"], request.parameters["version"]
+        try:
+            require_role_allowed(role, request)
+        except HttpProblem:  # a release that declares its role can start without any action
+            if "role" in await _in_thread(check_metadata, request.body, "release"):
+                raise
         await _in_thread(self._store.releases.put, role, version, request.body)
         membership, others = self._node.membership, {}
         if self._client.keys is not None and (request.identity is None or request.identity.role != "node"):
@@ -111,6 +117,7 @@ class DeliveryApi:
 
     async def _base(self, request: Request) -> Any:
         """What a deployer builds a role's next release on: an earlier one, and the key to compare secrets with it."""
+        require_role_allowed(request.parameters["role"], request)
         keys, release = self._node.cluster_keys, {}
         if keys is None:
             raise HttpProblem(503, "this node has no cluster key; run `manor setup`", code="no-key")

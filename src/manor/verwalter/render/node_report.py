@@ -64,7 +64,10 @@ class LocalLithos:
         """Where a sandbox's images are, or will be once a new role gets its first one."""
         if sandbox in self.own_files or self.default is None or not lithos.is_plain_name(sandbox):
             return self.sandboxes.get(sandbox)
-        return _place_of(self.default.for_role(sandbox))
+        place = _place_of(self.default.for_role(sandbox))
+        # By default, other sandboxes keep their images beside the roles' directories.
+        is_image = all(os.path.isdir(place.image_dir / name) for name in ("dev", "proc", "sys"))
+        return None if is_image else place
 
 
 def _place_of(config: lithos.SandboxConfig) -> Place:

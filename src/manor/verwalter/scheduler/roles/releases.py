@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -17,6 +18,7 @@ from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
 from manor.verwalter.scheduler.roles.declaration import Command, Daemon, Pin, Role
+from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.versions import Version, Versions
 
 
@@ -50,6 +52,15 @@ def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[s
         contained = getattr(release, kind)
         for name in sorted(getattr(role, kind).keys() - contained.keys()):
             yield (kind, name), f"the release has no `{name}`; its {kind} are: {', '.join(contained) or 'none'}"
+
+
+def takeover_problem(name: str, nodes: Iterable[Node]) -> str | None:
+    """Why a new role may not have the sandbox of its name: it runs processes that this scheduler did not name."""
+    for node in nodes:
+        for instance in node.instances or ():
+            if instance.startswith(f"{name}/") and not re.search(r"/cmd\.|-[ab](-[0-9]+)?\.[0-9]+\Z", instance):
+                return f"its sandbox already runs {instance} on {node.host}; choose another name"
+    return None
 
 
 def declaring_versions(versions: Versions) -> Versions:

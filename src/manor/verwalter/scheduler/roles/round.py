@@ -42,7 +42,7 @@ from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget, NodeUsage
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
-from manor.verwalter.scheduler.roles.releases import declaring_versions
+from manor.verwalter.scheduler.roles.releases import declaring_versions, takeover_problem
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
@@ -216,6 +216,9 @@ class _Round:
             return
         if state is None:
             this.state.hosts = hosts
+            if from_release and (problem := takeover_problem(name, self.nodes.values())):
+                self.parts[name] = self._empty(this, problem)
+                return
             if first not in versions.usable:
                 self.parts[name] = self._empty(
                     this, f"version {pin} is missing" if pin else "no version that can be used"

@@ -73,7 +73,20 @@ class VolumeActions:
                     raise ActionRefused(f"{this.name}/{user} requires `{rule}`, which {host} does not satisfy")
                 if not node.has_image(sandbox, setup.image):
                     raise ActionRefused(f"{host} does not have the image {setup.image} yet")
+        for one in sorted(together):
+            self._refuse_stale_copy(sandbox, one, host)
         return [f"{sandbox}/{one}" for one in sorted(together)]
+
+    def _refuse_stale_copy(self, sandbox: str, name: str, target: str) -> None:
+        """A move hides the source for a moment, and the pin would follow a copy on a third node."""
+        pin = self.pins.get(key := f"{sandbox}/{name}")
+        holders = {
+            host
+            for host, node in self.nodes.items()
+            if node.state != "dead" and name in (node.sandboxes.get(sandbox, {}).get("volumes") or ())
+        }
+        if pin is not None and pin.host in holders and (stale := min(holders - {pin.host, target}, default=None)):
+            raise ActionRefused(f"{stale} has a stale copy; `manor volumes remove {key} --node {stale}` deletes it")
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
         """Expire leases, and mark those whose users had left the previous schedule and have now exited."""

@@ -2,8 +2,8 @@
 
 lithos creates a volume wherever it is told to run its user, so this module is what prevents a second, empty copy. A
 node that reports the volume has it. Otherwise a node is chosen, and nothing starts until a majority has stored that
-choice: any later leader of a majority then knows it. A pin moves only to a node that has the data. Volumes of
-`per-node` daemons exist on each node and are not pinned.
+choice: any later leader of a majority then knows it. A pin moves only to a node that has the data. Volumes that
+only `per-node` daemons mount exist on each node and are not pinned.
 """
 
 from __future__ import annotations
@@ -161,7 +161,10 @@ def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
 
 def _per_node_volumes(this: RoleRound) -> set[str]:
     per_node = {name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)}
-    return {volume for name, setup in setups_of(this) if name in per_node for volume in setup.volumes}
+    mounts = [
+        (name, volume) for name, setup in setups_of(this) if name in this.role.daemons for volume in setup.volumes
+    ]
+    return {volume for _, volume in mounts} - {volume for name, volume in mounts if name not in per_node}
 
 
 def _reported(this: RoleRound, node: Node) -> Sequence[str] | None:
