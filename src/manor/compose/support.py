@@ -69,7 +69,7 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
     values = service.get(".".join(map(str, section))) if section else service.data
     for name, value in values.items():
         path = (*section, name)
-        key = ".".join(path)
+        key = ".".join(map(str, path))
         if not value or name.startswith("x-") or key in SUPPORTED or key in HARMLESS or _is_default(key, value):
             continue
         if key in _SECTIONS:

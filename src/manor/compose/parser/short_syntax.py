@@ -65,7 +65,8 @@ def parse_command(text: str) -> tuple[list[str], str]:
 
     Unlike in a shell, a backslash escapes any character in double quotes too, and `$(…)` stays part of one word.
     """
-    words, offset = [], 0
+    words: list[str] = []
+    offset = 0
     while word := _WORD.match(text, offset):
         if word[1].isdecimal() and text.startswith(">", word.end()):  # `2>file`
             return words, text[word.start(1) :]
