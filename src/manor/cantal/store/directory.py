@@ -13,6 +13,8 @@ the head (MessagePack, zstd); the blocks one after the other, as they are in mem
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import fcntl
 import logging
 import os
@@ -122,10 +124,11 @@ class StorageDirectory:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._history.mkdir(mode=0o700, exist_ok=True)
-            self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._lock = _open_lock(path / "lock")
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             for left in (*path.glob(f"{UNFINISHED}*"), *self._history.glob(f"{UNFINISHED}*")):
-                left.unlink()  # left by a crash
+                with contextlib.suppress(OSError):  # `save` reports a failing disk
+                    left.unlink()  # left by a crash
         except BlockingIOError as error:
             raise StorageUnusable(f"{path}: used by another agent; every agent needs its own directory") from error
         except OSError as error:
@@ -210,3 +213,13 @@ class StorageDirectory:
 
     def _file_of(self, chunk: SealedChunk) -> Path:
         return self._history / f"{chunk.number:04d}.chunk"
+
+
+def _open_lock(path: Path) -> int:
+    """Works on a disk that errors have made read-only, too: the agent must start in order to report that."""
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        if error.errno != errno.EROFS or not path.exists():
+            raise
+        return os.open(path, os.O_RDONLY)

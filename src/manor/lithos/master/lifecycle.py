@@ -107,6 +107,7 @@ class MasterProcess:
     def prepare_execution(self) -> None:
         """Keep the sockets and the lock open across exec. Signals stay blocked until the new loop runs."""
         notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        notify("EXTEND_TIMEOUT_USEC=900000000")  # as long as a start may take; otherwise the watchdog keeps counting
         self._sockets.let_inherit()
         self._notices.let_inherit()
         self._lock.let_inherit()
