@@ -7,6 +7,7 @@ from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from tests.machines.qemu import Machine
 
 DAEMONS = "lithos cantal verwalter"
+MODULES = "overlay veth nft_ct nft_nat nft_chain_nat nft_masq nft_numgen nft_fib_ipv4 nft_reject_ipv4"
 IMAGE = "/var/lib/lithos/containers/app.1"
 
 
@@ -27,6 +28,10 @@ class Node(Machine):
         """`systemctl reload` only sends the signal; the new master is ready when it has written its status."""
         self.run("rm -f /run/lithos/status.json; systemctl reload lithos")
         self.wait_for("test -e /run/lithos/status.json; test $(systemctl is-active lithos) = active")
+
+    def load_modules(self):
+        """Under emulation, loading them on demand can outlast lithos' timeouts."""
+        self.run(f"modprobe -a {MODULES}")
 
     def idle_pid(self):
         """Wait until `app/idle` runs."""

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 MEMORY_MB = 512  # the smallest supported node
+FAST_BOOT = "mitigations=off no_timer_check cryptomgr.notests modprobe.blacklist=ata_piix,ata_generic"
 DEADLINE_S = 900  # emulation on a busy host is a hundred times slower than a real machine
 
 
@@ -77,7 +78,7 @@ class Machine:
 
     def wait_for(self, script):
         """Repeat a script until it succeeds, and return its output."""
-        deadline = time.monotonic() + DEADLINE_S / 3
+        deadline = time.monotonic() + DEADLINE_S
         while time.monotonic() < deadline:
             status, output = self._execute(script)
             if status == 0:
@@ -110,7 +111,7 @@ class Machine:
             "-accel", _accelerator(), "-m", str(MEMORY_MB),
             "-cpu", "Nehalem,+rdrand",  # the oldest that NumPy supports; AVX is slow to emulate
             "-kernel", self._image / "kernel", "-initrd", self._image / "initramfs",
-            "-append", "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check cryptomgr.notests",
+            "-append", f"console=ttyS0 quiet panic=-1 {FAST_BOOT}",
             "-drive", f"file={self._directory}/disk,if=virtio",
             "-serial", f"file:{self._directory}/console",
             "-chardev", f"socket,id=shell,fd={shell.fileno()}", "-serial", "chardev:shell",

@@ -1,0 +1,51 @@
+"""Containers with their own ids and a writable root, whose mounts depend on the kernel version."""
+
+import json
+
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_TEXT
+from manor.ports import VERWALTER_PORT
+from tests.machines.node import IMAGE
+
+SCRIPT = """
+stat -c '%a %u:%g' / /tmp /data /data/seed /etc/private
+echo x >> /data/seed; echo x >> /etc/private; chown 5 /bin/busybox
+echo volume $(wc -l < /data/seed) root $(wc -l < /etc/private)
+cat /sys/fs/cgroup/memory.max
+dd if=/dev/zero of=/big bs=1M count=9 2>&1 | grep -o 'No space'
+httpd -p 80 && echo listens
+awk '{print ($2 > 65535), $3}' /proc/self/uid_map
+"""
+CONFIG = f"""
+kind: CommandOrDaemon
+executable: /bin/sh
+arguments: {json.dumps(["-ec", SCRIPT])}
+writable-root: true
+writable-root-size: 4Mi
+memory-limit: 64Mi
+volumes: {{/data: !Volume {{name: data}}}}
+"""
+
+
+def test_a_delivered_image_runs_with_its_owners_a_writable_root_and_a_volume(full_node):
+    node = full_node
+    sandbox = [line for line in DEFAULT_SANDBOX_TEXT.splitlines() if str(DEFAULT_SANDBOX_KEY) not in line]
+    node.write("/etc/lithos/sandboxes/db.yaml", "\n".join(sandbox).replace("@{role}", "db"))
+    node.write("/etc/lithos/processes/db.yaml", "job: {kind: Command, image: db.1, config: /config/image.yaml}")
+    node.write("/root/image/config/image.yaml", CONFIG)
+    node.run(f"""
+        cd /root/image
+        cp -a {IMAGE}/bin .
+        install -d -m 1777 tmp
+        install -d -m 2750 -o 999 -g 998 data
+        install -m 600 -o 999 -g 0 /dev/null data/seed
+        install -D -m 640 -g 42 /dev/null etc/private
+    """)
+    node.wait_for(f"busybox wget -qO- http://127.0.0.1:{VERWALTER_PORT}/v1/nodes | grep -w db")
+    node.run("manor push /root/image --url 127.0.0.1 --sandbox db --name db.1")
+    assert node.run("stat -c %U /var/lib/lithos/containers/db/db.1/data") == "verwalter"
+    node.load_modules()
+    for run in (1, 2):
+        assert node.run("lithos_cmd --tee db job").splitlines() == [
+            "755 0:0", "1777 0:0", "2750 999:998", "600 999:0", "640 0:42",
+            f"volume {run} root 1", str(64 << 20), "No space", "listens", "1 65536",
+        ]  # fmt: skip
