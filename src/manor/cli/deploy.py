@@ -22,7 +22,7 @@ from manor.cli.build_images import build_roles
 from manor.cli.clusters import DEFAULT, Cluster, act
 from manor.cli.logs import NODES_AT_ONCE, read_output
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
-from manor.cli.published_routes import check_routes
+from manor.cli.published_routes import check_routes, site_urls
 from manor.cli.push import way_into
 from manor.cli.release import DeployFailed, Release, declare_role, release_of
 from manor.cli.release_diff import describe_changes, undelivered_images
@@ -161,7 +161,7 @@ def _roll_out(
     present = agent.get("/v1/roles")
     for one in releases:
         declare_role(agent, one, present.get(one.name) or {}, display)
-    urls = check_routes(agent, releases, present)
+    domains = check_routes(agent, releases, present)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
     if not changed:
         names = [one.name for one in releases if not options.dry_run]
@@ -184,7 +184,7 @@ def _roll_out(
     status = follow_all(
         cluster, agent, {one.name: one.version for one in changed}, display, follow=not options.no_follow
     )
-    for url in urls if status == 0 else ():
+    for url in site_urls(agent, domains) if status == 0 else ():
         display.say(url)
     return status
 

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manor.cli.release import DeployFailed, Release, fetch_default_sandbox
 from manor.config.dialect import LITHOS
 from manor.config.loader import load
-from manor.http.client import Client
+from manor.http.client import Client, ClientError
 from manor.lithos.process_config import SandboxConfig
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
+from manor.verwalter.models import CertificateInfo
 
 
 def check_routes(agent: Client, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
-    """Return the URLs of the releases. Raises DeployFailed with every conflict and everything the sandbox forbids."""
+    """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
     declaring = [one for one in releases if not _is_in_roles_file(roles.get(one.name) or {})]
     wanted = [route for release in declaring for route in _routes(release)]
     if not wanted:
@@ -30,7 +32,16 @@ def check_routes(agent: Client, releases: Sequence[Release], roles: Mapping[str,
                 problems[route] = problem
     if problems:
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
-    return [f"https://{route.domain}" for route in wanted if route.domain and "*" not in route.domain]
+    return [route.domain for route in wanted if route.domain and "*" not in route.domain]
+
+
+def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
+    """`https://DOMAIN`, or `http://DOMAIN` for one that will get no certificate."""
+    plain: set[str] = set()
+    if domains:
+        with contextlib.suppress(ClientError):  # the deployment has succeeded regardless
+            plain = {one.domain for one in agent.get("/v1/certificates", list[CertificateInfo]) if one.source is None}
+    return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
 
 
 def _is_in_roles_file(role: Mapping[str, Any]) -> bool:
