@@ -22,7 +22,7 @@ test-quick: venv
 
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 2 --dist worksteal -m slow $(ARGS)
+	.venv/bin/python -m pytest -n 3 --dist worksteal -m slow $(ARGS)
 
 # The package on QEMU virtual machines. CI runs the quick subset.
 DEBIAN ?= 12 13

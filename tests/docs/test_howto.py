@@ -53,6 +53,7 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.longest
 @pytest.mark.timeout(900)
 @pytest.mark.alone("cluster")

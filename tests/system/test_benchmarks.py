@@ -9,16 +9,14 @@ from pathlib import Path
 
 import pytest
 
+import benchmarks.__main__
+from benchmarks import lithos_many, measure
+
 ROOT = Path(__file__).parents[2]
-
-import benchmarks.__main__  # noqa: E402
-from benchmarks import lithos_many, measure  # noqa: E402
-
 NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def run(size" in path.read_text())
 
 
 SHOWS = {
-    "cantal_alerts": pytest.mark.slow,
     "pages_frames": pytest.mark.case("manor-13"),
     "lithos_many": pytest.mark.case("lithos-77"),
     "lithos_restart": pytest.mark.case("lithos-77"),
@@ -26,6 +24,7 @@ SHOWS = {
 
 
 @pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param(name, marks=SHOWS.get(name, ())) for name in NAMES])
 def test_a_benchmark_in_small_size_measures_something(name: str) -> None:
     result = subprocess.run(

@@ -17,7 +17,13 @@ from tests.vagga.projects import ProjectFolder, own_project, wait_for
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
-pytestmark = [pytest.mark.system, pytest.mark.longest, pytest.mark.alone("debian"), pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.slow,
+    pytest.mark.longest,
+    pytest.mark.alone("debian"),
+    pytest.mark.timeout(1200),
+]
 
 
 @pytest.fixture(scope="module")
