@@ -393,6 +393,7 @@ NAMES: Final[dict[str, str]] = {
     "lithos.instance.health_checks:waits_to_be_accepted": "is_in_accept_queue",
     "verwalter.render.protocol:template_place": "locate_template",
     "verwalter.scheduler.roles.operator_actions:end_modes": "update_node_modes",
+    "verwalter.api.logs:ReadingLogs": "LogHandlers",
     "verwalter.election.membership:Listed": "ListedPeer",
     "verwalter.election.replication:Transport": "Replicator",
     "verwalter.images.service:AGAIN_PART": "verwalter.images.fetch:BACKOFF_FACTOR",

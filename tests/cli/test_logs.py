@@ -15,7 +15,7 @@ from manor.http.client import NoAnswer
 from manor.http.errors import HttpProblem
 from manor.lithos.formats.output import part, times_of
 from manor.verwalter.api import log_search
-from manor.verwalter.api.logs import ReadingLogs
+from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.output_page import LINES_MAX, OutputLine, OutputPage
 
 
@@ -35,7 +35,7 @@ class Node:
         self.restart()
 
     def restart(self):
-        self._handlers = ReadingLogs(self._node, None)
+        self._handlers = LogHandlers(self._node, None)
 
     def write(self, text, *, age_s=0, name="web-a.0", rotated=0):
         log = self.directory / f"{name}.log"

@@ -26,7 +26,7 @@ FOLLOWERS_MAX: Final = 200  # searches kept for clients that continue with a cur
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 
 
-class ReadingLogs:
+class LogHandlers:
     """Request handlers. They read files, so they run in threads."""
 
     def __init__(self, node: Node, logs: DeploymentLogs) -> None:

@@ -16,7 +16,7 @@ from manor.verwalter.api.actions import ActionHandlers, SessionHandlers
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
 from manor.verwalter.api.history import HistoryHandlers
-from manor.verwalter.api.logs import ReadingLogs
+from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.openapi import build_document
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.decision_log import DecisionLog
@@ -53,7 +53,7 @@ def routes(
     here, leader, leader_if_any = forwarding.anywhere, forwarding.by_leader, forwarding.by_leader_if_any
     queries = QueryHandlers(node, rounds, deployer, storage)
     actions = ActionHandlers(node, rounds, deployer, storage, deployer.logs)
-    logs = ReadingLogs(node, deployer.logs)
+    logs = LogHandlers(node, deployer.logs)
     sessions = SessionHandlers(parts.service, lambda: node.settings.tls.cert is not None)
     cantal = CantalProxy(parts.session, parts.cantal_url)
     monitor = monitor or HealthMonitor(node, rounds.reports, queries.status, parts.cantal_url)
