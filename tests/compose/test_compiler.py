@@ -6,7 +6,7 @@ import pyrage
 import pytest
 
 from manor.compose import support
-from manor.compose.compiler import compile_project
+from manor.compose.compiler import compile_project, explain_finding
 from manor.compose.encryption import Encryptor
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.loader import Selection, load_project
@@ -15,7 +15,8 @@ from manor.compose.service import Target
 from manor.config.dialect import LITHOS, VAGGA
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.lithos.process_config import ContainerConfig
+from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig
+from manor.lithos.validation.resolve import resolve_instance
 from manor.vagga.project.loader import Config
 from tests.docs.test_build import ROOT
 
@@ -32,6 +33,7 @@ class Compiled:
         (directory / "compose.yaml").write_text(text)
         diagnostics = Diagnostics()
         project = load_project(directory, {"KEY": "hunter2"}, Selection(name="shop", scheduled=True), diagnostics)
+        self.project = project
         self.native = compile_project(project, Target(**target), diagnostics)
         self.warnings = "\n".join(map(str, diagnostics.warnings))
         self.files = self.native.files("default")
@@ -151,6 +153,15 @@ def test_a_dotenv_that_would_be_copied_into_the_image_is_reported(directory):
     assert "list it in .dockerignore" in Compiled(directory, "services: {a: {build: .}}").warnings
     (directory / ".dockerignore").write_text(".env*\n")
     assert Compiled(directory, "services: {a: {build: .}}").warnings == ""
+
+
+def test_what_the_sandbox_finds_is_reported_in_terms_of_the_compose_file(directory):
+    compiled = Compiled(directory, "services:\n  db:\n    image: x\n    mem_limit: 8g\n    volumes: [/data]\n")
+    sandbox = SandboxConfig(own_ids=True, volumes_dir="/volumes", memory_limit=2**30)
+    name, entry = InstanceName.parse("shop/db.0"), ProcessEntry(image="x", config="/c")
+    _, findings = resolve_instance(name, entry, sandbox, compiled.config("db"), directory)
+    text = "\n".join(explain_finding(compiled.project, "db", finding) for finding in findings)
+    assert "compose.yaml:4:5: db: " in text and "add `db-data:/data` to `volumes`" in text
 
 
 def test_arguments_stay_text(directory):

@@ -7,6 +7,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ import msgspec
 
 from manor.cli.project import ProjectRole
 from manor.cli.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
-from manor.compose.compiler import NativeProject, compile_project
+from manor.compose.compiler import NativeProject, compile_project, explain_finding
 from manor.compose.encryption import Encryptor
 from manor.compose.images import project_root
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
@@ -110,6 +111,7 @@ class ComposeDeployment:
     def release(self, role: ProjectRole, display: Display) -> Release:
         """Assemble the release from the built images."""
         release = release_of(self.root, self.name, role)
+        release.explain = partial(explain_finding, self.project)
         if conflict := next(volume_conflicts(release.metadata, self._facts.current, self._orphans), None):
             raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
         awaited = {name for one in self.project.data["services"].values() for name in one.get("depends_on", ())}

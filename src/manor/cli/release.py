@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -21,7 +21,7 @@ from manor.delivery.source import find_source
 from manor.http.client import Client, Refused
 from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
-from manor.lithos.validation.results import SourceFile
+from manor.lithos.validation.results import Finding, SourceFile
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.default_sandbox import DefaultSandbox
 from manor.verwalter.render.protocol import resolve_text
@@ -49,6 +49,7 @@ class Release:
     version: str = ""
     begun: float = field(default_factory=time.monotonic)
     other_images: dict[str, Path] = field(default_factory=dict)  # by name
+    explain: Callable[[str, Finding], str] | None = None  # words a process's finding, if its config is generated
 
     @property
     def sandbox(self) -> str:
@@ -194,13 +195,15 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
         instance = InstanceName.parse(f"{release.name}/{'cmd.' if entry.kind == 'Command' else ''}{name}.0")
         for finding in resolve_instance(instance, entry, sandbox, config.value, root)[1]:
             line = f"{config.at(*finding.path) if finding.file is SourceFile.CONTAINER else name}: {finding.text}"
+            if release.explain is not None:
+                line = release.explain(name, finding)
             if finding.warning:
                 display.say(f"warning: {line}")
             else:
                 errors.append(f"\n    {line}")
     if errors:
         raise DeployFailed(
-            f"{release.name} cannot run in the default sandbox:{''.join(errors)}\nTo allow more, an administrator "
+            f"{release.name} cannot run in the default sandbox:{''.join(dict.fromkeys(errors))}\nTo allow more, an administrator "
             f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{release.name}.yaml and edits it."
         )
 

@@ -24,6 +24,7 @@ from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
 from manor.config.loader import load
 from manor.lithos.process_config import ContainerConfig
+from manor.lithos.validation.results import Finding
 from manor.verwalter.scheduler.roles.declaration import Role
 
 RELEASE_FILE: Final = "release.yaml"
@@ -37,6 +38,7 @@ _SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, 
     "drop-capabilities": "cap_drop",
     "instances": "x-manor.autoscale",
     "kill-timeout": "stop_grace_period",
+    "memory-limit": "mem_limit",
     "publish": "ports",
     "schedule": "x-manor.schedule",
     "secret-environ": "environment",
@@ -102,6 +104,15 @@ def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
     if path[:1] == ("backups",):
         return project.at("volumes", *path[1:2], "x-manor")
     return project.at("services", *path[1:2], *_source_key(path[2:]))
+
+
+def explain_finding(project: Project, process: str, finding: Finding) -> str:
+    """Restate what lithos says about a generated config, at the Compose key that it comes from."""
+    name = process if process in project.data["services"] else process.removesuffix("-before-deploy")
+    text, native_remedy, _ = finding.text.partition("; to keep it, add `volumes:")
+    if native_remedy:
+        text += f"; to keep it, add `{name}-data:{finding.path[-1]}` to `volumes`, and declare that volume"
+    return f"{project.at('services', name, *_source_key(finding.path))}: {name}: {text}"
 
 
 def _dependency_order(project: Project) -> list[str]:
