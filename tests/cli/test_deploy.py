@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, cast
 from urllib.parse import parse_qsl, urlsplit
 
@@ -121,6 +122,20 @@ def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch,
         deploy.follow_all(cluster, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True)
     assert str(caught.value).splitlines() == ["site: does not come up", "    site fails; fix it"]
     assert "site: waits for v1 to begin; node1: `lithos_switch`: exit" in capsys.readouterr().out
+
+
+def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
+    polls = []
+
+    def get(*_):
+        polls.append(None)
+        return {"site": {"version": "v1", "ready": len(polls), "wanted": 5}}
+
+    monkeypatch.setattr(deploy, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), sleep=lambda _: None))
+    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(Client, "get", get)
+    assert deploy.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
+    assert len(polls) == 5
 
 
 @pytest.mark.parametrize(("running", "before"), [("v5", "v2"), ("v2", "v1"), ("v0", "v2")])

@@ -39,7 +39,7 @@ from manor.verwalter.models import Kind, Problem
 POLL_S: Final = 0.5
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 SEEN_POLL_S: Final = 0.1
-FIRST_RELEASE_WITHIN_S: Final = 180.0
+FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
 ROLLBACK_WITHIN_S: Final = 180.0
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 LAST_LINES: Final = 10
@@ -168,6 +168,9 @@ def _roll_out(
         running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
         if not running:
             display.say("nothing has changed")
+            for name in names:
+                if (ready := present[name].get("ready", 0)) < (wanted := present[name].get("wanted", 0)):
+                    display.say(f"warning: {name} has only {ready} of {wanted} instances ready; see `manor status`")
             return 0
         return follow_all(cluster, agent, running, display, follow=not options.no_follow)
     if options.dry_run:
@@ -332,7 +335,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
     if not follow:
         return 0
     left = dict(targets)
-    began = time.monotonic()
+    progressed_at, stages = time.monotonic(), set()
     while left:
         try:
             roles, problems = agent.get("/v1/roles"), fetch_problems(agent).problems
@@ -340,13 +343,19 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
             agent = cluster.another_agent()  # others go on with the update
             continue
         for name, version in list(left.items()):
-            state = progress(roles.get(name) or {}, version, [one for one in problems if one.role == name])
+            role = roles.get(name) or {}
+            if (stage := (name, role.get("version"), role.get("ready"), role.get("waits_for"))) not in stages:
+                stages.add(stage)
+                progressed_at = time.monotonic()
+            state = progress(role, version, [one for one in problems if one.role == name])
             display.node(name, state.text, state.percent)
             if state.failure is not None:
                 raise DeployFailed(f"{name}: {state.failure}{last_log_lines(agent, name, roles[name], version)}")
             if state.done:
                 del left[name]
-        if time.monotonic() - began > FIRST_RELEASE_WITHIN_S and not any(
+        if not left:
+            break
+        if time.monotonic() - progressed_at > FIRST_RELEASE_WITHIN_S and not any(
             (roles.get(name) or {}).get("update") for name in left
         ):
             name = next(iter(left))

@@ -103,7 +103,7 @@ def test_config_owners_and_modes_are_kept_and_a_changed_layout_is_noticed(projec
     assert (config.health.exec, config.health.interval, config.readiness.deadline) == (
         ("/bin/sh", "-c", "true"),
         5,
-        105,
+        600,
     )
 
     write_layout(project.root / "layout", [busybox_layer()], Cmd=["sh", "-c", "echo second"])

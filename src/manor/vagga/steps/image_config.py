@@ -21,7 +21,7 @@ from manor.vagga.steps.build_root import PATH, find_program
 IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-PORT_OPENS_WITHIN_S: Final = 600  # a first start may initialise a database
+STARTS_WITHIN_S: Final = 600  # a first start may initialise a database
 GROUPS_MAX: Final = 62
 DATABASE_BYTES_MAX: Final = 16 << 20
 
@@ -83,7 +83,7 @@ def lithos_config(
         "stop-signal": _stop_signal(config.stop_signal or "TERM"),
         "kill-timeout": 10,
         "fileno-limit": 65536,
-        "readiness": ready_port and {"tcp": ready_port, "deadline": PORT_OPENS_WITHIN_S},
+        "readiness": ready_port and {"tcp": ready_port, "deadline": STARTS_WITHIN_S},
         **_health_checks(root, config),
         "expose": sorted(
             {port.removesuffix("/tcp") for port in map(str.lower, config.exposed_ports or ()) if _is_port(port)}
@@ -112,7 +112,7 @@ def _health_checks(root: Path, config: RuntimeConfig) -> dict[str, Any]:
     command = _absolute_command(root, config, [*shell, *test[1:]])
     interval, timeout = (_probe_seconds(ns / 1e9 or 30.0) for ns in (check.interval, check.timeout))
     retries = check.retries or 3
-    deadline = _probe_seconds(max(60.0, check.start_period / 1e9 + retries * interval))
+    deadline = _probe_seconds(max(STARTS_WITHIN_S, check.start_period / 1e9 + retries * interval))
     return {
         "readiness": {"exec": command, "timeout": timeout, "deadline": deadline, "with-secrets": True},
         "health": {
