@@ -56,6 +56,8 @@ def why_unhealthy(this: RoleRound) -> str | None:
     health, value = this.role.update.health, this.load("health")
     most = health.max if health is not None else FAILURES_MAX
     if value is not None and value > most and health_query(this):
+        if health is None:  # `increase` extrapolates, so the value is no whole number
+            return "its new instances keep failing"
         return f"{value:g} failures, at most {most:g} are allowed"
     return None
 
