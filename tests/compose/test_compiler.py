@@ -164,6 +164,12 @@ def test_what_the_sandbox_finds_is_reported_in_terms_of_the_compose_file(directo
     assert "compose.yaml:4:5: db: " in text and "add `db-data:/data` to `volumes`" in text
 
 
+@pytest.mark.parametrize(("other", "batch"), [(0, "100%"), (2, 2)])
+def test_a_parallelism_of_zero_means_all_at_once(directory, other, batch):
+    service = "{image: x, deploy: {update_config: {parallelism: %d}}}"
+    assert Compiled(directory, f"services: {{a: {service % 0}, b: {service % other}}}").role["update"]["batch"] == batch
+
+
 def test_arguments_stay_text(directory):
     text = r'services: {a: {image: x, command: ["null", "", "a\nb: !Sh c", " \u2028", "010", "<<"], entrypoint: []}}'
     step = Compiled(directory, text).containers["shop-a"].setup[1]

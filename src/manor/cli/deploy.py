@@ -122,7 +122,8 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
     if set(options.roles) - {compose.name}:
         raise NoProject("a Compose project is deployed as a whole, and only changed services restart; name none")
     if options.show:
-        print(compose.show(options.show, cluster_name or DEFAULT))
+        shown = compose.show(options.show, cluster_name or DEFAULT)
+        sys.stdout.buffer.write(f"{shown}\n".encode(errors="surrogateescape"))  # UTF-8 files, whatever the locale
         return 0
     try:
         cluster = choose_cluster(cluster_name)

@@ -68,10 +68,11 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
             path = ("deploy", "update_config", "failure_action")
             service.error(path, "a failed update cannot continue; write `rollback` or `pause`")
     min_age = max(values("deploy.update_config.delay", "deploy.update_config.monitor"), default=None)
+    all_at_once = any(service.get("deploy.update_config.parallelism") == 0 for service in services)
     slowest = max(values("healthcheck.start_period"), default=0) + max(values("stop_grace_period"), default=0)
     options = {
         "steps": [{"run": name} for name in commands],
-        "batch": min(values("deploy.update_config.parallelism"), default=None),
+        "batch": min(values("deploy.update_config.parallelism"), default="100%" if all_at_once else None),
         "min-age": min_age,
         "up-timeout": round(UP_TIMEOUT_S + slowest + (min_age or 0)),
         "on-failure": "pause" if "pause" in values("deploy.update_config.failure_action") else None,

@@ -55,6 +55,7 @@ def test_values_stay_as_written(load):
         ('sh -c "echo \\$$HOME\\tx" \'\\n\' ""', ["sh", "-c", "echo $HOME\tx", "\\n", ""], 0),
         ("echo $$(date -u) `id -u`", ["echo", "$(date -u)", "`id -u`"], 0),
         ("migrate && serve", ["migrate"], 1),
+        ("serve\xa0-v", ["serve\xa0-v"], 1),
         ("serve 2>log", ["serve"], 1),
         ("nginx -g 'daemon off;';", ["nginx", "-g", "daemon off;"], 0),
     ],
@@ -65,7 +66,7 @@ def test_commands_are_split_as_by_docker_compose(load, command, words, warnings)
 
 
 def test_an_env_file_refers_to_its_own_value_before_that_of_an_earlier_file(load):
-    files = {"base": "HOST=dev\nPORT=1", "prod": "HOST=prod\nURL=$HOST:$PORT"}
+    files = {"base": "HOST=dev\rPORT=1", "prod": "HOST=prod\nURL=$HOST:$PORT"}
     project = load("services: {a: {image: x, env_file: [base, prod]}}", files)
     assert project.data["services"]["a"]["environment"]["URL"] == "prod:1"
     assert load("services: {a: {image: x}}", env_files=list(files)).variables["URL"] == "prod:1"

@@ -86,7 +86,7 @@ def test_config_owners_and_modes_are_kept_and_a_changed_layout_is_noticed(projec
         project.root / "layout", [busybox_layer(), files],
         Entrypoint=["sh", "-c"], Cmd=[script], Env=["V=3.10", "T=a: @{b}\n#é", "E=", "N=null"], User="app",
         WorkingDir="/data", StopSignal="SIGQUIT", ExposedPorts={"80/tcp": {}, "53/udp": {}}, Volumes={"/data/": {}},
-        Healthcheck={"Test": ["CMD-SHELL", "true"], "Interval": 5 * 10**9, "StartPeriod": 90 * 10**9},
+        Healthcheck={"Test": ["CMD-SHELL", "true"], "Interval": 5 * 10**9, "StartPeriod": 900 * 10**9},
     )  # fmt: skip
     assert project.out("run") == "999 998 101 /data 3.10 s\n"
     root = project.image("c")
@@ -103,7 +103,7 @@ def test_config_owners_and_modes_are_kept_and_a_changed_layout_is_noticed(projec
     assert (config.health.exec, config.health.interval, config.readiness.deadline) == (
         ("/bin/sh", "-c", "true"),
         5,
-        600,
+        915,
     )
 
     write_layout(project.root / "layout", [busybox_layer()], Cmd=["sh", "-c", "echo second"])

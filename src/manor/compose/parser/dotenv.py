@@ -56,7 +56,7 @@ def parse_env(
     raw: bool = False,
 ) -> dict[str, str]:
     """Add the assignments to those of `earlier` files. References are looked up in `variables` first."""
-    text = text.replace("\r\n", "\n")
+    text = text.replace("\r\n" if "\n" in text else "\r", "\n")
     values = dict(earlier)
     scope = ChainMap(dict(variables), values)
     offset = counted = length = 0
