@@ -138,6 +138,17 @@ def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
     assert len(polls) == 5
 
 
+def test_the_output_of_a_failing_first_migration_is_shown_once_while_it_is_retried(monkeypatch, capsys):
+    ready = {"version": "v1", "ready": 1, "wanted": 1}
+    states = [ready | {"waits_for": "migrate, which failed: exit status 1"}] * 2 + [ready]
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(deploy, "last_log_lines", lambda *_: "\n    wrong password")
+    monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
+    assert deploy.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
+    assert capsys.readouterr().out.count("wrong password") == 1
+
+
 @pytest.mark.parametrize(("running", "before"), [("v5", "v2"), ("v2", "v1"), ("v0", "v2")])
 def test_a_rollback_returns_to_what_was_good(running: str, before: str) -> None:
     """Not to a version between that was rolled back, or that no scheduler could use."""

@@ -170,7 +170,9 @@ def _roll_out(
         if not running:
             display.say("nothing has changed")
             for name in names:
-                if (ready := present[name].get("ready", 0)) < (wanted := present[name].get("wanted", 0)):
+                if waits_for := present[name].get("waits_for"):
+                    display.say(f"warning: {name} still waits for {waits_for}; see `manor status`")
+                elif (ready := present[name].get("ready", 0)) < (wanted := present[name].get("wanted", 0)):
                     display.say(f"warning: {name} has only {ready} of {wanted} instances ready; see `manor status`")
             return 0
         return follow_all(cluster, agent, running, display, follow=not options.no_follow)
@@ -336,7 +338,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
     if not follow:
         return 0
     left = dict(targets)
-    progressed_at, stages = time.monotonic(), set()
+    progressed_at, stages, explained = time.monotonic(), set(), set()
     while left:
         try:
             roles, problems = agent.get("/v1/roles"), fetch_problems(agent).problems
@@ -348,10 +350,14 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
             if (stage := (name, role.get("version"), role.get("ready"), role.get("waits_for"))) not in stages:
                 stages.add(stage)
                 progressed_at = time.monotonic()
-            state = progress(role, version, [one for one in problems if one.role == name])
+            own_problems = [one for one in problems if one.role == name]
+            state = progress(role, version, own_problems)
             display.node(name, state.text, state.percent)
             if state.failure is not None:
                 raise DeployFailed(f"{name}: {state.failure}{last_log_lines(agent, name, roles[name], version)}")
+            if name not in explained and _is_retrying(role, own_problems):
+                explained.add(name)
+                display.say(f"{name}: retrying after a failure{last_log_lines(agent, name, role, version)}")
             if state.done:
                 del left[name]
         if not left:
@@ -366,6 +372,12 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         time.sleep(POLL_S)
     display.done({"roles": dict(targets)})
     return 0
+
+
+def _is_retrying(role: Mapping[str, Any], problems: Sequence[Problem]) -> bool:
+    """A first release has nothing to roll back to, so its failed migrations and instances are started again."""
+    has_failed = "which failed" in (role.get("waits_for") or "") or any(one.kind == Kind.CRASH_LOOP for one in problems)
+    return has_failed and not role.get("update")
 
 
 def describe_problems(agent: Client, role: Mapping[str, Any], name: str | None = None) -> str:
