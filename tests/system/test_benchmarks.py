@@ -17,6 +17,7 @@ NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def 
 
 
 SHOWS = {
+    "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
     "pages_frames": pytest.mark.case("manor-13"),
     "lithos_many": pytest.mark.case("lithos-77"),
     "lithos_restart": pytest.mark.case("lithos-77"),
@@ -28,7 +29,7 @@ SHOWS = {
 @pytest.mark.parametrize("name", [pytest.param(name, marks=SHOWS.get(name, ())) for name in NAMES])
 def test_a_benchmark_in_small_size_measures_something(name: str) -> None:
     result = subprocess.run(
-        [sys.executable, "-m", "benchmarks", "--small", name], cwd=ROOT, capture_output=True, text=True, timeout=240
+        [sys.executable, "-m", "benchmarks", "--small", name], cwd=ROOT, capture_output=True, text=True
     )
     assert result.returncode == 0, result.stderr
     rows = result.stdout.partition(f"\n{name}\n")[2].splitlines()

@@ -1,0 +1,105 @@
+"""Small stand-ins for official images: a real program from Debian with its shared libraries, on top of busybox."""
+
+import hashlib
+import io
+import os
+import re
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+from manor.kernel.files import locked_directory, remove_tree
+from tests.lithos.stand_ins.images import CACHE, unpacked_packages
+from tests.vagga.oci_images import busybox_layer, layer, write_layout
+
+REQUIREMENTS = Path(__file__).parents[2] / "examples/django/requirements.txt"
+PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin"
+UNUSED = re.compile(r"/(test|idlelib|lib2to3|ensurepip|config-3.*|gis|admin|man|locale/(?!en$|__)\w+)$")
+
+POSTGRES_ENTRYPOINT = b"""#!/bin/sh -e
+if [ "$(id -u)" = 0 ]; then
+    mkdir -p /var/run/postgresql
+    chown -R app:app "$PGDATA" /var/run/postgresql
+    exec gosu app "$0" "$@"
+fi
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+    echo "$POSTGRES_PASSWORD" > /tmp/password
+    initdb --no-sync --encoding=UTF8 --auth=trust --username="$POSTGRES_USER" --pwfile=/tmp/password
+    echo "create database ${POSTGRES_DB:-$POSTGRES_USER}" | postgres --single postgres
+    echo "host all all all scram-sha-256" >> "$PGDATA/pg_hba.conf"
+    echo "listen_addresses = '*'" >> "$PGDATA/postgresql.conf"
+fi
+exec "$@"
+"""
+
+
+def files_layer(tree, *patterns, into=""):
+    """A layer with the files of `tree` that match, and the libraries of the programs and modules among them."""
+    files = {f"{into}{path.relative_to(tree)}": path for pattern in patterns for path in tree.glob(pattern)}
+    if programs := [path for path in files.values() if path.is_file()]:
+        search = ":".join(map(str, [*tree.glob("lib/*-linux-gnu"), *tree.glob("usr/lib/*-linux-gnu")]))
+        listed = subprocess.run(["ldd", *programs], env=os.environ | {"LD_LIBRARY_PATH": search}, capture_output=True)
+        for library in re.findall(r"(/\S+) \(0x", listed.stdout.decode()):
+            files[library.removeprefix(str(tree)).lstrip("/")] = Path(library)
+
+    buffer, added = io.BytesIO(), set()
+
+    def select(member):
+        if member.name in added or UNUSED.search(member.name):
+            return None
+        added.add(member.name)
+        member.uid = member.gid = 0
+        return member
+
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for name, path in sorted(files.items()):
+            archive.inodes.clear()  # no hard links: a file may be selected twice
+            archive.add(path.resolve(), name, filter=select)
+    content = bytearray(buffer.getvalue())
+    buffer.seek(0)
+    with tarfile.open(fileobj=buffer) as archive:
+        for member in archive:
+            if member.isfile() and member.name.endswith(".pyc"):
+                content[member.offset_data + 4] = 1  # valid whatever the file times, which delivery drops (PEP 552)
+    return bytes(content)
+
+
+def write_postgres(place):
+    tree = unpacked_packages()
+    home = next(tree.glob("usr/lib/postgresql/*")).relative_to(tree)
+    names = ("bin/postgres", "bin/initdb", "bin/pg_isready", "bin/psql", "lib/plpgsql.so", "lib/dict_snowball.so")
+    data = ("usr/share/postgresql", "usr/share/zoneinfo/UTC")
+    files = files_layer(tree, *(f"{home}/{name}" for name in names), *data, "usr/sbin/gosu")
+    write_layout(
+        place,
+        [busybox_layer(), files, layer(("usr/local/bin/docker-entrypoint.sh", POSTGRES_ENTRYPOINT, 0o755, 0))],
+        Env=[f"{PATH}:/{home}/bin", "PGDATA=/var/lib/postgresql/data"],
+        Entrypoint=["docker-entrypoint.sh"],
+        Cmd=["postgres"],
+        ExposedPorts={"5432/tcp": {}},
+        Volumes={"/var/lib/postgresql/data": {}},
+        StopSignal="SIGINT",
+    )
+
+
+def write_python(place, *more_layers):
+    """This machine's Python, with Django, gunicorn and psycopg already installed."""
+    python = Path("/usr/bin/python3").resolve()
+    packages = CACHE / f"{python.name}-{hashlib.sha256(REQUIREMENTS.read_bytes()).hexdigest()[:12]}"
+    CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with locked_directory(CACHE):
+        if not packages.exists():
+            remove_tree(partial := CACHE / "partial")
+            install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps"]
+            subprocess.run([*install, "--target", partial / "packages", "-r", REQUIREMENTS], check=True)
+            partial.rename(packages)
+    library = f"usr/lib/{python.name}"
+    for_wheels = (f"usr/lib/*-linux-gnu/lib{name}.so.?" for name in ("pthread", "dl", "rt", "resolv"))
+    layers = [
+        busybox_layer(),
+        files_layer(Path("/"), f"usr/bin/{python.name}", library, f"{library}/lib-dynload/*", *for_wheels),
+        files_layer(packages, "packages", into="opt/"),
+        layer(f"usr/bin/python -> {python.name}", f"usr/bin/python3 -> {python.name}"),
+    ]
+    write_layout(place, [*layers, *more_layers], Env=[f"{PATH}:/opt/packages/bin", "PYTHONPATH=/opt/packages"])
