@@ -203,7 +203,8 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
                 errors.append(f"\n    {line}")
     if errors:
         raise DeployFailed(
-            f"{release.name} cannot run in the default sandbox:{''.join(dict.fromkeys(errors))}\nTo allow more, an administrator "
+            f"{release.name} cannot run in the default sandbox:{''.join(dict.fromkeys(errors))}\n"
+            "To allow more, an administrator "
             f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{release.name}.yaml and edits it."
         )
 
