@@ -272,3 +272,11 @@ def test_output_can_go_to_the_journal(machine: Machine) -> None:
             assert machine.stop() == 0
         finally:
             journald.terminate()
+
+
+def test_old_lines_without_a_recorded_time_do_not_appear_as_new(tmp_path: Path) -> None:
+    log = tmp_path / "web.0.log"
+    log.write_text("recorded\nmissed\n")
+    times_of(log).write_text("9 5000\n")
+    os.utime(log, (60, 60))
+    assert OutputReader(log).read() == [(5000, "recorded"), (61_000, "missed")]

@@ -131,7 +131,7 @@ class OutputReader:
             if block:
                 self._offset += len(block)
                 self._grew_at = time.monotonic()
-                if pieces := self._split(block, wanted, margin):
+                if pieces := self._split(block, wanted, margin, _written_by(part(self._log, number))):
                     return pieces
             elif number == 0:
                 break
@@ -184,12 +184,13 @@ class OutputReader:
                 self._offset = offset
                 return
 
-    def _split(self, block: bytes, wanted: Callable[[str], bool] | None, margin: int) -> list[Piece]:
+    def _split(self, block: bytes, wanted: Callable[[str], bool] | None, margin: int, latest: int) -> list[Piece]:
+        """`latest` is the time of lines that the `.times` file does not cover."""
         assert self._times is not None
         self._times.update()
-        now, data = time.time_ns() // 1_000_000, self._rest + block
+        data = self._rest + block
         *lines, self._rest = data.split(b"\n")
-        self._rest_at = self._times.at(self._offset) or now
+        self._rest_at = self._times.at(self._offset) or latest
         runs = [(self._offset - len(data), lines)]  # consecutive lines, with the offset of the first
         if wanted is not None and len(lines) > 2 * margin and not wanted(data.decode(errors="replace")):
             tail_bytes = sum(map(len, lines[-margin:])) + margin + len(self._rest)
@@ -198,7 +199,8 @@ class OutputReader:
         for end, run in runs:
             for line in run:
                 end += len(line) + 1
-                found.append(Piece(self._times.at(end) or now, line.rstrip(b"\r").decode(errors="replace"), False))
+                at = self._times.at(end) or latest
+                found.append(Piece(at, line.rstrip(b"\r").decode(errors="replace"), False))
         while len(self._rest) > LINE_BYTES_MAX:
             found.append(self._take_partial(LINE_BYTES_MAX))
         return found
@@ -262,6 +264,14 @@ class _Times:
 def _ended_before(log: Path, number: int, at: int) -> bool:
     times = _Times.open(log, number)
     return times is None or times.end < at
+
+
+def _written_by(log: Path) -> int:
+    """A time in ms by which the log had its present content. File times are coarse, so a second is added."""
+    now = time.time_ns()
+    with contextlib.suppress(FileNotFoundError):
+        return min(now, log.stat().st_mtime_ns + 10**9) // 1_000_000
+    return now // 1_000_000
 
 
 def _inode(path: Path) -> int | None:
