@@ -162,7 +162,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
 
 
 def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:
-    option = str(path[0]) if path else ""
+    option = str(path[0]).replace("_", "-") if path else ""
     return tuple(_SOURCE_KEYS.get(option, option.replace("-", "_")).split("."))
 
 
