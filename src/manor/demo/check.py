@@ -87,7 +87,7 @@ class Check:
         self.kill_the_leaders_verwalter()
         self.expect_no_problems()
         if len(self.cluster.names) >= 3:  # a survivor must still have a majority
-            victim = next(name for name in reversed(self.cluster.names) if name != DATABASE_NODE)
+            victim = max(self.worker_nodes())
             self.kill_a_node(victim)
             self.bring_it_back(victim)
             self.expect_no_problems()
@@ -257,6 +257,14 @@ class Check:
             raise NotYet(f"{old} is still considered the leader")
         return leader
 
+    def worker_nodes(self) -> set[str]:
+        """Wait for ready workers on nodes other than the database's, and return those nodes."""
+
+        def nodes() -> set[str] | None:
+            return {name.partition(" ")[0] for name in self.book.ready("site")} - {DATABASE_NODE} or None
+
+        return set(self.wait("a worker on another node than the database", nodes))
+
     def kill_a_node(self, victim: str) -> None:
         survivors = [name for name in self.cluster.names if name != victim]
         self.wait(f"{victim} is in the load balancer", lambda: self.balances(victim, on=survivors[0]))
@@ -287,8 +295,7 @@ class Check:
         self.figures.seconds(f"{victim} started again: one leader, site answers there", time.monotonic() - began)
 
     def cut_the_network(self) -> None:
-        serving = {name.partition(" ")[0] for name in self.book.ready("site")}
-        victim = min(serving - {DATABASE_NODE})
+        victim = min(self.worker_nodes())
         others = [name for name in self.cluster.names if name != victim]
         with self.half_a_visit(victim):
             began = time.monotonic()
