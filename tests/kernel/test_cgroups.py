@@ -141,7 +141,7 @@ def test_who_is_frozen_can_be_killed(group: str) -> None:
 @pytest.mark.parametrize("path", ["", "/", "/a/../..", "/./a"])
 def test_a_path_that_names_the_root_or_leaves_it_is_refused(path: str) -> None:
     for function in (cgroups.remove, cgroups.kill_all, cgroups.join):
-        with pytest.raises(ValueError, match="is not the path of a control group"):
+        with pytest.raises(ValueError, match="is not the path of a cgroup"):
             function(path)
 
 

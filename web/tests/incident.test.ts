@@ -8,7 +8,7 @@ import { accessible, visit } from "./browser.ts"
 const [CHECKING, UNKNOWN, CALM, ALARM] = [
   "Checking health …",
   "Health is unknown.",
-  "All is well.",
+  "The cluster is healthy.",
   "1 critical problem.",
 ]
 const headline = (page: Page, name: string) => page.getByRole("heading", { level: 1, name }).waitFor()

@@ -162,14 +162,14 @@ test("without a leader the page says so, then names the new one, without being l
 test("when the agent stops answering, the page says how old it is, and goes on when it can", async (t) => {
   const { page, server, expected } = await visit(t, "/")
   expected.push(/ERR_EMPTY_RESPONSE|ERR_CONNECTION/)
-  await page.getByText("All is well.").waitFor()
+  await page.getByText("The cluster is healthy.").waitFor()
   for (const path of ["/v1", "/cantal", "/playground"]) server.refused.set(path, 0)
   await page.getByText("does not respond.").waitFor()
   await page.getByText("This data is from").waitFor()
   await page.getByText("Health is unknown.").waitFor()
   server.refused.clear()
   await page.getByText("does not respond.").waitFor({ state: "detached" })
-  await page.getByText("All is well.").waitFor()
+  await page.getByText("The cluster is healthy.").waitFor()
 })
 
 test("who has no token is asked for one; a link signs in and leaves no token in the address", async (t) => {
@@ -180,7 +180,7 @@ test("who has no token is asked for one; a link signs in and leaves no token in 
   await page.getByRole("alert").getByText("this token is not known here").waitFor()
   await page.getByLabel("Token").fill("ann.secret")
   await page.getByRole("button", { name: "Sign in" }).click()
-  await page.getByText("All is well.").waitFor()
+  await page.getByText("The cluster is healthy.").waitFor()
   await page.context().clearCookies()
   await page.goto("about:blank")
   await page.goto(`${server.url}/role?name=site#token=ann.secret`)

@@ -389,7 +389,7 @@ def _group(hierarchy: Path, path: str) -> Path:
     """Return a cgroup's directory. Raises ValueError for the root or a path that escapes it."""
     words = [word for word in path.split("/") if word]
     if not words or ".." in words or "." in words:
-        raise ValueError(f"`{path}` is not the path of a control group; write one such as `/lithos.slice`")
+        raise ValueError(f"`{path}` is not the path of a cgroup; write one such as `/lithos.slice`")
     return hierarchy.joinpath(*words)
 
 

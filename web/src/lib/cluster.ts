@@ -7,7 +7,7 @@ export const naturally = new Intl.Collator("en", { numeric: true }).compare
 export const isKind = (problem: Problem, ...kinds: Kind[]): boolean => (kinds as string[]).includes(problem.kind)
 
 export function headlineOf(problems: Problem[]): string {
-  if (problems.length === 0) return "All is well."
+  if (problems.length === 0) return "The cluster is healthy."
   if (problems.every((one) => isKind(one, "data_missing"))) return "Health is partly unknown."
   const critical = problems.filter((one) => one.severity === "critical").length
   const warnings = problems.length - critical
