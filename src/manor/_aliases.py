@@ -134,6 +134,7 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "cli.push:way_into": "open_upload_channel",
     "cli.deploy:build": "cli.build_images:build",
     "cli.deploy:BUILD_TIMEOUT_S": "cli.build_images:BUILD_TIMEOUT_S",
     "demo.main:finish_undisturbed": "ignore_signals",

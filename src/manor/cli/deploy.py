@@ -23,7 +23,7 @@ from manor.cli.clusters import DEFAULT, Cluster, act
 from manor.cli.logs import NODES_AT_ONCE, read_output
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.published_routes import check_routes, site_urls
-from manor.cli.push import way_into
+from manor.cli.push import open_upload_channel
 from manor.cli.release import DeployFailed, Release, declare_role, release_of
 from manor.cli.release_diff import describe_changes, undelivered_images
 from manor.config.errors import ManorError
@@ -245,7 +245,7 @@ def deliver_all(
 
 def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
     """Send the images, then the release: no scheduler sees a version before its images have arrived."""
-    agent, way = way_into(cluster)
+    agent, way = open_upload_channel(cluster)
     missing = undelivered_images(agent, release) if release.other_images else {}
     others = [(name, path, None) for name, path in missing.items() if name != release.image_name]
     for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):

@@ -69,7 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def way_into(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
+def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
     """Return an API client and the rsync settings for the first node that responds."""
     agent = replace(cluster.any_agent(), answer_within_s=COMMIT_WITHIN_S)
     logins = tuple((host.name, host.login) for host in cluster.file.hosts)
@@ -81,7 +81,7 @@ def way_into(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Cli
 def _way(arguments: argparse.Namespace) -> tuple[Client, RsyncTransport]:
     if arguments.url is None:
         try:
-            return way_into(choose_cluster(arguments.cluster), arguments.limit)
+            return open_upload_channel(choose_cluster(arguments.cluster), arguments.limit)
         except NoCluster:
             if arguments.cluster is not None:
                 raise
