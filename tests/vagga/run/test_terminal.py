@@ -213,8 +213,9 @@ def test_an_interrupt_while_the_configuration_is_read_raises_nothing(project: Pr
     project.config("{}")
     program = """if True:
         import os, signal, sys
-        from manor.vagga import entry, reading
-        reading.read_project = lambda: os.kill(os.getpid(), signal.SIGINT)
+        from manor.vagga import entry
+        from manor.vagga.project import loader
+        loader.read_project = lambda *_: os.kill(os.getpid(), signal.SIGINT)
         sys.exit(entry.main())
         """
     words = [sys.executable, "-c", program, "x"]
