@@ -57,4 +57,4 @@ def test_bulk_encoding_equals_one_by_one(samples):
     values, present = (np.array([column]) for column in zip(*samples, strict=True))
     (text,) = _points(np.arange(len(samples)) * 500, values, present)
     expected = [[n / 2, exposition.format_float(value)] for n, (value, there) in enumerate(samples) if there]
-    assert json.loads(f"[{text}]") == expected
+    assert json.loads(text or b"[]") == expected

@@ -202,11 +202,11 @@ def test_a_mirror_cannot_bring_a_source_of_its_own(tiny: Tiny) -> None:
         containers='deb: { setup: [!Debian { codename: sid, mirror: "http://a\\ndeb [trusted=yes] http://b" }] }'
     )
     result = project.run("_list")
-    assert result.returncode == 126 and b"is not a valid address" in result.stderr
+    assert result.returncode == 126 and b"is not a valid URL" in result.stderr
     tiny()
     project.write(".vagga.settings.yaml", 'debian-mirror: "http://a sid main\\ndeb [trusted=yes] http://b"')
     result = project.run("_list")
-    assert result.returncode == 126 and b"is not a valid address" in result.stderr
+    assert result.returncode == 126 and b"is not a valid URL" in result.stderr
 
 
 def test_a_planted_layout_names_no_files_outside(tmp_path: Path) -> None:
