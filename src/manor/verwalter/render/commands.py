@@ -15,6 +15,7 @@ import re
 import signal
 import stat
 import subprocess
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -94,29 +95,29 @@ class Task:
             "VERWALTER_ROLE": self.role,
             "VERWALTER_DEPLOYMENT_ID": self.deployment,
         }
+        process = None
         try:
-            process = subprocess.Popen(
-                argv,
-                stdin=subprocess.DEVNULL,
-                stdout=self.output,
-                stderr=self.output,
-                cwd=self.directory,
-                env=environment,
-                process_group=0,  # so that its children can be killed with it
-                user=account.pw_uid if account is not None else None,
-                group=account.pw_gid if account is not None else None,
-                extra_groups=os.getgrouplist(account.pw_name, account.pw_gid) if account is not None else None,
-            )
+            with _sigterm_deferred():
+                process = subprocess.Popen(
+                    argv,
+                    stdin=subprocess.DEVNULL,
+                    stdout=self.output,
+                    stderr=self.output,
+                    cwd=self.directory,
+                    env=environment,
+                    process_group=0,  # so that its children can be killed with it
+                    user=account.pw_uid if account is not None else None,
+                    group=account.pw_gid if account is not None else None,
+                    extra_groups=os.getgrouplist(account.pw_name, account.pw_gid) if account is not None else None,
+                )
+            status = process.wait(self.timeout_s)
         except (OSError, ValueError) as error:
             raise CommandFailed(f"`{shown}`: {getattr(error, 'strerror', None) or error}") from error
-        try:
-            status = process.wait(self.timeout_s)
         except subprocess.TimeoutExpired as error:
-            _kill(process)
             raise CommandFailed(f"`{shown}`: still running after {self.timeout_s:g} s, killed") from error
-        except BaseException:  # we are being terminated
-            _kill(process)
-            raise
+        finally:
+            if process is not None and process.returncode is None:  # timed out, or we are being terminated
+                _kill(process)
         if status != 0:
             how = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
             raise CommandFailed(f"`{shown}`: {how}{self._last_words(before)}")
@@ -130,6 +131,22 @@ class Task:
             return ""
         lines = [line.strip() for line in text.splitlines() if line.strip()]
         return "".join(f"; {line}" for line in lines[-LAST_WORDS:])
+
+
+@contextlib.contextmanager
+def _sigterm_deferred() -> Iterator[None]:
+    """SIGTERM raises an exception, which inside Popen would orphan the child. A signal mask would be inherited."""
+    if threading.current_thread() is not threading.main_thread():  # only that one runs signal handlers
+        yield
+        return
+    received = []
+    handler = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+        if received:
+            signal.raise_signal(signal.SIGTERM)
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
