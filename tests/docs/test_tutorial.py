@@ -68,6 +68,7 @@ def is_shown(line: str, said: str) -> bool:
 
 
 @pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.longest
 @pytest.mark.timeout(2400)
 @pytest.mark.alone("demo")  # whose layers and images it uses
