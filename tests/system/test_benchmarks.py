@@ -33,7 +33,7 @@ def test_a_benchmark_in_small_size_measures_something(name: str) -> None:
     )
     assert result.returncode == 0, result.stderr
     rows = result.stdout.partition(f"\n{name}\n")[2].splitlines()
-    assert rows and all(re.match(r"  \S.* +-?[0-9]+\.[0-9]{3} \S", row) for row in rows), result.stdout
+    assert rows and all(re.match(r"  +\S.* +-?[0-9]+\.[0-9]{3} \S", row) for row in rows), result.stdout
 
 
 @pytest.mark.parametrize(("ours", "status"), [(0.9, 0), (1.1, 1)])
