@@ -22,7 +22,7 @@
  *     --system            mount private proc, devpts and sysfs, and mask the paths that expose or change the host
  *     --stderr FD         becomes stderr. The original stderr is the *report* pipe: a NUL byte says that the main process
  *                         runs, any other text why it does not. With --terminal, an `s` follows whenever it is suspended.
- *     --copy PIPE LOG     copy this pipe to LOG (at most twice)
+ *     --copy PIPE LOG     copy this pipe to LOG (at most twice); see also receive_log()
  *     --tee FD            copy the last --copy pipe to FD as well
  *     --leave FD          wait for a byte on this pipe before starting the main process; fail at end of file
  *     --keep FD           pass this descriptor to the main process (repeatable); all others above 2 are closed
@@ -928,6 +928,26 @@ static struct pollfd awaited_event(struct stream *stream)
     return sink ? (struct pollfd){sink->fd, POLLOUT, 0} : (struct pollfd){stream->source, POLLIN, 0};
 }
 
+/* If the log could not be opened, LOG is an unconnected socket on which its descriptor arrives later. */
+static int receive_log(int placeholder)
+{
+    union {
+        char bytes[CMSG_SPACE(sizeof(int))];
+        struct cmsghdr align;
+    } passed;
+    struct msghdr message = {.msg_control = &passed, .msg_controllen = sizeof passed};
+    if (recvmsg(placeholder, &message, MSG_DONTWAIT | MSG_CMSG_CLOEXEC) < 0 || !CMSG_FIRSTHDR(&message)) {
+        return 0;
+    }
+    for (int i = 0; i < stream_count; i++) {
+        struct sink *log = streams[i].sinks;
+        close(log->fd);
+        memcpy(&log->fd, CMSG_DATA(&passed.align), sizeof log->fd);
+        log->can_block = 0;
+    }
+    return 1;
+}
+
 /* Do the one read or write that awaited_event() waited for. Returns the result of a read, else 0. */
 static ssize_t copy_step(struct stream *stream)
 {
@@ -942,7 +962,7 @@ static ssize_t copy_step(struct stream *stream)
     ssize_t length = write(sink->fd, stream->buffer + sink->written, sink->can_block && left > PIPE_BUF ? PIPE_BUF : left);
     if (length > 0) {
         sink->written += (size_t)length;
-    } else if (errno != EAGAIN) {
+    } else if (errno != EAGAIN && !(errno == ENOTCONN && sink == stream->sinks && receive_log(sink->fd))) {
         sink->written = stream->length; /* a full disk or a closed reader loses output, not the service */
     }
     return 0;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from pathlib import Path
 
@@ -25,3 +26,9 @@ def exchange(first: Path, second: Path) -> None:
     at_fdcwd, rename_exchange = -100, 2
     result = syscalls.libc.renameat2(at_fdcwd, os.fsencode(first), at_fdcwd, os.fsencode(second), rename_exchange)
     syscalls.check(result, second)
+
+
+def discard_head(fd: int, length: int) -> None:
+    """Free the disk space of a file's first bytes, which then read as zeros. Raises OSError."""
+    punch_hole = 0x1 | 0x2  # linux/falloc.h: KEEP_SIZE, PUNCH_HOLE
+    syscalls.check(syscalls.libc.fallocate(fd, punch_hole, ctypes.c_int64(0), ctypes.c_int64(length)))

@@ -40,6 +40,13 @@ def write_whole(
         sync_directory(path.parent)
 
 
+def append_whole(fd: int, content: bytes) -> None:
+    """Append to a file with one writer. If only a part fits, take it back and raise OSError."""
+    if (written := os.write(fd, content)) < len(content):
+        os.ftruncate(fd, os.fstat(fd).st_size - written)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
 def sync_directory(path: Path) -> None:
     """Fsync a directory, so that changes to its entries survive a power loss."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

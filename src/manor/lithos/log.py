@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import sys
@@ -34,7 +35,8 @@ class _BestEffortHandler(logging.Handler):
 
     def handleError(self, record: logging.LogRecord) -> None:
         if not self._failed:
-            print(f"lithos: cannot write the log: {sys.exc_info()[1]}", file=sys.stderr)
+            with contextlib.suppress(OSError):  # stderr may be on the same disk
+                os.write(2, os.fsencode(f"lithos: cannot write the log: {sys.exc_info()[1]}\n"))
         self._failed = True
 
     def format(self, record: logging.LogRecord) -> str:
@@ -43,6 +45,7 @@ class _BestEffortHandler(logging.Handler):
 
 class _OwnFile(_BestEffortHandler, RotatingFileHandler):
     def _open(self) -> TextIOWrapper:
+        os.makedirs(os.path.dirname(self.baseFilename), 0o755, exist_ok=True)
         fd = os.open(self.baseFilename, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
         return open(fd, "a", encoding="utf-8", errors="backslashreplace")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -56,8 +57,9 @@ def reexec_with_metrics_dir(directory: Path) -> None:
 
 def reexec(environ: Mapping[str, str]) -> NoReturn:
     """Re-execute this program, keeping the PID, children and inheritable descriptors."""
-    sys.stdout.flush()
-    sys.stderr.flush()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError):  # a file on a full disk
+            stream.flush()
     os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environ)
 
 

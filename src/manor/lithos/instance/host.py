@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import grp
 import os
 import resource
@@ -25,6 +26,7 @@ CONTROLLERS: Final = ("cpu", "cpuacct", "memory", "pids", "blkio", "freezer", "n
 OWN_GROUP_V2: Final = "lithos_tree.scope"
 MADE_WITH_PARENTS: Final = (Path("/run"), Path("/var/log"))
 READERS_OF_LOGS: Final = "adm"
+DISK_FAULTS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 OPEN_FILES_MAX: Final = Path("/proc/sys/fs/nr_open")
 
 NOTIFY_DIRECTORY: Final = "/dev/.lithos-notify"
@@ -84,9 +86,10 @@ def require_root(program: str) -> None:
 
 
 def _make_directories(places: Places) -> None:
-    """Create the runtime and log directories. Raises Fatal."""
+    """Create the runtime directories and, unless their disks are full or read-only, the others. Raises Fatal."""
     for path in (places.runtime, places.state, places.logs):
-        _make(path, with_parents=any(path.is_relative_to(parent) for parent in MADE_WITH_PARENTS))
+        with_parents = any(path.is_relative_to(parent) for parent in MADE_WITH_PARENTS)
+        _make(path, with_parents=with_parents, can_wait=path != places.runtime)
     for path, mode in (
         (places.records, 0o755),
         (places.devices, 0o755),
@@ -95,12 +98,19 @@ def _make_directories(places: Places) -> None:
         (places.filters, 0o700),
         (places.id_ranges, 0o755),
         (places.layers, 0o700),
-        (places.logs / "config", 0o750),
     ):
         _make(path, mode=mode)
-    if not places.output.exists():
-        _make(places.output, mode=0o750)
-        os.chown(places.output, 0, log_readers())
+    if places.logs.exists():
+        _make(places.logs / "config", mode=0o750, can_wait=True)
+        with contextlib.suppress(OSError):  # tried again for each log
+            make_log_directory(places.output)
+
+
+def make_log_directory(path: Path) -> None:
+    """Create a directory for the readers of logs, if it is missing. Raises OSError."""
+    with contextlib.suppress(FileExistsError):
+        path.mkdir(mode=0o750, parents=True)
+        os.chown(path, 0, log_readers())
 
 
 def log_readers() -> int:
@@ -111,13 +121,16 @@ def log_readers() -> int:
         return 0
 
 
-def _make(path: Path, *, with_parents: bool = False, mode: int = 0o755) -> None:
+def _make(path: Path, *, with_parents: bool = False, mode: int = 0o755, can_wait: bool = False) -> None:
     try:
         path.mkdir(mode=mode, parents=with_parents, exist_ok=True)
     except FileExistsError:
         raise Fatal(f"{path} exists and is not a directory; move it away, or name another in master.yaml") from None
     except OSError as error:
-        raise Fatal(f"cannot create the directory {path}: {error.strerror}; make its parent first") from error
+        if can_wait and error.errno in DISK_FAULTS:
+            return
+        remedy = "its filesystem must be writable" if error.errno in DISK_FAULTS else "make its parent first"
+        raise Fatal(f"cannot create the directory {path}: {error.strerror}; {remedy}") from error
 
 
 def is_on_tmpfs(path: Path) -> bool:

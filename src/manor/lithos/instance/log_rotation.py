@@ -7,6 +7,7 @@ does. Log rotation is therefore copy-and-truncate, with the cgroup frozen for th
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 import time
@@ -14,10 +15,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from manor.kernel.files import UNFINISHED
+from manor.kernel.file_systems import discard_head
+from manor.kernel.files import UNFINISHED, append_whole
 from manor.lithos.formats.output import JOURNAL, part, times_of
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.instance.host import log_readers
+from manor.lithos.instance.host import log_readers, make_log_directory
 
 JOURNAL_SOCKET: Final = "/run/systemd/journal/stdout"
 JOURNAL_PRIORITY: Final = 6  # info, of syslog(3)
@@ -33,15 +35,22 @@ def open_log(log: str, name: str, limits: SandboxConfig, owner: tuple[int, int] 
     if log == JOURNAL:
         return _open_journal(name)
     path, readers = Path(log), log_readers()
-    with contextlib.suppress(FileExistsError):  # two instances may start at once
-        path.parent.mkdir(mode=0o750)
-        os.chown(path.parent, 0, readers)
+    if not path.parent.exists():
+        make_log_directory(path.parent.parent)
+        make_log_directory(path.parent)
     if is_large(path, limits.output_size):
         rotate_closed(path, limits.output_count)
+    os.close(_open_owned(times_of(path), 0, readers))
+    return _open_owned(path, owner[0], readers)
+
+
+def _open_owned(path: Path, uid: int, gid: int) -> int:
     fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
-    os.fchown(fd, owner[0], readers)
-    os.close(os.open(times_of(path), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640))
-    os.chown(times_of(path), 0, readers)
+    try:
+        os.fchown(fd, uid, gid)
+    except OSError:
+        os.close(fd)
+        raise
     return fd
 
 
@@ -82,7 +91,7 @@ def note_time(log: Path) -> int:
     length = log.stat().st_size
     fd = os.open(times_of(log), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
-        os.write(fd, f"{length} {time.time_ns() // 1_000_000}\n".encode())
+        append_whole(fd, f"{length} {time.time_ns() // 1_000_000}\n".encode())
     finally:
         os.close(fd)
     return length
@@ -92,7 +101,7 @@ def note_time(log: Path) -> int:
 
 
 def is_large(log: Path, size_max: int) -> bool:
-    with contextlib.suppress(FileNotFoundError):
+    with contextlib.suppress(OSError):
         return log.stat().st_size > size_max or times_of(log).stat().st_size > TIMES_BYTES_MAX
     return False
 
@@ -110,6 +119,24 @@ def rotate_closed(log: Path, count: int) -> None:
 
 def rotate_open(log: Path, limits: SandboxConfig, stop: Callable[[], bool], go_on: Callable[[], None]) -> bool:
     """Rotate a log in use. Returns False, changing nothing, if `stop` cannot freeze the writers. Raises OSError."""
+    try:
+        return _copy_and_truncate(log, limits, stop, go_on)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+    _free_space(log, limits)
+    return _copy_and_truncate(log, limits, stop, go_on)
+
+
+def _free_space(log: Path, limits: SandboxConfig) -> None:
+    """Discard in advance what the rotation would discard. A log that has filled its disk could not rotate otherwise."""
+    _delete_oldest(log, limits.output_count)
+    with open(log, "r+b") as file:
+        if (length := os.fstat(file.fileno()).st_size) > FAR_TOO_LARGE * limits.output_size:
+            discard_head(file.fileno(), length - limits.output_size)
+
+
+def _copy_and_truncate(log: Path, limits: SandboxConfig, stop: Callable[[], bool], go_on: Callable[[], None]) -> bool:
     copy = log.with_name(f"{UNFINISHED}{log.name}")
     with contextlib.ExitStack() as opened:
         source, target = opened.enter_context(open(log, "rb")), opened.enter_context(open(copy, "wb"))
@@ -133,8 +160,7 @@ def rotate_open(log: Path, limits: SandboxConfig, stop: Callable[[], bool], go_o
             os.truncate(log, 0)
         finally:
             go_on()
-    os.close(os.open(times_of(log), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640))
-    os.chown(times_of(log), 0, log_readers())
+    os.close(_open_owned(times_of(log), 0, log_readers()))
     return True
 
 
@@ -158,10 +184,14 @@ def _copy(source: BinaryIO, target: BinaryIO, limits: SandboxConfig, leave: int)
     return skipped
 
 
+def _delete_oldest(log: Path, count: int) -> None:
+    for path in (times_of(log), log) if count else ():
+        part(path, count).unlink(missing_ok=True)
+
+
 def _move_up(log: Path, count: int) -> None:
     """Delete the oldest part and renumber the rest, `.times` first because readers identify a part by it."""
-    for path in (times_of(log), log):
-        part(path, count).unlink(missing_ok=True) if count else None
+    _delete_oldest(log, count)
     for number in range(count - 1, 0, -1):
         for path in (times_of(log), log):
             with contextlib.suppress(FileNotFoundError):

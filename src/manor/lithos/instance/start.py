@@ -32,6 +32,7 @@ from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.image_layers import attributes_layer, resolve_image
+from manor.lithos.instance.late_log import open_placeholder
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.name_resolution import write_name_resolution
 from manor.lithos.instance.own_ids import user_namespace, with_allocated_ids
@@ -89,7 +90,9 @@ def start(request: Request, host: Host) -> Started:
     launching = False
     try:
         with contextlib.ExitStack() as opened:
-            output = None if request.interactive else _open_output(request, places.devices, opened)
+            files = places.files_of(record.id)
+            files.mkdir(mode=0o700)
+            output = None if request.interactive else _open_output(request, files, opened)
             _refuse_if_impossible(instance)
             instance = with_allocated_ids(instance, host)
             request = replace(request, instance=instance)
@@ -102,9 +105,9 @@ def start(request: Request, host: Host) -> Started:
                 passed={fd: ours for fd, ours in request.sockets.items() if fd != 0},
                 groups=groups,
                 born_in=born_in,
-                life=_own_file(places.files_of(record.id) / "life", opened),
-                info=_own_file(places.files_of(record.id) / "pid", opened),
-                control=_control(places.files_of(record.id), opened),
+                life=_own_file(files / "life", opened),
+                info=_own_file(files / "pid", opened),
+                control=_control(files, opened),
             )
             around.network, record = _join_network(instance, record, host)
             if around.network is not None:
@@ -269,7 +272,6 @@ def _refuse_if_impossible(instance: Instance) -> None:
 def _prepare(request: Request, record: Record, host: Host) -> Prepared:
     instance, places = request.instance, host.places
     files, state_dir = places.files_of(record.id), places.state_of(record.id)
-    files.mkdir(mode=0o700)
     secrets = _write_secrets(instance, files)
     _make_state_dir(state_dir, instance)
     for volume in instance.volumes:
@@ -335,7 +337,7 @@ def _make_state_dir(directory: Path, instance: Instance) -> None:
     own = [planned for planned in instance.volumes if isinstance(planned.volume, Statedir)]
     if not own:
         return
-    directory.mkdir(mode=0o700)
+    directory.mkdir(mode=0o700, parents=True)
     for planned in own:
         assert isinstance(planned.volume, Statedir)
         inner = directory / planned.volume.path.strip("/")
@@ -408,7 +410,7 @@ def _control(files: Path, opened: contextlib.ExitStack) -> int:
     return made.fileno()
 
 
-def _open_output(request: Request, devices: Path, opened: contextlib.ExitStack) -> int:
+def _open_output(request: Request, files: Path, opened: contextlib.ExitStack) -> int:
     assert request.record.output is not None
     instance = request.instance
     try:
@@ -417,8 +419,8 @@ def _open_output(request: Request, devices: Path, opened: contextlib.ExitStack) 
     except OSError as error:
         if request.record.output == JOURNAL:
             raise
-        log.error("The output of %s is lost: %s: %s", request.record.name, error.filename, error.strerror)
-        output = os.open(devices / "null", os.O_WRONLY | os.O_CLOEXEC)  # the container's own
+        log.error("The output of %s is lost for now: %s: %s", request.record.name, error.filename, error.strerror)
+        output = open_placeholder(files)
     opened.callback(os.close, output)
     return output
 

@@ -17,6 +17,7 @@ from manor.kernel import cgroups, inotify
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record
+from manor.lithos.instance.late_log import awaits_log, hand_over_log
 from manor.lithos.instance.log_rotation import is_large, note_time, rotate_open
 from manor.lithos.log import log
 from manor.lithos.master.threads import in_thread
@@ -55,7 +56,22 @@ class FileWatcher:
             self._watch_life(record.id, life, life_changed)
         if record.output not in (None, JOURNAL):
             kept = self._logs[record.id] = _WatchedLog(Path(str(record.output)), limits, record.cgroup)
-            self._look(record.id, kept)
+            if awaits_log(life.parent):
+                self._spawn(record.id, self._open_late(record, kept, life.parent))
+            else:
+                self._look(record.id, kept)
+
+    async def _open_late(self, record: Record, kept: _WatchedLog, files: Path) -> None:
+        """Keep trying to open the log of a container that started without one."""
+        while self._logs.get(record.id) is kept:
+            if not awaits_log(files):
+                log.warning("The output of %s is logged again", record.name)
+                self._look(record.id, kept)
+                return
+            try:
+                await in_thread(partial(hand_over_log, files, str(kept.log), record.name, kept.limits))
+            except OSError:
+                await asyncio.sleep(LOOK_EVERY_S)
 
     def end(self, container_id: str) -> None:
         """Stop watching a container and timestamp its last lines."""

@@ -29,6 +29,7 @@ from manor.lithos.master.bootstrap import PROCESS_NAME, read_master_config
 from manor.lithos.master.lock import MasterLock
 from manor.lithos.master.loop import Master, Outcome
 from manor.lithos.master.publish import Metrics, append_config
+from manor.lithos.master.reserve import SpaceReserve
 from manor.lithos.network.bridge import make_bridge, remove_bridge
 from manor.lithos.network.router import Router
 from manor.lithos.validation.machine_config import Configured, read_configured, wanted
@@ -48,6 +49,7 @@ class MasterProcess:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
         self._places = places
         self._host = prepare(config, places)
+        SpaceReserve(places.runtime).balance()
         open_log(config, places.logs, level=log_level, to_stderr=log_stderr, is_master=True)
         try:
             self._lock = MasterLock.take(places.pid_file)
@@ -76,7 +78,7 @@ class MasterProcess:
         self._clear_groups(groups, aims)
         drop_unused_layers(self._places.layers, (record.image for record in records))
         self._make_ready(configured)
-        metrics = Metrics(self._places.metrics)
+        metrics = Metrics(self._places.metrics, sum(len(one.entries) for one in configured.sandboxes.values()))
         master = Master(
             host,
             aims,
@@ -157,7 +159,7 @@ class MasterProcess:
         """
         places = self._places
         directories = [
-            path for above in (places.state, places.records, places.notify) for path in above.iterdir() if path.is_dir()
+            path for above in (places.state, places.records, places.notify) for path in above.glob("*") if path.is_dir()
         ]
         records, errors = RecordStore(places.records).read_all()
         for error in errors:

@@ -38,8 +38,7 @@ class MasterLock:
                 raise Fatal(f"another lithos_tree (pid {pid}) is running") from None
             if _is(fd, path):
                 os.fchmod(fd, 0o600)
-                os.ftruncate(fd, 0)
-                os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+                os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}\n".encode(), 0))  # in place: the disk may be full
                 return cls(path, fd)
             os.close(fd)  # an exiting master has just unlinked this file
 

@@ -47,7 +47,8 @@ from manor.lithos.instance.start import (
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
 from manor.lithos.master.file_watcher import FileWatcher
-from manor.lithos.master.publish import Metrics, StatusPublisher
+from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
+from manor.lithos.master.reserve import SpaceReserve
 from manor.lithos.master.threads import in_thread
 from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
@@ -93,6 +94,8 @@ class Master:
         self._bridged = bridged
         self._check_restart = check_restart
         self._records = RecordStore(host.places.records)
+        self._unwritten: set[str] = set()  # containers whose record file is out of date
+        self._reserve = SpaceReserve(host.places.runtime, len(wanted.instances))
         boot_id = process.boot_id()
         self._network = NetworkWatcher(host.config, host.places)
         self._supervisor = Supervisor(
@@ -155,6 +158,7 @@ class Master:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._supervisor.stopping:
             self._status.remove()
+            self._reserve.remove()
             return Outcome.STOPPED
         return Outcome.RESTART
 
@@ -231,6 +235,7 @@ class Master:
     def _look(self) -> tuple[InstanceStatus, ...]:
         """Collect the statuses for status.json, and update the gauges at the same rate."""
         core = self._supervisor
+        self._reserve.balance()
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
         return tuple(map(self._network.hold_back, core.statuses()))
 
@@ -245,15 +250,22 @@ class Master:
     def _perform_one(self, action: e.Action) -> None:
         match action:
             case e.Launch(instance, record):
+                self._reserve.balance()
                 self._spawn(record.id, self._launch(instance, record))
             case e.WriteRecord(record):
-                self._records.write(record)
-                self._network.record_changed(record)
+                try:
+                    self._write_record(record)
+                except OSError as error:
+                    if record.id not in self._unwritten:
+                        log.error("cannot write the record of %s: %s", record.id, error.strerror)
+                        self._unwritten.add(record.id)
+                        self._spawn(record.id, self._write_record_later(record.id))
             case e.SendSignal(container_id, number):
                 with contextlib.suppress(ProcessLookupError):  # it has already exited
                     send_signal(self._pidfds[container_id], number)
             case e.Remove(record, retired):
                 self._spawn(record.id, self._remove(record, retired=retired))  # first, whatever fails below
+                self._reserve.balance()
                 with contextlib.suppress(OSError):
                     self._records.write(record)  # now, so the next master does not count this exit again
                 self._network.record_changed(record)
@@ -273,6 +285,20 @@ class Master:
                     log.error("cannot write to %s: %s", record.output, error.strerror)
             case e.Count(entry, counter, by):
                 self._metrics.count(entry, counter, by)
+
+    def _write_record(self, record: Record) -> None:
+        self._reserve.balance()
+        self._records.write(record)
+        self._unwritten.discard(record.id)
+        self._network.record_changed(record)
+
+    async def _write_record_later(self, container_id: str) -> None:
+        """Retry a failed write, because the service network and the next master depend on the file."""
+        while container_id in self._unwritten and (record := self._supervisor.record_of(container_id)) is not None:
+            with contextlib.suppress(OSError):
+                self._write_record(record)
+            await asyncio.sleep(WRITE_AGAIN_S)
+        self._unwritten.discard(container_id)
 
     def _spawn(self, container_id: str, work: Coroutine[Any, Any, None]) -> None:
         """Start a task, attributing its errors to a container ("" for none)."""
@@ -434,6 +460,7 @@ class Master:
                     break  # the next master tries again
                 await asyncio.sleep(REMOVE_AGAIN_S)
         self._feed(e.Removed(record.id))
+        self._network.record_changed(record)  # the write that marked it as ended may have failed
 
     async def _clear(self, leftovers: Iterable[Path]) -> None:
         """Remove directories that belong to no container. The next master retries failures."""

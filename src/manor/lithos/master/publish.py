@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
+from manor.kernel.files import append_whole, write_whole
 from manor.lithos.formats.processes import ProcessEntry, config_log_document
 from manor.lithos.formats.state import InstanceStatus, MasterStatus
 from manor.lithos.log import log
@@ -69,7 +69,8 @@ class StatusPublisher:
 # --- metrics ----------------------------------------------------------------------------------------------------------
 
 PER_ENTRY: Final = ("sandbox", "process")
-METRICS_BYTES: Final = 65_536  # of each file at first: about a hundred entries
+METRICS_BYTES: Final = 65_536  # the least size of each file
+ENTRY_BYTES: Final = 2048  # of one entry's series, with the longest names
 
 
 class Metrics:
@@ -78,10 +79,10 @@ class Metrics:
     The library reads its environment variable at import, so it is imported late.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, entries: int = 0) -> None:
         try:
             for kind in ("counter", "gauge_livesum"):
-                _allocate(directory / f"{kind}_{os.getpid()}.db")
+                _allocate(directory / f"{kind}_{os.getpid()}.db", max(METRICS_BYTES, entries * ENTRY_BYTES))
         except OSError as error:
             log.error("there are no metrics until the next restart: %s: %s", directory, error.strerror)
             os.environ.pop(MULTIPROC_DIR, None)
@@ -152,11 +153,11 @@ class Metrics:
             file.unlink(missing_ok=True)
 
 
-def _allocate(file: Path) -> None:
+def _allocate(file: Path, size: int) -> None:
     """Preallocate a metrics file: the library uses mmap, where a full disk means SIGBUS. Raises OSError."""
     fd = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
-        os.posix_fallocate(fd, 0, max(METRICS_BYTES, os.fstat(fd).st_size))
+        os.posix_fallocate(fd, 0, max(size, os.fstat(fd).st_size))
     except OSError:
         if not os.fstat(fd).st_size:
             file.unlink()
@@ -174,13 +175,14 @@ LAST_LINE_BYTES_MAX: Final = 2 * 2**20
 def append_config(path: Path, entries: Mapping[str, ProcessEntry]) -> None:
     """Append a processes file to the config log, unless it equals the last entry. Raises OSError."""
     document = config_log_document(entries).encode()
+    path.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
     fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
         length = os.fstat(fd).st_size
         tail = os.pread(fd, LAST_LINE_BYTES_MAX, max(0, length - LAST_LINE_BYTES_MAX))
         if tail.rstrip(b"\n").rpartition(b"\n")[2].partition(b" ")[2] == document:
             return
-        os.write(fd, time.strftime("%Y-%m-%dT%H:%M:%SZ ", time.gmtime()).encode() + document + b"\n")
+        append_whole(fd, time.strftime("%Y-%m-%dT%H:%M:%SZ ", time.gmtime()).encode() + document + b"\n")
         if length > CONFIG_LOG_BYTES_MAX:
             newer = os.pread(fd, length, length // 2)
             write_whole(path, newer[newer.index(b"\n") + 1 :], mode=0o640)
