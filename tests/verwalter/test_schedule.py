@@ -25,7 +25,9 @@ from manor.verwalter.schedule import (
     Envelope,
     ScheduleCache,
     ancestors_of,
+    as_patch,
     canonical,
+    canonical_of_decoded,
     decode,
     differences,
     encode,
@@ -33,6 +35,7 @@ from manor.verwalter.schedule import (
     in_order,
     parse_result,
     patch_between,
+    share_unchanged,
     true_parents,
 )
 
@@ -95,6 +98,35 @@ def test_what_changed_is_enough_for_who_has_the_rest() -> None:
     assert decode(text, source="beta", bytes_max=MIB, base=old) == new
     with pytest.raises(BadSchedule):  # the whole is asked for then
         decode(text, source="beta", bytes_max=MIB, base=envelope({"b": 1}))
+
+
+def test_both_encoders_give_the_same_canonical_text():
+    numbers = [
+        sign * float(f"{digits}e{power}") for sign in (1, -1) for digits in (0, 1, 9.87) for power in range(-324, 308)
+    ]
+    keys = dict.fromkeys(map(chr, [0x1F600, 0xFFFF, 0x2028, *range(300, -1, -1)]))
+    for value in (*numbers, 10**30, keys):
+        for data in ({"a": value}, {"a": [value]}, {"b": 1, "a": value}):
+            assert canonical_of_decoded(data) == canonical(data)
+            assert canonical(decode(encode(envelope(data)), source="beta", bytes_max=MIB).data) == canonical(data)
+
+
+def test_a_patch_can_set_null():
+    old = envelope({"update": {"waits_for": "web", "gone": 1}, "same": {"a": 1}})
+    new = envelope({"update": {"waits_for": None}, "role": {"rollback_to": None}, "same": {"a": 1}})
+    sent = as_patch(new, old)
+    assert decode(json.dumps(sent).encode(), source="beta", bytes_max=MIB, base=old) == new
+    for nulls in ([["same", "a"]], [[]], 5):
+        with pytest.raises(BadSchedule):
+            decode(json.dumps({**sent, "nulls": nulls}).encode(), source="beta", bytes_max=MIB, base=old)
+    assert hash_of(old.data) == old.hash
+
+
+def test_successive_schedules_share_only_what_is_identical():
+    old, new = ({"nodes": {"a": {"n": [1]}, "b": {"n": [value]}}} for value in (1, True))
+    shared = share_unchanged(old, new)
+    assert shared["nodes"]["a"] is old["nodes"]["a"]
+    assert canonical(shared) == canonical(new)
 
 
 def test_differences_say_what_changed_where() -> None:

@@ -58,7 +58,11 @@ class DecisionLog:
         """Note a schedule that this node has adopted."""
         before, self._last = self._last or envelope, envelope
         old, new = (one.data.get("nodes") or {} for one in (before, envelope))
-        nodes = sorted(host for host in old.keys() | new.keys() if old.get(host) != new.get(host))
+        nodes = sorted(
+            host
+            for host in old.keys() | new.keys()
+            if old.get(host) is not new.get(host) and old.get(host) != new.get(host)
+        )
         if not nodes and not envelope.changes:
             return
         at, path = envelope.timestamp, self._directory / ADOPTED

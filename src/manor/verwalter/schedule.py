@@ -31,6 +31,8 @@ LITHOS: Final = "lithos"  # the template of roles that name none
 ADDRESS_OF: Final = re.compile(r"@\{([^/{}]+/[^/{}]+)\}")  # `@{ROLE/DAEMON}` in variables
 
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
+_EXPONENT: Final = re.compile(rb"e[-+0-9][0-9]{1,3}[,\]}]")
+_MAPPING: Final = (dict, Mapping)  # checking for dict first is several times faster
 
 
 class BadSchedule(ManorError):
@@ -92,12 +94,49 @@ def canonical(data: Any) -> bytes:
         raise BadSchedule(f"schedule cannot be written as JSON: {error}") from error
 
 
+def canonical_of_decoded(data: dict[str, Any]) -> bytes:
+    """Like `canonical` but faster, for data that was decoded from JSON and so needs no validation."""
+    text = msgspec.json.encode(data, order="sorted")
+    # The two encoders differ only in very large and very small floats.
+    return canonical(data) if b"0.0000" in text or _EXPONENT.search(text) else text
+
+
 def hash_of(data: Any) -> str:
     return hashlib.sha256(canonical(data)).hexdigest()
 
 
 def encode(envelope: Envelope) -> bytes:
-    return json.dumps(msgspec.to_builtins(envelope), separators=(",", ":"), ensure_ascii=False).encode()
+    return msgspec.json.encode(envelope)
+
+
+def as_patch(envelope: Envelope, base: Envelope) -> dict[str, Any]:
+    """The envelope with a `patch` from `base` in place of `data`, and `nulls`: the paths that it cannot set.
+
+    An older receiver ignores `nulls`, finds that the hash differs, and downloads the whole schedule.
+    """
+    document = msgspec.structs.asdict(envelope)
+    document["patch"] = patch_between(base.data, document.pop("data"))
+    if nulls := list(_null_paths(document["patch"], envelope.data, ())):
+        document["nulls"] = nulls
+    return document
+
+
+def _null_paths(patch: dict[str, Any], new: dict[str, Any], path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    for key, value in patch.items():
+        if isinstance(value, dict):
+            yield from _null_paths(value, new[key], (*path, key))
+        elif value is None and key in new:
+            yield *path, key
+
+
+def _apply_patch(base: dict[str, Any], patch: Any, nulls: object) -> Any:
+    data = patched(base, patch)
+    for *path, key in msgspec.convert(nulls, list[list[str]]):
+        target = found_at(data, *path)
+        if not isinstance(target, dict) or not isinstance(found_at(patch, *path), dict):  # the rest belongs to `base`
+            raise ValueError("`nulls` names a path outside the patch")
+        target[key] = None
+    return data
 
 
 def decode(text: bytes, *, source: str, bytes_max: int, base: Envelope | None = None) -> Envelope:
@@ -111,20 +150,16 @@ def decode(text: bytes, *, source: str, bytes_max: int, base: Envelope | None = 
     if len(text) > bytes_max:
         raise BadSchedule(f"schedule from {source} has {len(text)} bytes; `scheduler.max-schedule` is {bytes_max}")
     try:
-        document = json.loads(text, parse_constant=_no_constant)
+        document = msgspec.json.decode(text)
         if isinstance(document, dict) and "patch" in document and base is not None:
-            document["data"] = patched(base.data, document.pop("patch"))
+            document["data"] = _apply_patch(base.data, document.pop("patch"), document.get("nulls", []))
         envelope = msgspec.convert(document, Envelope)
-    except (ValueError, RecursionError) as error:  # msgspec.ValidationError is a ValueError
+        found = hashlib.sha256(canonical_of_decoded(envelope.data)).hexdigest()
+    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise BadSchedule(f"schedule from {source} is not an envelope: {error}") from error
-    found = hash_of(envelope.data)
     if _HASH.fullmatch(envelope.hash) is None or found != envelope.hash:
         raise BadSchedule(f"schedule from {source}: its hash is {envelope.hash[:64]} but its data hashes to {found}")
     return envelope
-
-
-def _no_constant(name: str) -> Any:
-    raise ValueError(f"`{name}` is not valid JSON")
 
 
 def patch_between(old: Any, new: Any) -> Any:
@@ -135,7 +170,7 @@ def patch_between(old: Any, new: Any) -> Any:
     for key, value in new.items():
         if key not in old:
             patch[key] = value
-        elif old[key] != value or type(old[key]) is not type(value):
+        elif old[key] is not value and (old[key] != value or type(old[key]) is not type(value)):
             patch[key] = patch_between(old[key], value)
     return patch
 
@@ -150,6 +185,24 @@ def patched(old: Any, patch: Any) -> Any:
         else:
             result[key] = patched(result.get(key), value)
     return result
+
+
+def share_unchanged(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    """Return `new` with its unchanged parts taken from `old`, so that caching and comparing them costs nothing."""
+    shared = {}
+    for key, value in new.items():
+        before = old.get(key)
+        if before == value and is_same_json(before, value):
+            value = before
+        elif isinstance(before, dict) and isinstance(value, dict):
+            value = share_unchanged(before, value)
+        shared[key] = value
+    return shared
+
+
+def is_same_json(one: object, other: object) -> bool:
+    """Stricter than `==`: `1`, `1.0` and `true` differ, and so does the order of keys."""
+    return msgspec.json.encode(one) == msgspec.json.encode(other)
 
 
 # Descent.
@@ -197,7 +250,7 @@ class ScheduleCache:
 
     def put(self, envelope: Envelope) -> None:
         known = self._texts.pop(envelope.hash, None)
-        size = known[1] if known is not None else len(canonical(envelope.data))
+        size = known[1] if known is not None else len(msgspec.json.encode(envelope.data))
         self._bytes += size - (known[1] if known is not None else 0)
         self._texts[envelope.hash] = (envelope, size)
         while len(self._texts) > KEPT or (self._bytes > SHELF_BYTES_MAX and len(self._texts) > 1):
@@ -249,13 +302,13 @@ def parse_result(result: Mapping[str, Any]) -> Outcome:
 
 def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
     """Return the value if it has the expected shape, else an empty one. Empty lists and objects are equivalent."""
-    if isinstance(shape, Mapping):
+    if isinstance(shape, dict):
         if value == [] and isinstance(value, list):
             return {}
         if not isinstance(value, dict):
             misshapen.append(f"`{path}`: {_kind(value)}; expected an object")
             return {}
-        if not shape:
+        if not shape or (shape == {"*": {}} and set(map(type, value.values())) == {dict}):
             return value
         fitted = {}
         for key, one in value.items():
@@ -266,7 +319,7 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
                 continue
             before = len(misshapen)
             found = _fitted(one, inner, below, misshapen)
-            if len(misshapen) == before or isinstance(inner, Mapping | list):
+            if len(misshapen) == before or isinstance(inner, dict | list):
                 fitted[key] = found
         return fitted
     if isinstance(shape, list):
@@ -275,6 +328,8 @@ def _fitted(value: Any, shape: Any, path: str, misshapen: list[str]) -> Any:
         if not isinstance(value, list):
             misshapen.append(f"`{path}`: {_kind(value)}; expected a list")
             return []
+        if shape == [{}] and set(map(type, value)) == {dict}:
+            return value
         fitted_items = []
         for number, one in enumerate(value):
             before = len(misshapen)
@@ -362,21 +417,23 @@ def entries(data: Mapping[str, Any]) -> Iterator[tuple[str, str, str, Mapping[st
     nodes = data.get("nodes")
     for host, node in sorted(nodes.items()) if isinstance(nodes, Mapping) else ():
         for role, part in sorted(node.get("roles", {}).items()):
-            daemons = part.get("daemons") if isinstance(part, Mapping) else None
-            for name, entry in sorted(daemons.items()) if isinstance(daemons, Mapping) else ():
-                if isinstance(entry, Mapping):
+            daemons = part.get("daemons") if isinstance(part, _MAPPING) else None
+            for name, entry in sorted(daemons.items()) if isinstance(daemons, _MAPPING) else ():
+                if isinstance(entry, _MAPPING):
                     yield role, host, name, entry
 
 
 def count_of(entry: Mapping[str, Any]) -> int:
     count = entry.get("instances", 1)
-    return min(count, COUNT_MAX) if isinstance(count, int) and not isinstance(count, bool) else 0
+    return min(count, COUNT_MAX) if type(count) is int else 0
 
 
 def found_at(data: object, *path: str) -> object:
     """The value at a path of keys; None if it is missing, or the path crosses something that is not a mapping."""
     for key in path:
-        data = data.get(key) if isinstance(data, Mapping) else None
+        if data is None or not isinstance(data, _MAPPING):
+            return None
+        data = data.get(key)
     return data
 
 

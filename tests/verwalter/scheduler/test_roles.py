@@ -517,7 +517,7 @@ def test_an_exception_freezes_its_own_role_only(monkeypatch, where):
     with monkeypatch.context() as patch:
         patch.setattr(
             f"manor.verwalter.scheduler.roles.{where}",
-            lambda this, *more: 1 / 0 if this.name == "site" else original(this, *more),
+            lambda this, *more, **options: 1 / 0 if this.name == "site" else original(this, *more, **options),
         )
         play.act(role="site", action="scale", daemon="web", count=5)
         play.act(role="redis", action="scale", daemon="server", count=3)

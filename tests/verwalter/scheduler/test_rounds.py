@@ -15,7 +15,7 @@ from manor.verwalter.election.simulation import Machine, World
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
-from manor.verwalter.scheduler.rounds import Rounds
+from manor.verwalter.scheduler.rounds import Rounds, RoundTimes
 from manor.verwalter.settings import History as HistorySettings
 from tests.verwalter.cluster import until
 
@@ -93,6 +93,17 @@ def test_a_leader_whose_disk_takes_no_schedule_for_a_minute_makes_room(tmp_path:
     assert old.leads
     clock.run_until(clock.now + 2)
     assert not old.leads
+
+
+def test_rounds_may_burst_but_take_a_third_of_the_time_in_the_long_run():
+    times, now, starts = RoundTimes({}), 0.0, []
+    for _ in range(100):
+        times.wake("report", now)
+        starts.append(times.next_at())
+        times.starts(starts[-1])
+        times.ended(starts[-1], now := starts[-1] + 0.25, ok=True)
+    assert starts[:3] == [0, 0.25, 0.5]
+    assert starts[-1] - starts[-2] == 0.75
 
 
 def test_a_load_that_timed_out_is_retried(tmp_path, monkeypatch):

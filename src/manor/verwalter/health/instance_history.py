@@ -49,6 +49,9 @@ def observe(history: History, instances: Iterable[InstanceInfo], now: int, sched
             before = Track(one.version, one.restarts if is_settled else 0, (), None)
         elif before.version != one.version or before.restarts > one.restarts:
             before = Track(one.version, one.restarts, (), None)
+        elif before.restarts == one.restarts and (before.unready_since is None) == (one.state == "ready"):
+            tracks[one.node, one.name] = before
+            continue
         new = (since,) * min(LOOP_RESTARTS, one.restarts - before.restarts)
         unready_since = None if one.state == "ready" else before.unready_since or since
         times = (*before.restarted_at, *new)[-LOOP_RESTARTS:]

@@ -258,10 +258,9 @@ class Deployer:
     async def _look(self, envelope: Envelope) -> None:
         works = self._works(envelope)
         self._note_orphans({work.role for work in works if not work.removes})
-        for work in works:
-            if work.role in self._busy:
-                continue
-            inputs = await asyncio.to_thread(self._inputs, work, envelope, self._asked(work.role))
+        idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]
+        hashes = await asyncio.to_thread(lambda: [self._inputs(work, envelope, asked) for work, asked in idle])
+        for (work, _), inputs in zip(idle, hashes, strict=True):
             known = self.deployed.get(work.role)
             again = work.role in self._forced or known is None or known.boot != self._boot
             if (

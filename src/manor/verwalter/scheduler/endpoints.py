@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from manor.verwalter.schedule import count_of, entries, found_at
@@ -40,45 +42,46 @@ def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instan
         document: the round's input: `nodes` with their reports, `parents` for nodes without one.
     """
     nodes = document.get("nodes") or {}
-    modes = {
-        host: found_at(data, "state", "_cluster", "modes", host, "mode") for host in nodes
-    }  # as `roles.yaml` has them
+    serving = {
+        host
+        for host, node in nodes.items()
+        if node.get("state") in ("alive", "unmanaged")
+        and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance"
+    }
     parents = document.get("parents") or []
-    before = _before(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset()
-    elements: dict[tuple[str, str, str, int, str], dict[str, Any]] = {}
+    before = cache(lambda: _before(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset())
+    sandboxes = {role: (part or {}).get("sandbox", role) for role, part in data.get("roles", {}).items()}
+    elements: dict[tuple[str, str], dict[tuple[str, int, str], dict[str, Any]]] = defaultdict(dict)
     for role, host, name, entry in entries(data):
-        part = data["nodes"][host]["roles"][role]
-        if entry.get("slot") is not None and part.get("hidden") == entry["slot"]:
+        hidden = data["nodes"][host]["roles"][role].get("hidden")
+        if hidden is not None and hidden == entry.get("slot"):
             continue  # the side of a blue-green update that does not serve
         node = nodes.get(host) or {}
         daemon, port = str(entry.get("daemon") or name), _port(entry)
-        sandbox = (data.get("roles", {}).get(role) or {}).get("sandbox", role)
-        serves = node.get("state") in ("alive", "unmanaged") and modes.get(host) != "maintenance"
         for number in range(count_of(entry)):
-            address, is_ready = seen(node, sandbox, f"{name}.{number}")
-            key = (role, daemon, host, port or 0, address or "")
-            one = elements.setdefault(
-                key,
+            address, is_ready = seen(node, sandboxes.get(role, role), f"{name}.{number}")
+            one = elements[role, daemon].setdefault(
+                (host, port or 0, address or ""),
                 {"node": host, "address": address or node.get("address"), "port": port, "ready": False, "count": 0},
             )
             one["count"] += 1
             if is_ready is None:
-                is_ready = (role, daemon, host, str(port)) in before
-            one["ready"] |= serves and is_ready
+                is_ready = (role, daemon, host, str(port)) in before()
+            one["ready"] |= is_ready and host in serving
     found: Instances = {}
-    for (role, daemon, *_), one in sorted(elements.items(), key=lambda item: item[0]):
-        found.setdefault(role, {}).setdefault(daemon, []).append(one)
-    for daemons in found.values():
-        for listed in daemons.values():
-            if not any(one["ready"] for one in listed):
-                for one in listed:
-                    one["ready"] = True
+    for (role, daemon), by_place in sorted(elements.items()):
+        listed = found.setdefault(role, {})[daemon] = [by_place[key] for key in sorted(by_place)]
+        if not any(one["ready"] for one in listed):
+            for one in listed:
+                one["ready"] = True
     return found
 
 
 def _port(entry: Mapping[str, Any]) -> int | None:
     variables = entry.get("variables")
-    port = variables.get("port") if isinstance(variables, Mapping) else None
+    port = variables.get("port") if variables and isinstance(variables, Mapping) else None
+    if port is None:
+        return None
     return int(port) if isinstance(port, int | str) and re.fullmatch("[0-9]{1,5}", str(port)) else None
 
 

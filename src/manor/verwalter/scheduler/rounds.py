@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import time
 from collections.abc import Callable
@@ -22,11 +23,12 @@ from manor.verwalter.schedule import (
     BadSchedule,
     Envelope,
     ancestors_of,
-    canonical,
+    canonical_of_decoded,
     differences,
-    hash_of,
     in_order,
+    is_same_json,
     parse_result,
+    share_unchanged,
 )
 from manor.verwalter.scheduler.actions import PendingActions
 from manor.verwalter.scheduler.endpoints import add_instances
@@ -42,7 +44,8 @@ from manor.verwalter.scheduler.worker import as_json
 log = logging.getLogger(__name__)
 
 TOGETHER_S: Final = 0.05  # triggers within this time share a round
-PAUSE: Final = 2.0  # times as long as the round took: so rounds never take more than a third of the time
+PAUSE: Final = 2.0  # times as long as the round took: so rounds take at most a third of the time
+BURST_S: Final = 2.0  # of pauses may be owed, so that a change in a quiet cluster never waits
 IDLE_S: Final = 30.0
 SAME_METRICS_S: Final = 2.0
 AFTER_FAILURE_S: Final = 1.0
@@ -78,7 +81,7 @@ class RoundTimes:
         return ", ".join(due)
 
     def ended(self, began: float, now: float, *, ok: bool) -> None:
-        self.not_before = now + PAUSE * (now - began)
+        self.not_before = max(self.not_before, began - BURST_S) + (1 + PAUSE) * (now - began)
         self.wake(*(("time", now + IDLE_S) if ok else ("failure", now + AFTER_FAILURE_S)))
         self.failures_in_row = 0 if ok else self.failures_in_row + 1
         self.failing_since = None if ok else (self.failing_since or began)
@@ -217,8 +220,9 @@ class Rounds:
     def wake(self, reason: str) -> None:
         """Something happened that a round should see."""
         if self.leadership is not None:
+            if reason not in self.leadership.times.reasons or self.leadership.number == 0:
+                self._woken.set()  # not for every report: each wake-up checks all nodes
             self.leadership.times.wake(reason, time.monotonic() + TOGETHER_S)
-            self._woken.set()
 
     def restore(self, envelope: Envelope) -> None:
         """Make a past schedule the only parent of the next round."""
@@ -369,7 +373,7 @@ class Rounds:
         outcome = parse_result(result.schedule)
         node.errors.set("schedule_shape", "; ".join(outcome.misshapen[:5]) or None)
         data = add_instances(outcome.data, document)
-        text = canonical(data)
+        text = canonical_of_decoded(data)
         limit = node.settings.scheduler.max_schedule
         if len(text) > limit:
             raise SchedulerFailed(f"scheduler exceeded its limit of {limit >> 20} MiB for a schedule")
@@ -377,8 +381,11 @@ class Rounds:
             self._woken.set()
         leadership.queries = data.get("query_metrics", {})
         in_force = () if node.transport.owned is None else (node.transport.owned,)  # after `restore` no parent
+        hash = hashlib.sha256(text).hexdigest()
+        if in_force and in_force[0].hash != hash:
+            data = share_unchanged(in_force[0].data, data)
         return Envelope(
-            hash=hash_of(data),
+            hash=hash,
             timestamp=now_ms,
             origin=node.identity.id,
             epoch=node.election.epoch,
@@ -426,7 +433,8 @@ class Rounds:
         if number == 1 or runner is not self._purity_checked or number % PURITY_EVERY == 0:
             with contextlib.suppress(SchedulerFailed, SchedulerLoadFailed):
                 again = await runner.run_later(input)
-                found = differences(result.schedule, again.schedule, state=True)
+                is_same = is_same_json(result.schedule, again.schedule)
+                found = [] if is_same else differences(result.schedule, again.schedule, state=True)
                 text = f"equal input gives different results, the first at `{found[0].path}`" if found else None
                 self.node.errors.set("scheduler_impure", text)
                 self._purity_checked = runner

@@ -47,6 +47,14 @@ class _Declared(msgspec.Struct, frozen=True):
     routes: list[Route]
 
 
+class _Host(msgspec.Struct, frozen=True):
+    instances: Mapping[str, Any] | None  # None: the node has not reported
+    is_preferred: bool
+
+
+_NO_BACKEND: Final = lithos.Backend()
+
+
 def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `network` of the schedule `data`; empty if it has no use for one. `document` is the round's input.
 
@@ -74,14 +82,14 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         {f"{name}:{port}": number for name, one in previous.items() for port, number in one.ports.items()},
         lithos.NODE_PORTS,
     )
-    placed, services = _placed(data), {}
+    placed, services, hosts = _placed(data), {}, _living_hosts(data, document)
     for name, one in declared.items():
         ports = {port: node_ports[key] for port in one.ports if (key := f"{name}:{port}") in node_ports}
         if len(ports) < len(one.ports):
             errors[name] = f"all {len(lithos.NODE_PORTS)} node ports are in use; remove unused `listen` ports"
         if ports and name in numbers:
             before = previous[name].backends if name in previous else {}
-            backends = _backends(one.sandbox, placed.get(name, {}), before, data, document)
+            backends = _backends(one.sandbox, placed.get(name, {}), before, hosts, document["now"])
             services[name] = lithos.Service(
                 sandbox=one.sandbox, number=numbers[name], ports=ports, aliases=one.aliases, backends=backends
             )
@@ -160,52 +168,65 @@ def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, int]]]:
     found: dict[str, dict[str, dict[str, int]]] = defaultdict(lambda: defaultdict(dict))
     for role, host, name, entry in entries(data):
         hidden = data["nodes"][host]["roles"][role].get("hidden")
-        if count_of(entry) > 0 and (hidden is None or hidden != entry.get("slot")):
-            found[f"{role}/{entry.get('daemon') or name}"][host][name] = count_of(entry)
+        if (count := count_of(entry)) > 0 and (hidden is None or hidden != entry.get("slot")):
+            found[f"{role}/{entry.get('daemon') or name}"][host][name] = count
     return found
+
+
+def _living_hosts(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[str, _Host]:
+    return {
+        host: _Host(
+            None if node.get("report") is None else node["report"].get("instances") or {},
+            node.get("state") != "suspect"
+            and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance",
+        )
+        for host, node in (document.get("nodes") or {}).items()
+        if node.get("state") != "dead"
+    }
 
 
 def _backends(
     sandbox: str,
     placed: Mapping[str, Mapping[str, int]],
     previous: Mapping[str, lithos.Backend],
-    data: Mapping[str, Any],
-    document: Mapping[str, Any],
+    hosts: Mapping[str, _Host],
+    now: int,
 ) -> dict[str, lithos.Backend]:
     """The backends of one service. A node that is suspect or in maintenance gets traffic only if no other is ready."""
-    found, preferred = {}, set()
-    for host in sorted(placed.keys() | previous.keys()):
-        node = (document.get("nodes") or {}).get(host)
-        if node is None or node.get("state") == "dead":
+    found, fallbacks, has_preferred = {}, [], False
+    for name in sorted(placed.keys() | previous.keys()):
+        if (host := hosts.get(name)) is None:
             continue
-        before = previous.get(host, lithos.Backend())
-        backend = _backend(sandbox, placed.get(host, {}), before, node.get("report"), document["now"])
+        backend = _backend(sandbox, placed.get(name, {}), previous.get(name, _NO_BACKEND), host.instances, now)
         if backend.entries or backend.draining:
-            found[host] = backend
-        mode = found_at(data, "state", "_cluster", "modes", host, "mode")
-        if backend.ready and node.get("state") != "suspect" and mode != "maintenance":
-            preferred.add(host)
-    return {
-        host: backend if host in preferred or not preferred else msgspec.structs.replace(backend, ready=0)
-        for host, backend in found.items()
-    }
+            found[name] = backend
+        if backend.ready and host.is_preferred:
+            has_preferred = True
+        elif backend.ready:
+            fallbacks.append(name)
+    for name in fallbacks if has_preferred else ():
+        found[name] = msgspec.structs.replace(found[name], ready=0)
+    return found
 
 
 def _backend(
-    sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, report: Mapping[str, Any] | None, now: int
+    sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, instances: Mapping[str, Any] | None, now: int
 ) -> lithos.Backend:
     """A node without a report, as after a leader election, is assumed to be unchanged."""
-
-    def state(entry: str, index: int) -> object:
-        return found_at(report, "instances", f"{sandbox}/{entry}.{index}", "state")
-
-    if report is None:
+    names, ready = tuple(counts), 0
+    if instances is None:
         ready = min(previous.ready, sum(counts.values()))
     else:
-        ready = sum(state(entry, index) == "ready" for entry, count in counts.items() for index in range(count))
+        for entry, count in counts.items():
+            for index in range(count):
+                ready += instances.get(f"{sandbox}/{entry}.{index}", {}).get("state") == "ready"
+    if names == previous.entries and ready == previous.ready and not previous.draining:
+        return previous
     draining = {
         entry: since
         for entry, since in (dict.fromkeys(previous.entries, now) | previous.draining).items()
-        if entry not in counts and now - since < DRAINING_MS and (report is None or state(entry, 0) is not None)
+        if entry not in counts
+        and now - since < DRAINING_MS
+        and (instances is None or f"{sandbox}/{entry}.0" in instances)
     }
-    return lithos.Backend(entries=tuple(counts), ready=min(ready, lithos.READY_MAX), draining=draining)
+    return lithos.Backend(entries=names, ready=min(ready, lithos.READY_MAX), draining=draining)

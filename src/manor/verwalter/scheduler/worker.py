@@ -151,13 +151,14 @@ def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load)
 def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:
     """Runs, and never returns."""
     status = 1
+    alive: list[object] = []  # exiting is faster than freeing the documents
     gc.disable()  # it would rescan millions of objects; the process exits after the run
     try:
         process.set_parent_death_signal(signal.SIGKILL)
         address_space = _address_space_bytes() + 2 * limits.memory_bytes  # for code that allocates faster than we poll
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))
-        answer = _answer(run, ask, limits)
-        content = memoryview(msgspec.json.encode(answer))
+        answer = _answer(run, ask, limits, alive)
+        content = memoryview(answer if isinstance(answer, bytes) else msgspec.json.encode(answer))
         while content:
             content = content[os.write(result, content) :]
         status = 0
@@ -170,10 +171,13 @@ def _child(run: Run, ask: RunRequest, limits: Load, result: int) -> None:
         os._exit(status)
 
 
-def _answer(run: Run, ask: RunRequest, limits: Load) -> ToDaemon:
+def _answer(run: Run, ask: RunRequest, limits: Load, alive: list[object]) -> bytes | RunFailed:
+    """Return the encoded RunSucceeded, or the failure."""
     try:
-        answer: ToDaemon = RunSucceeded(result=run(msgspec.json.decode(ask.document), ask.explain))
-        size = len(msgspec.json.encode(answer))
+        document = msgspec.json.decode(ask.document)
+        result = run(document, ask.explain)
+        alive += document, result
+        answer = msgspec.json.encode(RunSucceeded(result=result))
     except SchedulerFailed as error:
         return RunFailed(error=str(error), log=error.log)
     except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
@@ -182,7 +186,7 @@ def _answer(run: Run, ask: RunRequest, limits: Load) -> ToDaemon:
         raise
     except Exception as error:  # otherwise the only message would be "scheduler process died"
         return RunFailed(error=f"scheduler raised {type(error).__name__}: {error}")
-    if size > limits.result_bytes_max:
+    if len(answer) > limits.result_bytes_max:
         return RunFailed(error=f"scheduler exceeded its limit of {limits.result_bytes_max >> 20} MiB for a schedule")
     return answer
 
@@ -230,14 +234,14 @@ def _receive(channel: socket.socket) -> ToWorker | None:
     return None if body is None else msgspec.json.decode(body, type=ToWorker)
 
 
-def _read_exactly(channel: socket.socket, size: int) -> bytes | None:
-    content = bytearray()
-    while len(content) < size:
-        piece = channel.recv(min(size - len(content), 1 << 20))
-        if not piece:
+def _read_exactly(channel: socket.socket, size: int) -> bytearray | None:
+    content = bytearray(size)
+    rest = memoryview(content)
+    while rest:
+        if not (count := channel.recv_into(rest)):
             return None
-        content += piece
-    return bytes(content)
+        rest = rest[count:]
+    return content
 
 
 def as_json(document: Any) -> msgspec.Raw:

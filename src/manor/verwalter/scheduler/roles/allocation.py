@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 from manor.verwalter.scheduler.roles import pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
@@ -18,7 +19,7 @@ from manor.verwalter.scheduler.roles.state import (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Allocator:
     """The resources that all roles compete for in one round."""
 
@@ -28,7 +29,13 @@ class Allocator:
     budget: Budget
     ports: PortAllocator
     majority: bool
-    _with_rules: list[str] = field(default_factory=list, init=False)  # the roles that use `not-with`
+
+    @cached_property
+    def _with_rules(self) -> list[str]:
+        """The roles that use `not-with`. Declarations no longer change once placement has started."""
+        return [
+            name for name, one in self.rounds.items() if any(d.placement.not_with for d in one.role.daemons.values())
+        ]
 
     def count(self, this: RoleRound) -> None:
         """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
@@ -41,9 +48,6 @@ class Allocator:
         state, daemons = this.state, this.role.daemons
         state.place = {key: slots for key, slots in state.place.items() if key in daemons}
         state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
-        self._with_rules[:] = (
-            name for name, one in self.rounds.items() if any(d.placement.not_with for d in one.role.daemons.values())
-        )
         return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
 
     def _settle_count(self, this: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
@@ -53,7 +57,8 @@ class Allocator:
         match daemon.instances:
             case PerNode(per_node=count):
                 count = 0 if stopped else count if override.count is None else override.count
-                hosts = [node.host for node in self.nodes.values() if self._belongs_to(daemon, node)]
+                busy = self.busy_hosts() if any(node.mode == "drain" for node in self.nodes.values()) else set()
+                hosts = [node.host for node in self.nodes.values() if self._belongs_to(daemon, node, busy)]
                 this.hosts[key] = dict.fromkeys(hosts, count)
                 this.why[key] = by if override.count is not None else f"{count} on each node"
             case Scaled(autoscale=rules):
@@ -78,13 +83,13 @@ class Allocator:
         if stopped:
             this.why[key] = this.waits_for or "no majority here"
 
-    def _belongs_to(self, daemon: Daemon, node: Node) -> bool:
+    def _belongs_to(self, daemon: Daemon, node: Node, busy: set[str]) -> bool:
         """Whether a `per-node` daemon runs on a node. A draining node keeps it until all other instances are gone."""
         if node.state == "dead" or node.mode == "maintenance":
             return False
         if node.reported and node.unmet(daemon.placement.require) is not None:
             return False
-        return node.mode == "active" or (node.host in self.busy_hosts() and not node.leaves_at_once)
+        return node.mode == "active" or (node.host in busy and not node.leaves_at_once)
 
     def busy_hosts(self) -> set[str]:
         """The nodes that have instances other than `per-node` ones."""
@@ -179,7 +184,7 @@ class Allocator:
         found: dict[str, str] = {}
         mine = {role, f"{role}/{key}"}
         rules = self.rounds[role].role.daemons[key].placement.not_with
-        for other in self.rounds if rules else self._with_rules:
+        for other in self.rounds if rules else filter(self.rounds.__contains__, self._with_rules):
             this = self.rounds[other]
             for name, slots in this.state.place.items():
                 if (other, name) == (role, key) or name not in this.role.daemons:

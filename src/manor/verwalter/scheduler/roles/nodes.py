@@ -35,7 +35,10 @@ class Node:
 
     def unmet(self, expressions: Iterable[str]) -> str | None:
         """The first condition that does not hold."""
-        return next((one for one in expressions if not holds(one, self.host, self.labels)), None)
+        for one in expressions:
+            if not holds(one, self.host, self.labels):
+                return one
+        return None
 
     def has_image(self, sandbox: str | None, image: str) -> bool:
         """Without lithos, or in a role that does without it, always."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -32,7 +32,7 @@ class Part:
     queries: dict[str, str] = field(default_factory=dict)
 
 
-def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> Part:
+def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
     """The role's output for this round. `newest` is the previous schedule."""
     role, versions, state = this.role, this.versions, this.state
     named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
@@ -63,7 +63,8 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         for host in state.hosts
         if host in this.nodes and this.nodes[host].state != "dead"
     }
-    return Part(part, nodes, plain(state), sorted(images), _reasons(this, placed, newest), metric_queries(this))
+    reasons = _reasons(this, placed, newest) if explain else {}
+    return Part(part, nodes, plain(state), sorted(images), reasons, metric_queries(this))
 
 
 def removed_part(this: RoleRound) -> Part:
@@ -174,8 +175,7 @@ def _update(this: RoleRound) -> dict[str, Any]:
 def _on_node(this: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
     """The role's variables on one node. A node in maintenance keeps its previous ones."""
     state = this.state
-    known = (((newest.get("nodes") or {}).get(host) or {}).get("roles") or {}).get(this.name)
-    if this.is_in_maintenance(host) and known is not None:
+    if this.is_in_maintenance(host) and isinstance(known := found_at(newest, "nodes", host, "roles", this.name), dict):
         return {name: value for name, value in known.items() if name != "template"}
     daemons: dict[str, Any] = {}
     for key, slots in state.place.items():
@@ -236,19 +236,22 @@ def _old_templates(this: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]
     """
     role, state = this.role, this.state
     before = ((newest.get("roles") or {}).get(this.name) or {}).get("template", role.template)
-    had = {
-        host: node["roles"][this.name].get("template", before)
-        for host, node in (newest.get("nodes") or {}).items()
-        if this.name in node.get("roles", {}) and host in this.nodes and this.nodes[host].state != "dead"
+    previous = newest.get("nodes") or {}
+    old = {
+        host: template
+        for host in state.hosts
+        if (part := previous.get(host, {}).get("roles", {}).get(this.name)) is not None
+        and (template := part.get("template", before)) != role.template
+        and host in this.nodes
+        and this.nodes[host].state != "dead"
     }
-    old = {host: template for host, template in sorted(had.items()) if template != role.template}
     if not old:
         return {}
     placed = [(key, slot, this.placed(key, slot)) for key, slots in state.place.items() for slot in slots]
 
-    def serve(hosts: Container[str]) -> int:
+    def serve(hosts: Collection[str]) -> int:
         return sum(
-            this.ready(key, slot, {host: count for host, count in counts.items() if host in hosts})
+            this.ready(key, slot, {host: counts[host] for host in hosts if host in counts})
             for key, slot, counts in placed
         )
 

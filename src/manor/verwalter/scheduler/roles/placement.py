@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import hashlib
 import heapq
+import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 from manor.verwalter.scheduler.roles.declaration import Placement
 from manor.verwalter.scheduler.roles.nodes import Node
@@ -27,20 +29,26 @@ class NodeUsage:
     def __init__(self, nodes: Mapping[str, Node]) -> None:
         self._nodes = nodes
         self._used: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
+        self._shares: dict[str, float] = {}
 
     def lacks(self, host: str, need: Needs) -> str | None:
         """The resource that does not suffice for one more."""
-        capacity, used = self._nodes[host].capacity, self._used[host]
-        return next((key for key, one in need.items() if key in capacity and used[key] + one > capacity[key]), None)
+        for key, amount in need.items():
+            if self._used[host][key] + amount > self._nodes[host].capacity.get(key, math.inf):
+                return key
+        return None
 
     def take(self, host: str, need: Needs, count: int = 1) -> None:
         for key, amount in need.items():
             self._used[host][key] += amount * count
+            self._shares.pop(host, None)
 
     def share(self, host: str) -> float:
         """Used share of the scarcest resource, 0.0 where nothing is limited."""
-        capacity, used = self._nodes[host].capacity, self._used[host]
-        return max((used[key] / amount for key, amount in capacity.items() if amount > 0), default=0.0)
+        if host not in self._shares:
+            capacity, used = self._nodes[host].capacity, self._used[host]
+            self._shares[host] = max((used[key] / total for key, total in capacity.items() if total > 0), default=0.0)
+        return self._shares[host]
 
 
 @dataclass(slots=True)
@@ -144,6 +152,9 @@ def place(
         total[host] += count
         result.slots[slot][host] = result.slots[slot].get(host, 0) + count
 
+    def rank(host: str, tally: _Tally) -> tuple[int, int, int, int]:
+        return -_worst(nodes[host]), -sum(tally.counts(host)[:1]), -total[host], -ties[host]
+
     for slot in request.wanted:
         for host, count in sorted(before.get(slot, {}).items()):
             if host in nodes and may_keep(request, nodes[host], slot):
@@ -152,10 +163,8 @@ def place(
                         put(slot, host)
 
     for slot, count in request.wanted.items():
-        here, tally = result.slots[slot], tallies[slot]
-        while sum(here.values()) > count:
-            order = {host: (_worst(nodes[host]), tally.counts(host)[:1], total[host], ties[host]) for host in here}
-            victim = max(here, key=order.__getitem__)
+        here = result.slots[slot]
+        for victim in islice(_removal_order(here, tallies[slot], rank), max(0, sum(here.values()) - count)):
             put(slot, victim, -1)
             if not here[victim]:
                 del here[victim]
@@ -210,6 +219,29 @@ def place_on(
     return result
 
 
+def _removal_order(
+    counts: Counts, tally: _Tally, rank: Callable[[str, _Tally], tuple[int, int, int, int]]
+) -> Iterator[str]:
+    """Yield the node of lowest rank, again and again. The caller removes an instance from `counts` each time.
+
+    Nodes with the same value of the first spread label share its count, so their heap is ordered without it.
+    """
+
+    def key(host: str) -> tuple[int, int, int, int, str]:
+        state, spread, total, tie = rank(host, tally)
+        return state, spread if tally.spreads_over_hosts_first else 0, total, tie, host
+
+    groups: dict[object, list[tuple[int, int, int, int, str]]] = defaultdict(list)
+    for host in counts:
+        heapq.heappush(groups[tally.values(host)[:1]], key(host))
+    while counts:
+        heap = min(filter(None, groups.values()), key=lambda heap: rank(heap[0][-1], tally))
+        host = heapq.heappop(heap)[-1]
+        yield host
+        if host in counts:
+            heapq.heappush(heap, key(host))
+
+
 def _worst(node: Node) -> int:
     """Priority for removing surplus: draining nodes, then those that are not alive."""
     return 2 if node.mode == "drain" else 1 if node.state != "alive" else 0
@@ -240,12 +272,18 @@ class _Tally:
         self._spread, self._nodes = spread, nodes
         self._by_value: dict[tuple[str, str | None], int] = defaultdict(int)
         self.spreads_over_hosts = "host" in spread
+        self.spreads_over_hosts_first = spread[:1] == ("host",)
+        self._only_hosts = spread == ("host",)
 
     def values(self, host: str) -> tuple[str | None, ...]:
         """The node's values of the spread labels; nodes that agree in them differ in nothing but themselves."""
+        if self._only_hosts:
+            return (None,)
         return tuple(None if label == "host" else self._nodes[host].labels.get(label) for label in self._spread)
 
     def counts(self, host: str) -> tuple[int, ...]:
+        if self._only_hosts:
+            return (self.total[host],)
         labels = self._nodes[host].labels
         return tuple(
             self.total[host] if label == "host" else self._by_value[label, labels.get(label)] for label in self._spread

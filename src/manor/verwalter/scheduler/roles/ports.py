@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from manor.config.errors import ManorError
 from manor.verwalter.scheduler.roles.declaration import Daemon
 from manor.verwalter.scheduler.roles.nodes import Node
-from manor.verwalter.scheduler.roles.placement import Placed
+from manor.verwalter.scheduler.roles.placement import Counts, Placed
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import ClusterState, Ports
 
 RESTS_MS: Final = 60_000  # before a released port is reused
+
+_Owner = tuple[str, str]  # role and daemon
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,30 +26,48 @@ class PortAllocator:
     rounds: Mapping[str, RoleRound]
     cluster: ClusterState
     now: int
+    _used: dict[str, dict[_Owner, set[int]]] = field(default_factory=lambda: defaultdict(dict), init=False)  # by host
+    _indexed: dict[_Owner, Mapping[str, Counts]] = field(default_factory=dict, init=False)
 
     def taken(self, node: Node, role: str, key: str) -> set[int]:
         """A node's ports that are reserved, used by other daemons, or recently freed."""
+        self._update_index()
+        return self._taken(node, (role, key))
+
+    def _update_index(self) -> None:
+        """Index the ports of each daemon that was placed since the last call. Placing replaces its `place` entry."""
+        current = {(name, key): slots for name, this in self.rounds.items() for key, slots in this.state.place.items()}
+        for owner in current.keys() | self._indexed.keys():
+            if current.get(owner) is self._indexed.get(owner):
+                continue
+            for counts in self._indexed.pop(owner, {}).values():
+                for host in counts:
+                    self._used[host].pop(owner, None)
+            for slot, counts in current.get(owner, {}).items():
+                for host in counts:
+                    if ports := _ports_of(self.rounds[owner[0]], owner[1], slot, host):
+                        self._used[host].setdefault(owner, set()).update(ports)
+        self._indexed.update(current)
+
+    def _taken(self, node: Node, owner: _Owner) -> set[int]:
         released = self.cluster.released.get(node.host, {})
         found = {int(port) for port, at in released.items() if self.now - at < RESTS_MS}
-        found |= {port for one in node.reserved_ports for port in range(one.first, one.last + 1)}
-        for name, this in self.rounds.items():
-            for other, slots in this.state.place.items():
-                for slot, counts in slots.items():
-                    if node.host in counts and (name, other) != (role, key):
-                        found |= _ports_of(this, other, slot, node.host)
-        return found
+        others = self._used[node.host].copy()
+        others.pop(owner, None)
+        return found.union(*others.values(), *[range(one.first, one.last + 1) for one in node.reserved_ports])
 
     def room(self, this: RoleRound, key: str, daemon: Daemon) -> dict[str, int]:
         """Host name -> how many instances there can have a port of each range."""
-        found = {}
+        self._update_index()
+        found, ranges = {}, [set(range(one.first, one.last + 1)) for one in daemon.ports.values()]
         for host, node in this.nodes.items():
-            taken = self.taken(node, this.name, key)
-            ranges = [range(one.first, one.last + 1) for one in daemon.ports.values()]
-            found[host] = min(sum(port not in taken for port in one) for one in ranges)
+            taken = self._taken(node, (this.name, key))
+            found[host] = min(len(one) - len(one & taken) for one in ranges)
         return found
 
     def give(self, this: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
         """Give new instances the lowest free number and ports, and record those of removed ones as released."""
+        self._update_index()
         before = this.state.ports.get(key, {})
         ports: Ports = {key: {}}
         own: dict[str, set[int]] = defaultdict(set)
@@ -63,12 +83,14 @@ class PortAllocator:
                     self.cluster.released[host] = {**self.cluster.released.get(host, {}), **released}
         for slot, counts in placed.slots.items():
             for host, count in counts.items():
-                here, taken = ports[key][slot][host], self.taken(this.nodes[host], this.name, key)
+                here = ports[key][slot][host]
                 while len(here) < count:
+                    taken = self._taken(this.nodes[host], (this.name, key))
                     index = next(str(number) for number in range(count) if str(number) not in here)
                     here[index] = {}
                     for variable, one in sorted(daemon.ports.items()):
-                        free = (port for port in range(one.first, one.last + 1) if port not in taken | own[host])
+                        taken |= own[host]
+                        free = (port for port in range(one.first, one.last + 1) if port not in taken)
                         if (port := next(free, None)) is None:  # placement counts each range by itself
                             raise ManorError(f"{key}: no free port in {one.first}-{one.last} on {host}; widen `ports`")
                         here[index][variable] = port

@@ -70,7 +70,7 @@ def load(sources: Sources) -> Run:
 
 
 def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain: bool = False) -> Result:
-    this = _Round(declaration, document)
+    this = _Round(declaration, document, explain=explain)
     for name in this.names:
         with this.isolated(name):
             this.prepare(name)
@@ -78,14 +78,14 @@ def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain:
     this.apply_actions()
     this.read_nodes()
     this.evaluate()
-    return this.finish(explain=explain)
+    return this.finish()
 
 
 class _Round:
     """The working table of one round; discarded at its end."""
 
-    def __init__(self, declaration: Declaration, document: Mapping[str, Any]) -> None:
-        self.declaration, self.document = declaration, document
+    def __init__(self, declaration: Declaration, document: Mapping[str, Any], *, explain: bool) -> None:
+        self.declaration, self.document, self.explain = declaration, document, explain
         self.now = int(document["now"])
         self.parents = read_parents(document)
         self.newest: Mapping[str, Any] = self.parents[0].data if self.parents else {}
@@ -328,7 +328,7 @@ class _Round:
         slots.has_served(this)  # records it
         used = {host for by_slot in state.place.values() for counts in by_slot.values() for host in counts}
         state.hosts = sorted({*state.hosts, *used, *(run.host for run in state.runs.values())})
-        part = self.parts[this.name] = part_of(this, placed, self.newest)
+        part = self.parts[this.name] = part_of(this, placed, self.newest, explain=self.explain)
         self._note_unplaced(this.name, part.role["unplaced"])
         for key, why in part.role.get("missing_daemons", {}).items():
             if found_at(self.newest, "roles", this.name, "missing_daemons", key) != why:
@@ -376,7 +376,7 @@ class _Round:
             part["bad_versions"] = dict(this.versions.bad)
         return Part(part, {}, None)
 
-    def finish(self, *, explain: bool) -> Result:
+    def finish(self) -> Result:
         nodes: dict[str, Any] = {host: {"roles": {}} for host, node in self.nodes.items() if node.state != "dead"}
         images: dict[str, set[str]] = defaultdict(set)
         for name, part in sorted(self.parts.items()):
@@ -411,7 +411,7 @@ class _Round:
         schedule["instances"] = instances_of(schedule, self.document)
         schedule["changes"] = self.changes
         schedule["next_run"] = self.next_run
-        reasons = {name: part.reasons for name, part in self.parts.items()} if explain else {}
+        reasons = {name: part.reasons for name, part in self.parts.items()} if self.explain else {}
         return Result(schedule=schedule, log="\n".join(self.changes), answers=self.answers, reasons=reasons)
 
     def _resting_ports(self) -> dict[str, dict[str, int]]:
