@@ -561,6 +561,15 @@ def test_auto_clean_removes_the_image_before(tiny: Tiny) -> None:
     assert len(project.roots) == 1 and (project.image("tiny") / "v").read_text() == "two"
 
 
+def test_auto_clean_applies_to_an_image_that_is_only_built_as_a_dependency(tiny: Tiny) -> None:
+    project = tiny(steps="- !Text { /v: one }", options="auto-clean: true")
+    project.write("vagga.local.yaml", "containers: { app: { setup: [!Container tiny], auto-clean: true } }")
+    project.out("_build", "app")
+    project.write("vagga.yaml", (project.root / "vagga.yaml").read_text().replace("/v: one", "/v: two"))
+    project.out("_build", "app")
+    assert len(project.roots) == 2 and (project.image("app") / "v").read_text() == "two"
+
+
 @pytest.mark.case("vagga-46")
 def test_a_full_file_system_is_told_and_heals(project: ProjectFolder) -> None:
     make_tiny(project, steps="- !Sh 'i=0; while [ $i -lt 200 ]; do cat /work/block >> /big; i=$((i+1)); done'")

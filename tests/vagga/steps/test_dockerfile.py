@@ -124,5 +124,8 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
     assert project.out("_build", "--explain", "c") == "c: up to date\n"
     project.write("app/text", "two")
     assert project.out("run") == first.stdout.decode().replace("one", "two")  # with the same random id
+    copies = list(project.root.glob(".vagga/.layers/*/diff/bin/busybox"))
+    assert len(copies) == 1, "the unchanged base image was unpacked again"
+    assert project.out("_run", "--step", "1", "c", "cat", "/srv/text") == "two"
     failed = project.run("-q", "_build", "broken")
     assert failed.returncode == 121 and b'"RUN exit 7"' in failed.stderr and failed.stderr.count(b"\n") == 1

@@ -79,8 +79,8 @@ def build(images: Images, names: Sequence[str], how: BuildOptions | None = None)
     how, store, containers = how or BuildOptions(), images.store, images.project.containers
     store.create()
     remove_paths(images, store.leftovers())
-    before = {name: store.current(name) for name in names}
     order = build_order(list(names), containers)
+    before = {name: store.current(name) for name in order if containers[name].auto_clean}
     needs = {name: {other for _, other in containers[name].built_from()} for name in order}
     stale: set[str] = set()
     for name in order:
@@ -96,11 +96,10 @@ def build(images: Images, names: Sequence[str], how: BuildOptions | None = None)
     found = {name: images.must_find(name) for name in names}
     for name, image in found.items():
         store.point(image)
-        previous = before[name]
-        if containers[name].auto_clean and previous is not None and previous != image:
-            remove_images(images, [previous])
         if built.get(name) is not None and is_deployment(name):
             _warn_of_deployment(images, image)
+    if replaced := [image for name, image in before.items() if image is not None and image != store.current(name)]:
+        remove_images(images, replaced)
     if built:
         evict_layers(images)
     return found

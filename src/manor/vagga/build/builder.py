@@ -30,7 +30,7 @@ from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import (
     Layer,
     commit_layer,
-    find_layer,
+    find_step_layers,
     flatten,
     get_layer,
     image_as_layer,
@@ -47,7 +47,7 @@ from manor.vagga.steps.image import TEMPORARY, write_pending_config
 from manor.vagga.steps.node_modules import installed_modules, link_programs
 from manor.vagga.steps.packages import finish_packages
 from manor.vagga.steps.python import installed_packages
-from manor.vagga.steps.step import Step
+from manor.vagga.steps.step import Action, Step
 
 FORMAT: Final = "vagga layer 2"
 INHERITED_MAX: Final = 60  # a base with more layers is used as one flattened layer
@@ -92,6 +92,10 @@ class Progress:
     reused: int = 0
     made: int = 0
 
+    def add(self, layers: list[Layer]) -> None:
+        self.layers += layers
+        self.state, self.below = layers[-1].state.copy(), layers[-1].identity
+
 
 class Builder:
     """Builds one container. `build` returns the name of the image's directory."""
@@ -130,12 +134,11 @@ class Builder:
                     step.build(guest)
                     done.state = done.state if step.name == "Container" else guest.state
                     continue
-                layer = find_layer(self._order.store, self._key(_layer_kind(step), counted.counts, other))
-                if layer is None:
+                layers = find_step_layers(self._order.store, self._key(_layer_kind(step), counted.counts, other))
+                if not layers:
                     text = f"step {number} of container `{self._order.name}` has no layer"
                     raise PreparationError(f"{text}; run `vagga _build {self._order.name}`")
-                done.layers.append(layer)
-                done.state, done.below = layer.state.copy(), layer.identity
+                done.add(layers)
         if not done.layers:
             raise PreparationError(f"the first {last} steps make no files; give a later step")
         return [layer.diff for layer in reversed(done.layers)]
@@ -173,7 +176,7 @@ class Builder:
             key = self._key(_layer_kind(step), counted.counts, identity)
             force = self._order.force or (step.remote and self._order.refresh_before > 0)
             header = f"{self._order.name} {number}/{len(self._order.container.setup)} {step.title}"
-            how = self._layer(key, header, log, force, lambda guest, _: step.build(guest), number, counted)
+            how = self._layer(key, header, log, force, lambda: self._make_step(key, header, log, step, number, counted))
         done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
 
     def _take(self, name: str) -> str:
@@ -195,28 +198,33 @@ class Builder:
         state = msgspec.to_builtins(done.state)
         return digest([FORMAT, platform.machine(), ids, done.below, state, name, counts, other])[:32]
 
-    def _layer(
-        self,
-        key: str,
-        header: str,
-        log: BinaryIO,
-        force: bool,
-        work: Callable[[BuildRoot, Path], None],
-        number: int,
-        counted: RecipeStep | None,
-    ) -> str:
-        """Add a layer from the cache, or create it with `work`, which also gets the layer's directory."""
+    def _layer(self, key: str, header: str, log: BinaryIO, force: bool, make: Callable[[], Layer]) -> str:
+        """Add a step's layers from the cache, or else the result of `make`."""
         done, store = self._done, self._order.store
         with exclusive_lock(store.steps / f".{key}.lock", f"does the same step: {header}"):
-            found = None if force else find_layer(store, key)
-            if found is None:
+            found = [] if force else find_step_layers(store, key)
+            if not found:
                 self._report(header, log)
-            layer = found or self._make(key, header, log, work, number, counted)
-        done.reused += found is not None
-        done.made += found is None
-        done.layers.append(layer)
-        done.state, done.below = layer.state.copy(), layer.identity
+            done.add(found or [make()])
+        done.reused += bool(found)
+        done.made += not found
         return "cached" if found else "made"
+
+    def _make_step(self, key: str, title: str, log: BinaryIO, step: Step, number: int, counted: RecipeStep) -> Layer:
+        """Add the layers of the step's parts, if it has any, and return its topmost layer."""
+        done, store, first = self._done, self._order.store, len(self._done.layers)
+
+        def make(key: str, action: Action, parts: tuple[str, ...] = ()) -> Layer:
+            return self._make(key, title, log, lambda guest, _: action(guest), number, counted, parts)
+
+        with contextlib.closing(self._guest(number, counted, log)) as guest:
+            parts, rest = step.split(guest)
+            for inputs, action in parts:
+                part_key = self._key(f"part of {_layer_kind(step)}", inputs, None)
+                with exclusive_lock(store.steps / f".{part_key}.lock", f"unpacks the same layer: {title}"):
+                    found = [] if self._order.force else find_step_layers(store, part_key)
+                    done.add(found or [make(part_key, action)])
+            return make(key, rest, tuple(layer.directory.name for layer in done.layers[first:]))
 
     def _make(
         self,
@@ -226,7 +234,9 @@ class Builder:
         work: Callable[[BuildRoot, Path], None],
         number: int,
         counted: RecipeStep | None,
+        parts: tuple[str, ...] = (),
     ) -> Layer:
+        """Create a layer with `work`, which also gets the layer's directory."""
         store, done, began = self._order.store, self._done, time.time()
         with store.unfinished(store.layers) as place:
             (place / "diff").mkdir()
@@ -262,15 +272,13 @@ class Builder:
                 mounts.unmount(store.stage, lazy=True)
             return commit_layer(
                 store, place, key=key, below=done.below, ids=self._order.ids,
-                step=title, seconds=time.time() - began, state=guest.state,
+                step=title, seconds=time.time() - began, state=guest.state, parts=parts,
             )  # fmt: skip
 
     def _end(self, log: BinaryIO) -> None:
         """Add the final layer, which removes build dependencies and temporary files."""
-        began = time.time()
-        how = self._layer(
-            self._key("end", None, None), f"{self._order.name} end of build", log, self._order.force, finish, 0, None
-        )
+        began, key, header = time.time(), self._key("end", None, None), f"{self._order.name} end of build"
+        how = self._layer(key, header, log, self._order.force, lambda: self._make(key, header, log, finish, 0, None))
         self._done.timings.append(f"{time.time() - began:9.3f} {how:6} end of build\n")
 
     def _commit(self, version: str, place: Path) -> str:

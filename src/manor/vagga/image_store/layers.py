@@ -67,6 +67,7 @@ class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     boot: str
     state: BuildState
+    parts: tuple[str, ...] = ()  # the layers below it that belong to the same step
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,7 @@ class Layer:
     identity: str
     state: BuildState
     size: int = 0
+    parts: tuple[str, ...] = ()
 
     def entries(self) -> dict[str, Entry]:
         """Read the layer's index, sorted by path."""
@@ -98,6 +100,14 @@ def find_layer(store: Store, key: str) -> Layer | None:
         return None
 
 
+def find_step_layers(store: Store, key: str) -> list[Layer]:
+    """Look up all layers of a step, lowest first. Empty if any is missing."""
+    if (top := find_layer(store, key)) is None:
+        return []
+    parts = [layer for name in top.parts if (layer := get_layer(store, os.path.basename(name), use=True))]
+    return [*parts, top] if len(parts) == len(top.parts) else []
+
+
 def get_layer(store: Store, name: str, *, use: bool = False) -> Layer | None:
     """Look up a layer by directory name. `use` protects it from garbage collection until this process exits."""
     directory = store.own(store.layers / name)
@@ -109,12 +119,12 @@ def get_layer(store: Store, name: str, *, use: bool = False) -> Layer | None:
             return None
     except (OSError, msgspec.MsgspecError):
         return None
-    return Layer(directory, directory / "diff", meta.identity, meta.state, meta.size)
+    return Layer(directory, directory / "diff", meta.identity, meta.state, meta.size, meta.parts)
 
 
 def commit_layer(
     store: Store, unfinished: Path, *, key: str, below: str, ids: tuple[str, str], step: str, seconds: float,
-    state: BuildState,
+    state: BuildState, parts: tuple[str, ...] = (),
 ) -> Layer:  # fmt: skip
     """Hash `unfinished/diff` and store it as a layer. An identical existing layer is reused."""
     remove_tree(unfinished / "work")
@@ -123,10 +133,16 @@ def commit_layer(
     identity = hashlib.sha256(f"{below}\n{text}".encode()).hexdigest()
     # Layers with the same identity can still differ in their id maps and build state.
     handed_on = msgspec.json.encode(state, order="deterministic").decode()
-    name = hashlib.sha256("\n".join((identity, *ids, handed_on)).encode()).hexdigest()[:NAME_DIGITS]
+    name = hashlib.sha256("\n".join((identity, *ids, handed_on, *parts)).encode()).hexdigest()[:NAME_DIGITS]
     size = sum(stored_size(os.lstat(f"{unfinished}/diff/{path}")) for path, entry in entries.items() if entry.size)
     meta = LayerMeta(
-        identity=identity, step=step, seconds=seconds, size=size, boot=process.boot_id(), state=state.copy()
+        identity=identity,
+        step=step,
+        seconds=seconds,
+        size=size,
+        boot=process.boot_id(),
+        state=state.copy(),
+        parts=parts,
     )
     (unfinished / "files").write_text(text)
     write_whole(unfinished / "meta.json", msgspec.json.encode(meta))
@@ -246,8 +262,12 @@ def merge(layers: Sequence[Layer]) -> Merged:
     result: dict[str, tuple[Entry, Path]] = {}
     for layer in layers:
         entries = layer.entries()
-        hidden = {path for path, entry in entries.items() if entry.kind not in "d"}
-        if hidden and result:
+        hidden = {
+            path
+            for path, entry in entries.items()
+            if entry.kind != "d" and path in result and result[path][0].kind == "d"
+        }
+        if hidden:
             result = {path: value for path, value in result.items() if not _is_below(path, hidden)}
         for path, entry in entries.items():
             if entry.kind == "w":

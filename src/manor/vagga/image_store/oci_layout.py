@@ -68,7 +68,13 @@ def link_for_buildah(place: Path, architecture: str | None, to: Path) -> None:
     document = _read(place, manifest["config"])
     if sum(not entry.get("empty_layer") for entry in document.get("history") or ()) != len(layers):
         document["history"] = [{"created": "1970-01-01T00:00:00Z"}] * len(layers)
-    config = msgspec.json.encode(document)
+    link_image(place, architecture, msgspec.json.encode(document), to)
+
+
+def link_image(place: Path, architecture: str | None, config: bytes, to: Path) -> None:
+    """Hard-link an image's layers into a new `dir:` directory, with another config."""
+    layers = read_layout(place, architecture).layers
+    manifest = _read_manifest(place, architecture or host_architecture())
     digest = hashlib.sha256(config).hexdigest()
     manifest["config"] |= {"digest": f"sha256:{digest}", "size": len(config)}
     to.mkdir()

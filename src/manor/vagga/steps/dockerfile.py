@@ -6,6 +6,7 @@ run in a sandbox without the user's files, which matters because its `chroot` is
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
@@ -13,7 +14,7 @@ import shlex
 import shutil
 import stat
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed
-from manor.vagga.image_store.oci_layout import host_architecture, link_for_buildah
+from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
@@ -32,13 +33,14 @@ from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.settings import LAYERS_MAX_BYTES, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, HOST_FILES, PATH
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
-from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, import_image
-from manor.vagga.steps.step import CacheInputs, Step, content_fields
+from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, import_image, split_import
+from manor.vagga.steps.step import Action, CacheInputs, Step, content_fields
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
 
 HEREDOCS_SINCE: Final = (1, 33)
+RESULT: Final = "containers-storage:localhost/result"
 CA_BUNDLE: Final = "/dev/.ca-bundle"  # RUN sees the sandbox's /dev, so no mount point is left in the image
 SYSTEM: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/sys", "/etc/ssl/certs", "/etc/ld.so.cache", *HOST_FILES)
 SANDBOX_FILES: Final = {
@@ -67,6 +69,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     content: ClassVar[str] = "path"
     content_or_mapping: ClassVar[bool] = True
     remote: ClassVar[bool] = True
+    layer_format: ClassVar[int] = 1
 
     path: ProjectPath | None = None
     text: str | None = None
@@ -101,6 +104,13 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         ]
 
     def build(self, guest: BuildRoot) -> None:
+        import_image(guest, self._run_buildah(guest), self.architecture)
+
+    def split(self, guest: BuildRoot) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+        return split_import(self._run_buildah(guest), self.architecture)
+
+    def _run_buildah(self, guest: BuildRoot) -> Path:
+        """Return the directory of the built image, which lasts until the step ends."""
         parsed = self._parse(guest.files)
         version = _buildah_version()
         if parsed.heredoc_line is not None and version < HEREDOCS_SINCE:
@@ -134,11 +144,21 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options,
              "--ignorefile=/etc/containers/ignore", "--file=/job/Dockerfile", "--tag=localhost/result",
              f"/job/project/{context[0].place}"],
-            ["buildah", "push", "--quiet", "--disable-compression", "localhost/result", "dir:/job/image"],
+            # The layout is kept, so only new layers are written. Its config is converted, so get the original too.
+            ["skopeo", "copy", "--quiet", "--dest-oci-accept-uncompressed-layers", RESULT, "oci:/cache/export:result"],
+            ["sh", "-c", f"skopeo inspect --raw --config {RESULT} > /job/config.json"],
         ]  # fmt: skip
-        _run_sandboxed(guest, self._file, job, commands, {"/bases": str(linked), **shared})
-        refuse_link(job / "image")
-        import_image(guest, job / "image", self.architecture)
+        image = guest.own_directory(job.parent) / "image"
+        with _layer_cache(guest, self._file) as cache:
+            refuse_link(export := cache / "export")
+            remove_tree(export if guest.force or guest.refresh_before else export / "index.json")
+            _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            for path in (export, job / "config.json"):
+                refuse_link(path)
+            link_image(export, self.architecture, (job / "config.json").read_bytes(), image)
+            for name in set(os.listdir(export / BLOBS)) - set(os.listdir(image)):
+                remove_tree(export / BLOBS / name)
+        return image
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
         args: dict[str, str] = {}
@@ -195,30 +215,35 @@ def _credential_options(guest: BuildRoot, *, uses_ssh: bool) -> tuple[list[str],
     return options, mounts
 
 
-def _run_sandboxed(
-    guest: BuildRoot, file: str, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]
-) -> None:
-    """Run commands with the host's programs, the job directory, this Dockerfile's layer cache and read-only mounts."""
-    (job / "etc/containers").mkdir(parents=True)
-    for name, text in SANDBOX_FILES.items():
-        (job / "etc" / name).write_text(text)
-    (job / "script").write_text("".join(f"{shlex.join(words)}\n" for words in commands))
+@contextlib.contextmanager
+def _layer_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
+    """Lock the directory in which buildah keeps this Dockerfile's layers."""
     owner = f"{guest.files.root / file} {Path('/proc/self/uid_map').read_text()}"
     entry = guest.cache(f"buildah/{hashlib.sha256(os.fsencode(owner)).hexdigest()[:24]}")
     with exclusive_lock(entry / LAST_USE, f"builds {file}"):
         limit = LAYERS_MAX_BYTES if guest.settings.layers_max_size is None else guest.settings.layers_max_size
         if limit and size_of(entry) > limit:
             remove_tree(entry / "data")
-        cache = guest.cache(f"buildah/{entry.name}/data/tmp").parent
-        words = [BWRAP, "--cap-add", "ALL", "--unshare-pid", "--unshare-ipc", "--new-session", "--chdir", "/"]
-        words += ["--proc", "/proc", "--dev", "/dev", "--dir", "/run", "--dir", "/tmp"]
-        words += ["--bind", str(job), "/job", "--bind", str(cache), "/cache", "--bind", str(job / "etc"), "/etc"]
-        words += ["--symlink", "/cache/tmp", "/var/tmp"]
-        words += [word for path in SYSTEM for word in ("--ro-bind-try", path, path)]
-        words += [word for path, host in mounts.items() for word in ("--ro-bind", host, path)]
-        environ = SANDBOX_ENVIRON | ({"SSL_CERT_FILE": CA_BUNDLE} if CA_BUNDLE in mounts else {})
-        try:
-            guest.run_on_host([*words, "/bin/sh", "-e", "/job/script"], environ=environ)
-        except StepFailed as error:
-            causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
-            raise StepFailed(f"buildah failed: {causes[-1][:1000]}") from None
+        yield guest.cache(f"buildah/{entry.name}/data/tmp").parent
+
+
+def _run_sandboxed(
+    guest: BuildRoot, cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]
+) -> None:
+    """Run commands with the host's programs, the job directory, this Dockerfile's layer cache and read-only mounts."""
+    (job / "etc/containers").mkdir(parents=True)
+    for name, text in SANDBOX_FILES.items():
+        (job / "etc" / name).write_text(text)
+    (job / "script").write_text("".join(f"{shlex.join(words)}\n" for words in commands))
+    words = [BWRAP, "--cap-add", "ALL", "--unshare-pid", "--unshare-ipc", "--new-session", "--chdir", "/"]
+    words += ["--proc", "/proc", "--dev", "/dev", "--dir", "/run", "--dir", "/tmp"]
+    words += ["--bind", str(job), "/job", "--bind", str(cache), "/cache", "--bind", str(job / "etc"), "/etc"]
+    words += ["--symlink", "/cache/tmp", "/var/tmp"]
+    words += [word for path in SYSTEM for word in ("--ro-bind-try", path, path)]
+    words += [word for path, host in mounts.items() for word in ("--ro-bind", host, path)]
+    environ = SANDBOX_ENVIRON | ({"SSL_CERT_FILE": CA_BUNDLE} if CA_BUNDLE in mounts else {})
+    try:
+        guest.run_on_host([*words, "/bin/sh", "-e", "/job/script"], environ=environ)
+    except StepFailed as error:
+        causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
+        raise StepFailed(f"buildah failed: {causes[-1][:1000]}") from None

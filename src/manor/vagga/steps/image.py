@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
@@ -11,17 +13,18 @@ import msgspec
 
 from manor.config.units import Pattern
 from manor.vagga.errors import PreparationError, warn
-from manor.vagga.image_store.oci_layout import read_layout
+from manor.vagga.image_store.oci_layout import Layout, read_layout
 from manor.vagga.inputs import archives
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config, lithos_config
-from manor.vagga.steps.step import CacheInputs, Problems, Step
+from manor.vagga.steps.step import Action, CacheInputs, Problems, Step
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
 
 IMPORT_FORMAT: Final = 2  # part of the cache key; increment when the same image unpacks differently
+PARTS_MAX: Final = 16  # an overlay takes a limited number of layers, so the lowest ones share a part
 TEMPORARY: Final = ("/tmp", "/var/tmp")
 EXPORT_LABELS: Final = frozenset({"name", "version", "identity"})  # those of `vagga _pack_image`
 
@@ -55,8 +58,24 @@ class Image(Step, frozen=True):
 def import_image(guest: BuildRoot, directory: Path, architecture: str | None) -> None:
     """Apply an image's layers to the root, and record its config for lithos, later steps and commands."""
     layout = read_layout(directory, architecture)
-    newest = 0
-    for number, layer in enumerate(layout.layers, start=1):
+    unpack_layers(layout, range(len(layout.layers)), guest)
+    record_config(layout, architecture, guest)
+
+
+def split_import(directory: Path, architecture: str | None) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+    """`import_image` for `Step.split`, so that a rebuilt image only costs the layers that have changed."""
+    layout = read_layout(directory, architecture)
+    count, parts = len(layout.layers), list[tuple[CacheInputs, Action]]()
+    for start, end in itertools.pairwise([0, *range(1, count)[1 - PARTS_MAX :], count]):
+        inputs = {"format": IMPORT_FORMAT, "start": start, "layers": [one.name for one in layout.layers[start:end]]}
+        parts.append((inputs, partial(unpack_layers, layout, range(start, end))))
+    return parts, partial(record_config, layout, architecture)
+
+
+def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
+    newest = guest.state.epoch_or_default if indexes.start else 0
+    for index in indexes:
+        layer = layout.layers[index]
         try:
             with open(layer, "rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != layer.name:
@@ -64,14 +83,17 @@ def import_image(guest: BuildRoot, directory: Path, architecture: str | None) ->
             newest = max(newest, archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True))
         except archives.CorruptArchive as error:
             raise PreparationError(
-                f"layer {number} of {len(layout.layers)} (sha256:{layer.name[:12]}) is corrupt: {error.cause};"
+                f"layer {index + 1} of {len(layout.layers)} (sha256:{layer.name[:12]}) is corrupt: {error.cause};"
                 " fetch it again with `vagga _build --refresh`, or rebuild the image"
             ) from None
+    guest.state.epoch = newest
+
+
+def record_config(layout: Layout, architecture: str | None, guest: BuildRoot) -> None:
     config = layout.config
     if not os.path.lexists(guest.root / "tmp"):
         guest.make_directory("/tmp")
         (guest.root / "tmp").chmod(0o1777)
-    guest.state.epoch = newest
     guest.state.environ |= config.variables
     guest.state.tools["image"] = msgspec.to_builtins(config)
     guest.state.tools["image-platform"] = {"architecture": architecture}

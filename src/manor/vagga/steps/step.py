@@ -7,7 +7,7 @@ and run in every build.
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import msgspec
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 CacheInputs: TypeAlias = dict[str, Any]
 Problems: TypeAlias = Iterator[tuple[tuple[str | int, ...], str]]
+Action: TypeAlias = Callable[["BuildRoot"], None]
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -43,6 +44,10 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def build(self, guest: BuildRoot) -> None:
         """Run the step, inside the build's user namespace."""
         raise NotImplementedError
+
+    def split(self, guest: BuildRoot) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+        """Divide `build` into parts that are cached as layers of their own, and the rest. The root is not mounted."""
+        return [], self.build
 
     @property
     def needs_container(self) -> str | None:
