@@ -28,6 +28,7 @@ from manor.lithos.validation.results import Address, DesiredState, Instance, sta
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist
 HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that are under way
 REFUSED_AGAIN_S: Final = 1.0  # a refused start takes no time and would otherwise spin
+FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
 SLOW_START_S: Final = 2.0  # a slower start is not CPU-bound, so it gives up its start slot
 REMOVALS_MAX: Final = 3  # unfinished removals per instance before its next start waits
 
@@ -378,7 +379,10 @@ class Supervisor:
         if settled is None or slot.probe is None or not slot.probe.in_flight:
             return []
         slot.probe.in_flight = False
-        slot.probe.next_at = max(now, slot.probe.next_at + settled.interval_s)
+        interval_s = settled.interval_s
+        if slot.phase is Phase.STARTING and settled.probe.interval is None and slot.record is not None:
+            interval_s = min(interval_s, max(FIRST_PROBES_S, (now - slot.record.process_started_at) / 10))
+        slot.probe.next_at = max(now, slot.probe.next_at + interval_s)
         if event.waited:
             return []
         if event.failure is not None:
