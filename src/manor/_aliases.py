@@ -416,6 +416,7 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.daemon:read_options": "verwalter.command_line:read_options",
     "verwalter.daemon:refuse_insecure": "verwalter.command_line:refuse_insecure",
     "verwalter.daemon:with_flags": "verwalter.command_line:with_flags",
+    "verwalter.ingress.runner:BUCKETS_S": "verwalter.ingress.metrics:BUCKETS_S",
     "verwalter.metadata:Trouble": "SkippedFile",
     "verwalter.render.commands:stands_already": "is_up_to_date",
     "verwalter.render.node_report:LithosHere": "LocalLithos",

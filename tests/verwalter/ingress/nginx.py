@@ -38,9 +38,12 @@ class Ingress(contextlib.ExitStack):
         plan = IngressPlan(routes=routes, addresses={one.service: "127.0.0.2" for one in routes}, **options)
         write_whole(self.directory / "plan.json", msgspec.json.encode(plan))
         if self.process is None:
-            environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(self.directory)}
-            module = "manor.verwalter.ingress.runner"
-            self.process = self.spawn(sys.executable, "-m", module, self.directory, self.directory, env=environment)
+            self.process = self.start_runner()
+
+    def start_runner(self, *arguments):
+        environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(self.directory)}
+        module = "manor.verwalter.ingress.runner"
+        return self.spawn(sys.executable, "-m", module, self.directory, self.directory, *arguments, env=environment)
 
     def problems(self):
         """None until the first plan was applied."""

@@ -37,7 +37,7 @@ def ingress():
     with Ingress() as ingress, ingress.network.call(ThreadingHTTPServer, ("127.0.0.2", 8000), Echo) as server:
         threading.Thread(target=server.serve_forever, args=[0.05]).start()
         try:
-            ingress.serve(SHOP)
+            ingress.serve(SHOP, versions={"shop/web": "v1"})
             wait_until(lambda: ingress.problems() is not None)
             assert ingress.problems() == []
             yield ingress
@@ -51,7 +51,7 @@ def test_http_defaults_and_metrics(ingress):
     assert status == 200 and "forged" not in text
     assert json.loads(text).items() >= {"size": 3_000_000, "Host": "shop.test", "X-Forwarded-For": "127.0.0.1"}.items()
     assert [ingress.request(host)[0] for host in ("a.shop.test", "a.shop.test", "other.test")] == [200, 200, 404]
-    registry, labels = CollectorRegistry(), {"role": "shop", "daemon": "web"}
+    registry, labels = CollectorRegistry(), {"role": "shop", "daemon": "web", "version": "v1"}
     wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
     MultiProcessCollector(registry, str(ingress.directory))
     wait_until(lambda: registry.get_sample_value("manor_ingress_request_duration_seconds_count", labels) == 3)
@@ -76,6 +76,28 @@ def test_a_certificate_enables_https_and_a_websocket_survives_the_reload(ingress
         websocket.sendall(b"still here\n")
         assert websocket.recv(100) == b"still here\n"
     assert "*.shop.test is unusable" in wait_until(ingress.problems)[0]
+
+
+@pytest.mark.parametrize("cause", ["reload", "retired versions"])
+def test_a_new_runner_adopts_nginx_with_its_connections_and_drops_old_series(ingress, cause):
+    assert ingress.request("shop.test")[0] == 200
+    old_series = wait_until(lambda: list(ingress.directory.glob("counter*")))[0]
+    with ingress.network.socket() as connection:
+        connection.connect(("127.0.0.1", 80))
+        connection.sendall(b"GET / HTTP/1.1\r\n")
+        if cause == "reload":
+            ingress.start_runner(str(ingress.process.pid))
+        else:
+            ingress.serve(SHOP, versions={f"old/{n}": "v1" for n in range(40)}, certificates={"old.test": "damaged"})
+            wait_until(ingress.problems)  # that plan was read
+            ingress.serve(SHOP)
+        ingress.process.wait(PATIENCE_S)
+        ingress.serve(SHOP + declared_routes("blog/web", {"publish": ["81:8000"]}))
+        wait_until(lambda: ingress.request("any", port=81)[0] == 200 and ingress.problems() == [])
+        connection.sendall(b"Host: shop.test\r\n\r\n")
+        assert connection.recv(1000).startswith(b"HTTP/1.1 200") and not old_series.exists()
+    (ingress.directory / "plan.json").unlink()
+    wait_until(lambda: not (ingress.directory / "nginx.pid").exists())
 
 
 def test_published_ports_work_although_one_is_in_use(ingress):

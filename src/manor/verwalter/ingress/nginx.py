@@ -26,6 +26,7 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     routes: list[Route] = []
     addresses: dict[str, Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]] = {}
     certificates: dict[str, str] = {}
+    versions: dict[str, str] = {}  # service -> the `version` label of its metrics
     thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None
 
 

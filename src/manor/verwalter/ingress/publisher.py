@@ -20,6 +20,7 @@ from manor.verwalter.errors import Errors
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
 from manor.verwalter.schedule import Envelope, found_at
+from manor.verwalter.scheduler.versions import version_key
 from manor.verwalter.settings import Settings
 
 CHECK_INTERVAL_S: Final = 5.0  # for changed sandboxes and labels, and for the ingress' status
@@ -31,6 +32,17 @@ class CertificateSource(Protocol):
     def thumbprint(self) -> str | None: ...
 
     def pem_for(self, domain: str) -> str | None: ...
+
+
+def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Service) -> str:
+    """The version behind a virtual IP; `v1,v2` while there are two, since nginx cannot see which one responds."""
+    versions = {
+        found_at(schedule, "nodes", host, "roles", role, "daemons", entry, "version")
+        for host, backend in service.backends.items()
+        for entry in backend.entries
+    }
+    label = ",".join(sorted(map(str, versions - {None}), key=version_key))
+    return label or str(found_at(schedule, "roles", role, "version") or "")
 
 
 class IngressPublisher:
@@ -89,6 +101,8 @@ class IngressPublisher:
             if problem is None:
                 plan.routes.append(route)
                 plan.addresses[route.service] = str(ipaddress.IPv4Network(config.service_addresses)[service.number])
+                if route.is_http and route.service not in plan.versions:
+                    plan.versions[route.service] = version_label(schedule, route.role, service)
             else:
                 problems.append(f"{route.service}: {problem}")
         return plan, problems

@@ -1,16 +1,18 @@
 """manor-ingress.service: run nginx for as long as there is a plan, and turn its access log into request metrics.
 
 It has a user of its own, so the process that faces the internet cannot read the cluster key, and it keeps serving while
-verwalter restarts. Usage: python -m manor.verwalter.ingress.runner PLAN_DIR RUNTIME_DIR
+verwalter restarts. Usage: python -m manor.verwalter.ingress.runner PLAN_DIR RUNTIME_DIR [OLD_PID]
+
+With OLD_PID (`systemctl reload`), it replaces that runner and adopts its nginx, so an upgrade closes no connection.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import errno
 import hashlib
 import os
+import re
 import signal
 import socket
 import ssl
@@ -22,9 +24,11 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from prometheus_client import Counter, Histogram
 
-from manor.kernel.files import write_whole
+from manor.kernel import pidfds
+from manor.kernel.files import locked_directory, write_whole
+from manor.kernel.sd_notify import notify
+from manor.verwalter.ingress.metrics import count_requests
 from manor.verwalter.ingress.nginx import (
     PLAN_FILE,
     STATUS_FILE,
@@ -38,7 +42,8 @@ from manor.verwalter.ingress.nginx import (
 NGINX: Final = Path("/usr/sbin/nginx")
 POLL_INTERVAL_S: Final = 0.25
 RETRY_S: Final = 2.0
-BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+UPGRADE_WITHIN_S: Final = 10.0
+RETIRED_VERSIONS_MAX: Final = 30  # a process cannot drop series, so it is replaced when it has this many old labels
 
 
 def main() -> int:
@@ -46,9 +51,17 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     with contextlib.suppress(FileExistsError):
         os.mkfifo(directory / "requests", 0o600)
-    threading.Thread(target=count_requests, args=[os.open(directory / "requests", os.O_RDWR)], daemon=True).start()
+    pipe = os.open(directory / "requests", os.O_RDWR)
+    if sys.argv[3:] and not _replace_runner(int(sys.argv[3]), directory):
+        return 0
+    versions, labels = dict[str, str](), set[tuple[str, str]]()
+    with contextlib.suppress(OSError, msgspec.MsgspecError):  # reported below
+        versions |= _read_plan(plan_file).versions
+    threading.Thread(target=count_requests, args=[pipe, versions], daemon=True).start()
     applied, retry_at = None, 0.0
     with contextlib.closing(Nginx(directory)) as nginx:
+        if sys.argv[3:]:
+            nginx.adopt()
         while not nginx.has_exited:
             try:
                 found = plan_file.stat()
@@ -56,7 +69,12 @@ def main() -> int:
                 return 0
             if (found.st_ino, found.st_mtime_ns) != applied or time.monotonic() >= retry_at:
                 try:
-                    problems = nginx.apply(msgspec.json.decode(plan_file.read_bytes(), type=IngressPlan))
+                    plan = _read_plan(plan_file)
+                    versions |= plan.versions
+                    labels |= plan.versions.items()
+                    problems = nginx.apply(plan)
+                    if len(labels) - len(plan.versions) > RETIRED_VERSIONS_MAX:
+                        subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
                 except (OSError, msgspec.MsgspecError) as error:
                     problems = [f"cannot apply {plan_file}: {error}"]
                 applied = found.st_ino, found.st_mtime_ns
@@ -66,18 +84,68 @@ def main() -> int:
     return 1
 
 
+def _read_plan(file: Path) -> IngressPlan:
+    return msgspec.json.decode(file.read_bytes(), type=IngressPlan)
+
+
+def _replace_runner(pid: int, directory: Path) -> bool:
+    """Fork, and make the child the unit's main process. Returns whether the caller is now that process."""
+    old, parent = pidfds.open_pidfd(pid), pidfds.open_pidfd(os.getpid())
+    if os.fork():
+        return False
+    pidfds.wait_readable(parent)  # now a child of systemd, which can wait for it
+    with locked_directory(directory):
+        if pidfds.wait_readable(old, 0):  # a concurrent reload was faster
+            return False
+        notify(f"MAINPID={os.getpid()}")
+        pidfds.send_signal(old, signal.SIGKILL)  # on SIGTERM it would stop nginx
+        pidfds.wait_readable(old)
+    for file in Path(os.environ["PROMETHEUS_MULTIPROC_DIR"]).glob("*.db"):
+        file.unlink()
+    return True
+
+
 class Nginx:
     """The nginx process. A port or certificate that it would reject is left out, so that all others still work."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._process: subprocess.Popen[bytes] | None = None
+        self._master: int | None = None  # a pidfd
         self._config = ""
         self._bound: set[Listener] = set()
 
     @property
     def has_exited(self) -> bool:
-        return self._process is not None and self._process.poll() is not None
+        return self._master is not None and pidfds.wait_readable(self._master, 0)
+
+    def adopt(self) -> None:
+        """Take over the nginx of a previous runner, and upgrade it if its executable was replaced."""
+        if (pid := self._read_pid()) is None:
+            return
+        self._master, self._config = pidfds.open_pidfd(pid), (self._directory / "nginx.conf").read_text()
+        listens = re.findall(r"listen \[?([0-9.]+|::)\]?:([0-9]+)( udp)?", self._config)
+        self._bound = {Listener(address, int(port), bool(udp)) for address, port, udp in listens}
+        if NGINX.exists() and not NGINX.samefile(f"/proc/{pid}/exe"):
+            with locked_directory(self._directory):
+                self._upgrade(pid, self._master)
+
+    def _upgrade(self, pid: int, old: int) -> None:
+        """A new master inherits the listening sockets, and the old one exits when its connections have ended."""
+        pidfds.send_signal(old, signal.SIGUSR2)
+        deadline = time.monotonic() + UPGRADE_WITHIN_S
+        while (new := self._read_pid() or pid) == pid:
+            if time.monotonic() > deadline:
+                print("the new nginx did not start, so the old one keeps serving; reload again later", file=sys.stderr)
+                return
+            time.sleep(0.01)
+        self._master = pidfds.open_pidfd(new)
+        pidfds.send_signal(old, signal.SIGQUIT)
+        os.close(old)
+
+    def _read_pid(self) -> int | None:
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            return int((self._directory / "nginx.pid").read_text())
+        return None
 
     def apply(self, plan: IngressPlan) -> list[str]:
         """Start or reload nginx if its configuration changes, and return what cannot be served."""
@@ -91,8 +159,9 @@ class Nginx:
             checked = subprocess.run([*self._command("next.conf"), "-tq"], capture_output=True, text=True)
             if checked.returncode != 0:
                 return [f"nginx rejects its configuration: {' '.join(checked.stderr.split())[:300]}"]
-            (self._directory / "next.conf").rename(self._directory / "nginx.conf")
-            self._start_or_reload()
+            with locked_directory(self._directory):  # a successor takes nginx.conf for what nginx runs
+                (self._directory / "next.conf").rename(self._directory / "nginx.conf")
+                self._start_or_reload()
             for path in self._directory.glob("*.pem"):
                 if path.name not in config and path.name not in self._config:
                     path.unlink()
@@ -100,21 +169,20 @@ class Nginx:
         return list(dict.fromkeys(problems))
 
     def close(self) -> None:
-        if self._process is not None:
-            self._process.terminate()
-            self._process.wait()
+        if self._master is not None and not self.has_exited:
+            pidfds.send_signal(self._master, signal.SIGTERM)
+            pidfds.wait_readable(self._master)
 
     def _command(self, config: str) -> list[str]:
         return [str(NGINX), "-e", "stderr", "-p", str(self._directory), "-c", config]
 
     def _start_or_reload(self) -> None:
-        if self._process is not None:
-            self._process.send_signal(signal.SIGHUP)
+        if self._master is not None:
+            pidfds.send_signal(self._master, signal.SIGHUP)
             return
-        pid_file = self._directory / "nginx.pid"
-        pid_file.write_text("")
-        self._process = subprocess.Popen(self._command("nginx.conf"), env={})
-        while not self.has_exited and not pid_file.read_text():  # until then, SIGHUP would kill it
+        (self._directory / "nginx.pid").unlink(missing_ok=True)
+        self._master = pidfds.open_pidfd(os.posix_spawn(NGINX, self._command("nginx.conf"), {}))
+        while not self.has_exited and self._read_pid() is None:  # until then, SIGHUP would kill it
             time.sleep(0.01)
 
     def _available_listeners(self, plan: IngressPlan, problems: list[str]) -> set[Listener]:
@@ -152,23 +220,6 @@ def _try_to_bind(listener: Listener) -> None:
         if family == socket.AF_INET6:
             probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         probe.bind((listener.address, listener.port))
-
-
-def count_requests(pipe: int) -> None:
-    """Read lines `ROLE/DAEMON STATUS SECONDS` for ever. Equal lines are counted together, which keeps this cheap."""
-    requests = Counter("manor_ingress_requests", "HTTP requests by status code.", ["role", "daemon", "code"])
-    name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon"]
-    durations, rest = Histogram(name, "Duration of HTTP requests.", labels, buckets=BUCKETS_S), b""
-    while block := os.read(pipe, 2**20):
-        *lines, rest = (rest + block).split(b"\n")
-        for line, count in collections.Counter(lines).items():
-            with contextlib.suppress(ValueError, OSError):  # nginx would block if this thread ended
-                role, daemon, code, seconds = line.decode().replace("/", " ").split()
-                requests.labels(role, daemon, code).inc(count)
-                if code != "101":  # the lifetime of a WebSocket is no latency
-                    histogram = durations.labels(role, daemon)  # `observe` takes no count
-                    histogram._sum.inc(float(seconds) * count)
-                    histogram._buckets[sum(float(seconds) > bound for bound in BUCKETS_S)].inc(count)
 
 
 if __name__ == "__main__":
