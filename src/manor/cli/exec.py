@@ -7,10 +7,9 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.project import add_cluster_option, choose_cluster, find_project, local_services
+from manor.cli.project import add_cluster_option, choose_cluster, resolve_service
 from manor.config.errors import ManorError
 from manor.verwalter.schedule import count_of, entries, found_at
 
@@ -50,7 +49,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         hosts = {one.name if one.address else agent.get("/v1/status")["hostname"]: one for one in cluster.file.hosts}
         reachable = [name for name in hosts if options.node in (None, name)]
         node, instances = choose_instances(
-            schedule, *_find_service(schedule, options.service), reachable, options.index
+            schedule, *resolve_service(options.service, schedule), reachable, options.index
         )
         words = shlex.join(["sh", "-c", _SCRIPT, " ".join(instances), *(options.words or SHELL)])
         command = cluster.remote(hosts[node]).command(
@@ -60,20 +59,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"manor exec: {error}", file=sys.stderr)
         return error.exit_status
     return subprocess.run(command).returncode
-
-
-def _find_service(schedule: Mapping[str, Any], text: str) -> tuple[str, str]:
-    """Resolve SERVICE or ROLE/SERVICE to (role, daemon). Inside a project, a bare name means one of its own."""
-    known = sorted({(role, str(entry.get("daemon") or name)) for role, _, name, entry in entries(schedule)})
-    if "/" not in text and (project := find_project(Path.cwd())) is not None and project[1].roles:
-        known = [service for service in known if service[0] in project[1].roles]
-    elif "/" not in text and (local := local_services()):
-        known = [service for service in known if service[0] == local[0]]
-    found = [service for service in known if text in (service[1], "/".join(service))]
-    if len(found) != 1:
-        names = ", ".join(map("/".join, found or known)) or "none"
-        raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
-    return found[0]
 
 
 def choose_instances(

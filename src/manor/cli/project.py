@@ -6,7 +6,7 @@ import argparse
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -14,6 +14,7 @@ from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import load
+from manor.verwalter.schedule import entries
 
 FILE: Final = "manor.yaml"
 OF_A_NODE: Final = Path("/run/verwalter")  # exists on machines that have the package
@@ -98,14 +99,29 @@ def local_services() -> tuple[str, list[str]] | None:
     return project.name, list(project.data["services"])
 
 
-def resolve_service(text: str) -> tuple[str, str]:
-    """Split `ROLE/SERVICE`. The role defaults to that of the project in the working directory."""
+def resolve_service(text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
+    """Resolve `[ROLE/]SERVICE` to role and daemon. Inside a project, a bare name means one of its own.
+
+    With a schedule, the service must be in it, and a bare name only has to be unique.
+    """
     role, _, service = text.rpartition("/")
-    if role:
-        return role, service
-    if (local := local_services()) is None:
-        raise NoProject(f"no project here says which role `{text}` belongs to; write ROLE/{text}")
-    return local[0], service
+    roles = [role] if role else _local_roles()
+    if schedule is None:
+        if len(roles) != 1:
+            raise NoProject(f"no project here says which role `{text}` belongs to; write ROLE/{text}")
+        return roles[0], service
+    known = sorted({(owner, str(entry.get("daemon") or name)) for owner, _, name, entry in entries(schedule)})
+    found = [one for one in known if one[1] == service and (not roles or one[0] in roles)]
+    if len(found) != 1:
+        names = ", ".join(map("/".join, found or known)) or "none"
+        raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
+    return found[0]
+
+
+def _local_roles() -> list[str]:
+    if (found := find_project(Path.cwd())) and found[1].roles:
+        return list(found[1].roles)
+    return [local[0]] if (local := local_services()) else []
 
 
 def add_cluster_option(parser: argparse.ArgumentParser) -> None:
