@@ -18,6 +18,7 @@ from manor.config.loader import load
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig
 from manor.lithos.validation.resolve import resolve_instance
 from manor.vagga.project.loader import Config
+from manor.verwalter.ingress.routes import declared_routes, grant
 from tests.docs.test_build import ROOT
 
 
@@ -168,6 +169,37 @@ def test_what_the_sandbox_finds_is_reported_in_terms_of_the_compose_file(directo
 def test_a_parallelism_of_zero_means_all_at_once(directory, other, batch):
     service = "{image: x, deploy: {update_config: {parallelism: %d}}}"
     assert Compiled(directory, f"services: {{a: {service % 0}, b: {service % other}}}").role["update"]["batch"] == batch
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("expose: [80]", True),
+        ("healthcheck: {test: check}", True),
+        ("expose: [53/udp]", False),
+        ("expose: [80], healthcheck: {test: [NONE]}", False),
+        ("expose: [80], deploy: {update_config: {delay: 3s}}", False),
+    ],
+)
+def test_batches_follow_without_a_delay_only_if_readiness_is_checked(directory, options, expected):
+    release = Compiled(directory, f"services: {{a: {{image: x, scale: 3, {options}}}}}").native.release
+    assert release["daemons"]["a"].get("min_age_once", False) is expected
+
+
+def test_taken_ports_and_domains_are_reported_with_their_lines_and_all_other_errors(directory):
+    held = declared_routes("blog/web", {"domains": ["a.test:80"], "publish": ["8080:80"]})
+    text = """services:
+  a:
+    image: x
+    ports: ["9000:80", "8080:80"]
+    x-manor: {domains: [b.test, a.test]}
+  b: {image: x, ports: ["9000:80"], privileged: true}
+"""
+    with pytest.raises(ConfigError) as raised:
+        Compiled(directory, text, check_routes=lambda routes: grant([*held, *routes], held)[1])
+    expected = ("4:24: port 8080 is taken: blog/", "5:33: domain a.test is taken", "6:25: port 9000", "`privileged`")
+    for part, problem in zip(expected, raised.value.problems, strict=True):
+        assert part in str(problem)
 
 
 def test_arguments_stay_text(directory):

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.build_images import build_roles
+from manor.cli.cached_reads import CachedReads
 from manor.cli.clusters import DEFAULT, Cluster, act
 from manor.cli.logs import NODES_AT_ONCE, read_output
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
@@ -36,7 +37,7 @@ from manor.verwalter.api.output_page import OutputLine
 from manor.verwalter.health.client import fetch_problems
 from manor.verwalter.models import Kind, Problem
 
-POLL_S: Final = 0.5
+POLL_S: Final = 0.25
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 SEEN_POLL_S: Final = 0.1
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
@@ -106,7 +107,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     if not build_roles(options, directory, roles, display):
         return 0
     releases = [release_of(directory, name, role) for name, role in roles.items()]
-    return _roll_out(options, cluster, agent, releases, display)
+    return _roll_out(options, cluster, CachedReads(agent), releases, display)
 
 
 def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
@@ -133,11 +134,12 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         raise
     if options.rollback:
         return _roll_back_all(options, cluster, agent, [compose.name], display)
-    present = agent.get("/v1/roles").get(compose.name) or {}
-    role = compose.prepare(agent, present, update_target(present) or present.get("version"), display)
+    reads = CachedReads(agent)
+    present = reads.get("/v1/roles").get(compose.name) or {}
+    role = compose.prepare(reads, present, update_target(present) or present.get("version"), display)
     if not build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file):
         return 0
-    return _roll_out(options, cluster, agent, [compose.release(role, display)], display)
+    return _roll_out(options, cluster, reads, [compose.release(role, display)], display)
 
 
 def _roll_back_all(
@@ -157,12 +159,12 @@ def _roll_back_all(
 
 
 def _roll_out(
-    options: argparse.Namespace, cluster: Cluster, agent: Client, releases: list[Release], display: Display
+    options: argparse.Namespace, cluster: Cluster, reads: CachedReads, releases: list[Release], display: Display
 ) -> int:
-    present = agent.get("/v1/roles")
+    agent, present = reads.agent, reads.get("/v1/roles")
     for one in releases:
-        declare_role(agent, one, present.get(one.name) or {}, display)
-    domains = check_routes(agent, releases, present)
+        declare_role(reads, one, present.get(one.name) or {}, display)
+    domains = check_routes(reads, releases, present)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
     if not changed:
         names = [one.name for one in releases if not options.dry_run]

@@ -13,7 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.cli.cached_reads import CachedReads
 from manor.cli.project import ProjectRole
+from manor.cli.published_routes import is_in_roles_file, route_problems
 from manor.cli.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.compose.compiler import NativeProject, compile_project, explain_finding
 from manor.compose.encryption import Encryptor
@@ -22,7 +24,7 @@ from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.compose.service import Target
+from manor.compose.service import RouteCheck, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.http.client import Client
@@ -67,7 +69,7 @@ class ComposeDeployment:
             return format_config(self.project)
         return "\n".join(f"--- # {name}\n{text}" for name, text in self.compile().files(cluster).items())
 
-    def compile(self) -> NativeProject:
+    def compile(self, check_routes: RouteCheck | None = None) -> NativeProject:
         """Compile for the cluster as it was last seen."""
         facts, encryptor = self._facts, self._facts.encryptor
         encryptor.known, encryptor.used = encryptor.used | encryptor.known, {}
@@ -76,6 +78,7 @@ class ComposeDeployment:
             architecture=facts.architecture,
             own_sandbox=facts.own_sandbox,
             volumes=facts.volumes,
+            check_routes=check_routes,
         )
         try:
             native = compile_project(self.project, target, self._diagnostics)
@@ -87,10 +90,12 @@ class ComposeDeployment:
             keep_orphans(native.release, facts.current, self._orphans)
         return native
 
-    def prepare(self, agent: Client, present: Mapping[str, Any], version: str | None, display: Display) -> ProjectRole:
+    def prepare(
+        self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None, display: Display
+    ) -> ProjectRole:
         """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
         self._fetch_facts(agent, present, version)
-        native = self.compile()
+        native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
         if self._orphans:
             fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
             display.say(f"{self.name}: no longer in {self.project.file}: {', '.join(self._orphans)} ({fate})")
@@ -121,7 +126,7 @@ class ComposeDeployment:
                 display.say(f"{at}: warning: `{name}` declares no port and cannot be reached; add `expose: [PORT]`")
         return release
 
-    def _fetch_facts(self, agent: Client, present: Mapping[str, Any], version: str | None) -> None:
+    def _fetch_facts(self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None) -> None:
         default = fetch_default_sandbox(agent)
         if default.public_key is None or not (default.roles_from_releases or present):
             self.compile()  # errors in the file come first

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from manor.cli.cached_reads import CachedReads
 from manor.cli.release import DeployFailed, Release, fetch_default_sandbox
 from manor.config.dialect import LITHOS
 from manor.config.loader import load
@@ -15,13 +16,20 @@ from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbo
 from manor.verwalter.models import CertificateInfo
 
 
-def check_routes(agent: Client, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
+def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
     """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
-    declaring = [one for one in releases if not _is_in_roles_file(roles.get(one.name) or {})]
+    declaring = [one for one in releases if not is_in_roles_file(roles.get(one.name) or {})]
     wanted = [route for release in declaring for route in _routes(release)]
+    if problems := route_problems(agent, {one.name for one in declaring}, wanted):
+        raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
+    return [route.domain for route in wanted if route.domain and "*" not in route.domain]
+
+
+def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
+    """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
     if not wanted:
-        return []
-    envelope, names = agent.get("/v1/schedule"), {one.name for one in declaring}
+        return {}
+    envelope = agent.get("/v1/schedule")
     held = [one for one in scheduled_routes(envelope.get("schedule") or envelope.get("data")) if one.role not in names]
     problems = grant([*held, *wanted], held)[1]
     default = fetch_default_sandbox(agent)
@@ -30,9 +38,7 @@ def check_routes(agent: Client, releases: Sequence[Release], roles: Mapping[str,
         for route in wanted:
             if route.role not in default.own_sandboxes and (problem := sandbox_problem(route, sandbox)):
                 problems[route] = problem
-    if problems:
-        raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
-    return [route.domain for route in wanted if route.domain and "*" not in route.domain]
+    return problems
 
 
 def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
@@ -44,7 +50,7 @@ def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
     return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
 
 
-def _is_in_roles_file(role: Mapping[str, Any]) -> bool:
+def is_in_roles_file(role: Mapping[str, Any]) -> bool:
     return bool(role.get("version")) and role.get("declared_by") != "release"
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from manor.cli.cached_reads import CachedReads
 from manor.cli.project import FILE, ProjectRole
 from manor.config import nodes
 from manor.config.dialect import LITHOS, VERWALTER
@@ -149,7 +150,7 @@ def _read_declaration(file: Path, contents: Version) -> Any:
     return core_value(document.root, [], typed=False)
 
 
-def fetch_default_sandbox(agent: Client) -> DefaultSandbox:
+def fetch_default_sandbox(agent: Client | CachedReads) -> DefaultSandbox:
     try:
         found: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
     except Refused as error:
@@ -159,7 +160,7 @@ def fetch_default_sandbox(agent: Client) -> DefaultSandbox:
     return found
 
 
-def declare_role(agent: Client, release: Release, present: Mapping[str, Any], display: Display) -> None:
+def declare_role(agent: Client | CachedReads, release: Release, present: Mapping[str, Any], display: Display) -> None:
     """Let the release declare its role, unless the cluster's own scheduler does. Raises DeployFailed."""
     name, declares = release.name, isinstance(release.metadata.get("role"), dict)
     is_scheduled = bool(present.get("version") or present.get("title"))  # and not merely left over on some node

@@ -16,7 +16,7 @@ from manor.compose.container import NO_HEALTH_CHECK, container_config, extension
 from manor.compose.images import base_containers, project_root
 from manor.compose.mounts import Mounts
 from manor.compose.parser.model import Data, Diagnostics, Project
-from manor.compose.ports import shared_networks
+from manor.compose.ports import check_routes, shared_networks
 from manor.compose.service import Service, Target
 from manor.compose.support import check_keys, check_usage
 from manor.compose.yaml_output import Tagged, dump, given
@@ -89,8 +89,12 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
         check_keys(service)
         check_usage(service)
         _add_service(native, service, services, bases[service.name])
+    check_routes(services.values(), target)
     first = [name for name, command in role["commands"].items() if command.get("before-deploy")]
     role["update"] = scheduling.declare_update(services.values(), first)
+    for name, daemon in native.release["daemons"].items():
+        if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
+            daemon["min_age_once"] = True
     networks = sorted({network for service in services.values() for network in shared_networks(service)})
     role |= given({"networks": networks, "backups": scheduling.declare_backups(project, target, diagnostics)})
     for problem in _schema_problems(role, Role):

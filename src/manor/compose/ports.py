@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterable
 from typing import Final
 
 from manor.compose.parser.short_syntax import parse_port_range
-from manor.compose.service import Service
+from manor.compose.service import KeyPath, Service, Target
+from manor.verwalter.ingress.routes import Route, grant, parse_domain, parse_published
 
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
 HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)
@@ -32,17 +35,21 @@ def _declared(service: Service) -> list[str]:
 
 def domains(service: Service) -> list[str]:
     """Return `HOST:PORT` for each domain. The port defaults to the service's only HTTP port."""
+    return list(_domains(service).values())
+
+
+def _domains(service: Service) -> dict[KeyPath, str]:
     written = service.extension.get("domains") or []
     tcp = [int(port.removesuffix("/tcp")) for port in _declared(service) if port.endswith("/tcp")]
     candidates = [port for port in tcp if port in HTTP_PORTS] or tcp
-    found = []
+    found: dict[KeyPath, str] = {}
     for index, domain in enumerate(written if isinstance(written, list) else [written]):
         host, _, port = str(domain).lower().partition(":")
         path = ("x-manor", "domains", index)
         if not isinstance(domain, str) or (port and not port.isdecimal()):
             service.error(path, "not a domain; write `example.com` or `example.com:8000`, without a scheme or path")
         elif port or len(candidates) == 1:
-            found.append(f"{host}:{port or candidates[0]}")
+            found[path] = f"{host}:{port or candidates[0]}"
         else:
             service.error(path, f"cannot tell which port serves `{host}`; write `{host}:PORT`")
     return found
@@ -50,7 +57,11 @@ def domains(service: Service) -> list[str]:
 
 def published_ports(service: Service) -> list[str]:
     """Return `[ADDRESS:]PUBLISHED:TARGET[/udp]` for each port that the ingress opens."""
-    found = []
+    return list(dict.fromkeys(_published_ports(service).values()))
+
+
+def _published_ports(service: Service) -> dict[KeyPath, str]:
+    found: dict[KeyPath, str] = {}
     for index, port in enumerate(service.data.get("ports", ())[:PORTS_MAX]):
         path, target = ("ports", index), port["target"]
         published, address = port.get("published", "").partition("-")[0], port.get("host_ip", "0.0.0.0")
@@ -66,8 +77,24 @@ def published_ports(service: Service) -> list[str]:
         if published in ("80", "443") and service.extension.get("domains"):
             service.warn(path, f"port {published} serves this service under its `domains` only; remove this line")
             continue
-        found.append(f"{prefix}{published}:{target}/{port['protocol']}".removesuffix("/tcp"))
-    return list(dict.fromkeys(found))
+        found[path] = f"{prefix}{published}:{target}/{port['protocol']}".removesuffix("/tcp")
+    return found
+
+
+def check_routes(services: Iterable[Service], target: Target) -> None:
+    """Report each domain and port that another service holds, or that the sandbox does not allow."""
+    sources: dict[tuple[str, str], tuple[Route, Service, KeyPath]] = {}
+    for service in (one for one in services if not one.is_command):
+        for parse, texts in ((parse_domain, _domains(service)), (parse_published, _published_ports(service))):
+            for path, text in texts.items():
+                with contextlib.suppress(ValueError):  # the role's schema reports it
+                    route = parse(text, f"{service.project.name}/{service.name}")
+                    sources.setdefault((service.name, str(route)), (route, service, path))
+    routes = [route for route, _, _ in sources.values()]
+    problems = target.check_routes(routes) if target.check_routes else grant(routes, ())[1]
+    for route, service, path in sources.values():
+        if route in problems:
+            service.error(path, problems[route])
 
 
 def aliases(service: Service) -> list[str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from manor.compose import ports
-from manor.compose.container import extension_command
+from manor.compose.container import NO_HEALTH_CHECK, extension_command
 from manor.compose.mounts import volume_name
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Service, Target
@@ -78,6 +78,14 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
         "on-failure": "pause" if "pause" in values("deploy.update_config.failure_action") else None,
     }
     return given(options)
+
+
+def is_paced_by_readiness(service: Service) -> bool:
+    """Whether the service has several instances, and a check that tells when the next may be replaced."""
+    test = service.get("healthcheck.test")
+    if _instances(service) in (None, 0, 1) or service.get("healthcheck.disable") or test == NO_HEALTH_CHECK["test"]:
+        return False
+    return bool(test) or any(port.endswith("/tcp") for port in ports.listening_ports(service))
 
 
 def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) -> Data:

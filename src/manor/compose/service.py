@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
+from manor.verwalter.ingress.routes import Route
 
 NOT_ENCRYPTED_YET: Final = "(encrypted by manor deploy)"
 
 KeyPath = tuple[str | int, ...]
+RouteCheck = Callable[[Sequence[Route]], Mapping[Route, str]]  # returns why routes would be refused
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,6 +25,7 @@ class Target:
     architecture: str | None = None  # None: this machine's
     own_sandbox: bool = False  # an administrator has written a sandbox for the project
     volumes: Collection[str] | None = None  # those that exist; None if unknown
+    check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
 
 
 @dataclass(frozen=True)

@@ -104,6 +104,18 @@ def test_only_changed_daemons_restart(play, strategy):
     assert all(one.since > began for one in running(play).values())
 
 
+@pytest.mark.parametrize("once", [False, True])
+def test_min_age_delays_every_batch_or_only_the_second(play, once):
+    settle(play)
+    play.runtime["site"]["v2"] = play.runtime["site"]["v1"] | {
+        "daemons": {"web": {"image": "web.2", "min_age_once": once}, "db": {"image": "db.1"}}
+    }
+    answer_to(play, role="site", action="start_update", version="v2")
+    settle(play)
+    first, second, third = sorted(one.ready_at for key, one in running(play).items() if "/web-" in key[1])
+    assert second - first > 3000 and (second - first) - (third - second) == pytest.approx(3000 * once, abs=500)
+
+
 def test_while_a_node_is_outdated_entries_are_named_after_their_slot(play):
     edit_input(play, lambda document: document["nodes"]["n3"]["report"].update(state_format=1))
     settle(play)

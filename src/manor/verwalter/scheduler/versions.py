@@ -64,6 +64,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     resources: Needs = Needs()
     named_volumes: tuple[str, ...] = ()  # that its container config mounts
     exposed_ports: tuple[str, ...] = ()  # that its container config exposes, such as `5432/tcp`
+    min_age_once: bool = False  # after one instance has reached `min-age`, the others count as soon as they are ready
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):

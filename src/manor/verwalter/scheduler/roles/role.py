@@ -150,7 +150,7 @@ class RoleRound:
         """
         min_age = 0 if any_age else int(self.role.update.min_age * 1000)
         setup = self.state.slots[slot].daemons.get(daemon)
-        total = 0
+        total = of_any_age = 0
         for host, count in hosts.items():
             node = self.nodes.get(host)
             if node is None or node.state == "dead" or setup is None or not node.reported:
@@ -162,7 +162,12 @@ class RoleRound:
                 one = node.instances.get(f"{self.sandbox}/{name}")
                 if one is not None and one["state"] == READY and one["image"] in ("", setup.image):
                     total += self._is_old(one["since"], min_age)
-        return total
+                    of_any_age += 1
+        return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
+
+    def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
+        release = self.versions.usable.get(self.state.slots[slot].version) if self.from_release else None
+        return release is not None and daemon in release.daemons and release.daemons[daemon].min_age_once
 
     def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:
         """Instances of a slot that still run or are stopping. A node that has not reported yet may have one."""
