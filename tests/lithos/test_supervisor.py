@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
+import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -652,3 +655,32 @@ def test_one_container_per_name_and_no_early_start_whatever_happens(story: list[
         if world.core.finished:
             return
     raise AssertionError(f"not finished: {world.states()}")
+
+
+def test_the_work_per_instance_does_not_grow_with_their_number() -> None:
+    def lines_run(count: int) -> int:
+        names = [f"shop/{process}.{index}" for process in ("db", "web") for index in range(count)]
+        instances = [replace(instance(name), after=("shop/db",) * ("web" in name)) for name in names]
+        world, lines = World(wanted(*instances), starts_at_once=1), itertools.count()
+
+        def trace(*_: object) -> Any:
+            next(lines)
+            return trace
+
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            for name in names:
+                assert launches(world.tick()) == [name]
+                world.launch()
+                world.actions.clear()
+            assert len(signals(world.tell(e.StopAll()))) == count
+            for name in reversed(names):
+                world.end(name, TERMED)
+                assert len(signals(world.tick())) == count * (name == "shop/web.0")
+        finally:
+            sys.settrace(before)
+        assert world.core.finished
+        return next(lines)
+
+    assert lines_run(100) < 13 * lines_run(10)

@@ -268,10 +268,11 @@ class _Descriptors:
     def spawn(self, words: Sequence[str], targets: Mapping[int, int]) -> int:
         """Spawn a program with `targets` (number in the child -> ours) and all passed descriptors."""
         wanted = {**targets, **self._passed}
-        # First duplicated above all targets, so that none is overwritten before it was copied.
-        copies = {number: fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, max(wanted) + 1) for number, fd in wanted.items()}
+        # One whose own number is a target is first duplicated above all targets, so that it is not overwritten.
+        above = max(wanted) + 1
+        copies = {fd: fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, above) for fd in wanted.keys() & wanted.values()}
         try:
-            actions = [(os.POSIX_SPAWN_DUP2, copy, number) for number, copy in copies.items()]
+            actions = [(os.POSIX_SPAWN_DUP2, copies.get(fd, fd), number) for number, fd in wanted.items()]
             # Block all signals: one from the terminal would kill bubblewrap and leave the program running.
             signals = _signal.valid_signals()
             return os.posix_spawn(words[0], words, {}, file_actions=actions, setsigmask=signals)  # type: ignore[arg-type]

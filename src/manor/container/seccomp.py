@@ -15,6 +15,7 @@ import os
 import platform
 import re
 import termios
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -40,6 +41,8 @@ _UNKNOWN_CALL: Final = -1  # __NR_SCMP_ERROR
 _SIZE_MAX: Final = 1 << 20
 _INSTRUCTIONS_MAX: Final = 4096  # BPF_MAXINSNS, of 8 bytes each
 _DOCKER_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
+
+_compiling = threading.Lock()
 
 _Errno = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]  # higher bits would change the action
 
@@ -131,8 +134,10 @@ def filter_file(profile: Profile | dict[str, Any], directory: Path) -> str:
     text = msgspec.json.encode(profile)
     path = directory / f"{hashlib.blake2b(text + platform.release().encode(), digest_size=12).hexdigest()}.bpf"
     if not path.exists():
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_whole(path, compiled(msgspec.json.decode(text, type=Profile)), mode=0o600)
+        with _compiling:  # concurrent starts would each compile it
+            if not path.exists():
+                directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+                write_whole(path, compiled(msgspec.json.decode(text, type=Profile)), mode=0o600)
     return str(path)
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import mounts
+from manor.kernel.files import read_whole
 
 KILL_WITHIN_S: Final = 10.0  # how long killed processes may take to vanish; one in uninterruptible sleep may never
 KILL_POLL_S: Final = 0.01
@@ -130,26 +131,29 @@ def join(path: str, controllers: Iterable[str] | None = None, pid: int = 0, *, a
     wanted = at.hierarchies if controllers is None else map(at.hierarchy, controllers)
     for hierarchy in dict.fromkeys(h for h in wanted if h is not None):
         group = _group(hierarchy, path)
-        _make(hierarchy, group)
+        _make(hierarchy, group, at)
         (group / "cgroup.procs").write_text(str(pid))
 
 
-def _make(hierarchy: Path, group: Path) -> None:
-    """Create a cgroup and its parents. An existing one costs a single system call."""
+def _make(hierarchy: Path, group: Path, at: Layout) -> bool:
+    """Create a cgroup and its parents, and return whether it is new. An existing one costs a single system call."""
     try:
         os.mkdir(group)
     except FileExistsError:
-        return
+        return False
     except FileNotFoundError:
         if group.parent == hierarchy:
             raise
-        _make(hierarchy, group.parent)
+        _make(hierarchy, group.parent, at)
         with contextlib.suppress(FileExistsError):
             os.mkdir(group)
-    _hand_down(group.parent)
-    for name in ("cpuset.cpus", "cpuset.mems"):  # v1: a new group has none, and nothing may join it before it has
-        if os.path.exists(f"{group}/{name}") and not os.path.exists(f"{group}/cgroup.controllers"):
-            _inherit(group, name)
+    if hierarchy == at.unified:
+        _hand_down(group.parent)
+    elif hierarchy == at.controllers.get("cpuset"):
+        for name in ("cpuset.cpus", "cpuset.mems"):  # v1: a new group has none, and nothing may join it before it has
+            if os.path.exists(f"{group}/{name}"):
+                _inherit(group, name)
+    return True
 
 
 def _inherit(group: Path, name: str) -> str:
@@ -163,9 +167,12 @@ def _inherit(group: Path, name: str) -> str:
 def _hand_down(parent: Path) -> None:
     """On v2, enable the parent's controllers for its children, one at a time because any may be refused."""
     with contextlib.suppress(FileNotFoundError):
-        for name in (parent / "cgroup.controllers").read_text().split():
+        enabled = read_whole(f"{parent}/cgroup.subtree_control").split()
+        for name in read_whole(f"{parent}/cgroup.controllers").split():
+            if name in enabled:
+                continue
             with contextlib.suppress(OSError):  # it has processes of its own, or the controller is bound elsewhere
-                (parent / "cgroup.subtree_control").write_text(f"+{name}")
+                (parent / "cgroup.subtree_control").write_bytes(b"+" + name)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,14 +197,28 @@ def make(path: str, controllers: Iterable[str] | None = None, *, at: Layout) -> 
     groups = []
     for hierarchy in dict.fromkeys(h for h in wanted if h is not None):
         groups.append(_group(hierarchy, path))
-        _make(hierarchy, groups[-1])
+        _make(hierarchy, groups[-1], at)
     return tuple(groups)
+
+
+def make_limited(
+    path: str, controllers: Iterable[str], limits: Limits, *, at: Layout
+) -> tuple[tuple[Path, ...], list[str]]:
+    """`make` and `limit` in one step, which spares a new cgroup the writing of its defaults."""
+    groups = {one: _group(one, path) for one in map(at.hierarchy, controllers) if one is not None}
+    existing = [group for hierarchy, group in groups.items() if not _make(hierarchy, group, at)]
+    needed = (files for files in _limit_files(limits, at) if files.is_limited or existing)
+    return tuple(groups.values()), _write_limits(path, needed, at)
 
 
 def limit(path: str, limits: Limits, *, at: Layout) -> list[str]:
     """Write the limits of an existing cgroup. Returns the names of those that this host cannot enforce."""
+    return _write_limits(path, _limit_files(limits, at), at)
+
+
+def _write_limits(path: str, limits: Iterable[_LimitFiles], at: Layout) -> list[str]:
     lacking = []
-    for files in _limit_files(limits, at):
+    for files in limits:
         group = at.hierarchy(files.controller)
         try:
             if group is None:
@@ -272,7 +293,7 @@ def oom_kills(path: str, *, at: Layout) -> int | None:
         return None
     file = "memory.events" if hierarchy == at.unified else "memory.oom_control"
     try:
-        words = (_group(hierarchy, path) / file).read_bytes().split()
+        words = read_whole(f"{_group(hierarchy, path)}/{file}").split()
         return int(words[words.index(b"oom_kill") + 1])
     except (OSError, ValueError):
         return None
@@ -295,9 +316,12 @@ def remove(path: str, *, at: Layout | None = None) -> None:
     Raises OSError (EBUSY) when there are processes in it.
     """
     for hierarchy in (at or layout()).hierarchies:
-        for group in _groups_below(_group(hierarchy, path)):
-            with contextlib.suppress(FileNotFoundError):
-                group.rmdir()
+        try:
+            _group(hierarchy, path).rmdir()  # most have no children, and listing one is slow
+        except OSError:
+            for group in _groups_below(_group(hierarchy, path)):
+                with contextlib.suppress(FileNotFoundError):
+                    group.rmdir()
 
 
 def kill_all(path: str, *, within_s: float = KILL_WITHIN_S, at: Layout | None = None) -> bool:
@@ -390,7 +414,7 @@ def _group(hierarchy: Path, path: str) -> Path:
     words = [word for word in path.split("/") if word]
     if not words or ".." in words or "." in words:
         raise ValueError(f"`{path}` is not the path of a cgroup; write one such as `/lithos.slice`")
-    return hierarchy.joinpath(*words)
+    return hierarchy / "/".join(words)
 
 
 def _groups_below(group: Path) -> Iterator[Path]:

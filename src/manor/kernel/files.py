@@ -23,14 +23,16 @@ def write_whole(
     """
     beside = path.with_name(f"{UNFINISHED}{path.name}.{os.urandom(4).hex()}")
     try:
-        with open(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-            file.write(content)
-            file.flush()
+        fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            write_all(fd, content)
             if owner is not None:
-                os.fchown(file.fileno(), *owner)
-            os.fchmod(file.fileno(), mode)  # whatever the umask is
+                os.fchown(fd, *owner)
+            os.fchmod(fd, mode)  # whatever the umask is
             if durable:
-                os.fsync(file.fileno())
+                os.fsync(fd)
+        finally:
+            os.close(fd)
         os.rename(beside, path)
     except BaseException:  # such as a full disk or a signal
         with contextlib.suppress(OSError):  # it may never have been made
@@ -38,6 +40,23 @@ def write_whole(
         raise
     if durable:
         sync_directory(path.parent)
+
+
+def read_whole(path: str | Path) -> bytes:
+    """Read a small file with less than half the system calls of `open`, each of which would release the GIL."""
+    fd, content = os.open(path, os.O_RDONLY | os.O_CLOEXEC), bytearray()
+    try:
+        while block := os.read(fd, 65_536):
+            content += block
+        return bytes(content)
+    finally:
+        os.close(fd)
+
+
+def write_all(fd: int, content: bytes) -> None:
+    left = memoryview(content)
+    while left:
+        left = left[os.write(fd, left) :]
 
 
 def append_whole(fd: int, content: bytes) -> None:

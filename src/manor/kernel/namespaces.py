@@ -56,6 +56,12 @@ def in_network_namespace(namespace: int | str | Path, function: Callable[[], T])
     return _in_own_thread(inside)
 
 
+def enter_private_mounts() -> None:
+    """Give the calling thread its own mount namespace and working directory, for the rest of its life."""
+    unshare(NEWNS)
+    mounts.make_slave("/")
+
+
 def with_private_mounts(function: Callable[[], T]) -> T:
     """Call `function` in a thread with its own mount namespace and working directory.
 
@@ -63,8 +69,7 @@ def with_private_mounts(function: Callable[[], T]) -> T:
     """
 
     def inside() -> T:
-        unshare(NEWNS)
-        mounts.make_slave("/")
+        enter_private_mounts()
         return function()
 
     return _in_own_thread(inside)

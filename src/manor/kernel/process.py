@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import syscalls
+from manor.kernel.files import read_whole
 
 # linux/prctl.h
 _PR_SET_PDEATHSIG: Final = 1
@@ -66,7 +67,7 @@ def parent(pid: int) -> int:
 def _stat_fields(pid: int) -> list[str]:
     """/proc/PID/stat from the third field on: the second is a name that may hold blanks and brackets."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+        text = read_whole(f"/proc/{pid}/stat").decode(errors="replace")
     except FileNotFoundError:
         raise ProcessLookupError(f"no process {pid}") from None
     return text[text.rindex(")") + 2 :].split()
@@ -84,17 +85,17 @@ def boottime() -> float:
 
 def children(pid: int | None = None) -> list[int]:
     """Pids of the children of all threads of a process, zombies included; empty when there is no such process."""
-    tasks = Path(f"/proc/{pid or os.getpid()}/task")
+    tasks = f"/proc/{pid or os.getpid()}/task"
     try:
         threads = os.listdir(tasks)
     except FileNotFoundError:
         return []
-    return sorted(child for thread in threads for child in _children_of_thread(tasks / thread))
+    return sorted(child for thread in threads for child in _children_of_thread(f"{tasks}/{thread}"))
 
 
-def _children_of_thread(task: Path) -> list[int]:
+def _children_of_thread(task: str) -> list[int]:
     try:
-        return [int(word) for word in (task / "children").read_text().split()]
+        return [int(word) for word in read_whole(f"{task}/children").split()]
     except (FileNotFoundError, ProcessLookupError):  # the thread ended meanwhile
         return []
 

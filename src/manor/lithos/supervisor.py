@@ -10,7 +10,9 @@ not wait for its predecessor's files to be removed.
 
 from __future__ import annotations
 
+import heapq
 import signal
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +21,7 @@ from typing import Final
 import msgspec
 
 from manor.lithos import events as e
+from manor.lithos.agenda import Agenda
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import log_of
 from manor.lithos.formats.state import Ending, InstanceStatus, Life, Record
@@ -76,9 +79,18 @@ class Supervisor:
             slot.error = None if slot.broken is None else slot.broken.reason
             self._remember(slot, (earlier or {}).get(text))
             self._slots[text] = slot
-        self._members: dict[str, list[Slot]] = {}
-        for slot in self._slots.values():
-            self._members.setdefault(slot.name.entry, []).append(slot)
+        self._agenda = Agenda(self._slots)
+        self._removal_counts: Counter[str] = Counter()  # by name
+        self._start_queue: list[tuple[float, InstanceName]] = []  # a heap: oldest first, or crash loops starve the rest
+        # Derived from the slots, and kept current by `_reindex`:
+        self._statuses: dict[str, InstanceStatus] = {}
+        self._launching: dict[str, Slot] = {}
+        self._dependents: defaultdict[str, set[str]] = defaultdict(
+            set
+        )  # entry -> running instances that are `after` it
+        self._never_ready: dict[str, set[str]] = {}  # configured entry -> instances
+        for text, slot in self._slots.items():
+            self._never_ready.setdefault(slot.name.entry, set()).add(text)
 
     def _remember(self, slot: Slot, before: InstanceStatus | None) -> None:
         if before is None:
@@ -101,18 +113,33 @@ class Supervisor:
             case e.Hold():
                 self._holding_until = now + HOLD_WITHIN_S
                 return []
-            case e.Found(record, heard):
-                return self._found(record, now, heard=heard)
             case e.Removed(container_id):
-                self._removals.pop(container_id, None)
+                if (name := self._removals.pop(container_id, None)) is not None:
+                    self._removal_counts[name] -= 1
+                    self._agenda.touch(name)
                 return []
+            case e.Found(record) if record.state == "ended":
+                return [self._removal(record)]
+            case e.Found(record):
+                slot: Slot | None = self._slots.setdefault(record.name, Slot(InstanceName.parse(record.name), now))
             case e.Launched(record):
                 slot = self._slot_of(record.id)
-                return [] if slot is None else self._launched(slot, record, now)
-        slot = self._slot_of(event.id)
+            case _:
+                slot = self._slot_of(event.id)
         if slot is None:
             return []
+        try:
+            return self._handle(slot, event, now)
+        finally:
+            self._agenda.touch(str(slot.name))
+            self._reindex(slot)
+
+    def _handle(self, slot: Slot, event: e.Event, now: float) -> Actions:
         match event:
+            case e.Found():
+                return self._found(slot, event.record, now, heard=event.heard)
+            case e.Launched():
+                return self._launched(slot, event.record, now)
             case e.NotLaunched():
                 return self._not_launched(slot, event, now)
             case e.ProcessChanged():
@@ -125,48 +152,82 @@ class Supervisor:
                 return self._notified(slot, event.notice, now)
             case e.InternalError():
                 return self._record_error(slot, event.reason)
+        return []
 
     def tick(self, now: float) -> Actions:
         """Return the actions that are due."""
         self._ticked_at = now
         actions: Actions = []
-        for slot in list(self._slots.values()):
-            try:
-                actions += self._due(slot, now)
-            except Exception as error:  # an error must not affect other instances
-                actions += self._record_error(slot, f"{type(error).__name__}: {error}")
-        for text in [text for text, slot in self._slots.items() if self._is_gone(slot)]:
-            del self._slots[text]
+        failed = []
+        while names := self._agenda.take_due(now):
+            for name in names:
+                if (slot := self._slots.get(name)) is None:
+                    continue
+                try:
+                    while due := self._due(slot, now):
+                        actions += due
+                except Exception as error:  # an error must not affect other instances
+                    actions += self._record_error(slot, f"{type(error).__name__}: {error}")
+                    failed.append(name)
+                self._reindex(slot)
+                if self._is_gone(slot):
+                    del self._slots[name]
+                    self._agenda.set_deadline(name, None)
+                elif slot.phase is Phase.WAITING and slot.not_before <= now:
+                    heapq.heappush(self._start_queue, (slot.not_before, slot.name))
+        for name in failed:
+            self._agenda.touch(name)
         return [*actions, *self._starts(now)]
 
     def next_tick_at(self) -> float | None:
         """Return the next deadline after the last tick, or None if only an event can cause more work."""
-        return min((moment for moment in self._moments() if moment > self._ticked_at), default=None)
+        moments = (self._holding_until, self._agenda.next_deadline())
+        return min((moment for moment in moments if moment is not None and moment > self._ticked_at), default=None)
 
-    def _moments(self) -> Iterator[float]:
-        if self._holding_until is not None:
-            yield self._holding_until
-        for slot in self._slots.values():
-            record = slot.record
+    def _reindex(self, slot: Slot) -> None:
+        """Call after changing a slot: updates what is derived from it, and wakes the instances that waited for it."""
+        name, entry = str(slot.name), slot.name.entry
+        self._statuses.pop(name, None)
+        self._agenda.set_deadline(name, min((at for at in self._moments(slot) if at > self._ticked_at), default=None))
+        if slot.phase is Phase.LAUNCHING:
+            self._launching[name] = slot
+        else:
+            self._launching.pop(name, None)
+        if slot.ever_ready:
+            self._cross_off(name, self._never_ready, entry)
+        for awaited in slot.instance.after if slot.instance else ():
             if slot.phase is Phase.WAITING:
-                yield slot.not_before
-                if slot.instance and any(awaited not in self._members for awaited in slot.instance.after):
-                    yield self._began_at + MISSING_AWAITED_S
-            elif slot.phase is Phase.LAUNCHING:
-                yield slot.since + SLOW_START_S
-            elif record is None:
-                continue
-            elif slot.phase is Phase.DRAINING:
-                yield record.term_at or 0.0
-            elif slot.phase is Phase.STOPPING:
-                yield record.kill_at or 0.0
-            elif slot.stop_asked_at is not None:
-                yield slot.stop_asked_at
-            elif (settled := slot.active_probe) is not None:
-                if slot.probe is None or not slot.probe.in_flight:  # otherwise ProbeDone will arrive
-                    yield slot.probe.next_at if slot.probe else slot.since
-                if slot.phase is Phase.STARTING:
-                    yield record.process_started_at + settled.probe.deadline
+                self._cross_off(name, self._dependents, awaited)
+            else:
+                self._dependents[awaited].add(name)
+
+    def _cross_off(self, name: str, index: Mapping[str, set[str]], entry: str) -> None:
+        if name in index.get(entry, ()):
+            index[entry].remove(name)
+            if not index[entry]:
+                self._agenda.release(entry)
+
+    def _moments(self, slot: Slot) -> Iterator[float]:
+        record = slot.record
+        if slot.phase is Phase.WAITING:
+            yield slot.not_before
+            if slot.instance and any(awaited not in self._never_ready for awaited in slot.instance.after):
+                yield self._began_at + MISSING_AWAITED_S
+        elif slot.phase is Phase.LAUNCHING:
+            yield slot.since + SLOW_START_S
+        elif record is None:
+            return
+        elif slot.phase is Phase.DRAINING:
+            yield record.term_at or 0.0
+        elif slot.phase is Phase.STOPPING:
+            yield record.kill_at or 0.0
+        elif slot.stop_asked_at is not None:
+            yield slot.stop_asked_at
+        elif (settled := slot.active_probe) is not None:
+            if slot.probe is None or not slot.probe.in_flight:  # otherwise ProbeDone will arrive
+                yield slot.probe.next_at if slot.probe else slot.since
+            if slot.phase is Phase.STARTING:
+                yield record.process_started_at + settled.probe.deadline
 
     def _due(self, slot: Slot, now: float) -> Actions:
         record = slot.record
@@ -174,8 +235,10 @@ class Supervisor:
             return []
         if slot.phase not in STOPPING_PHASES:
             if slot.stop_asked_at is not None:
-                late = now >= slot.stop_asked_at
-                return self._begin_stop(slot, now) if late or not self._running_dependents(slot) else []
+                if now >= slot.stop_asked_at or not self._dependents[slot.name.entry]:
+                    return self._begin_stop(slot, now)
+                self._agenda.wait_for(str(slot.name), slot.name.entry)
+                return []
             if (word := self._replaced(slot, record)) is not None:
                 return [e.Log("warn", f'{word} "{slot.name}"'), *self._begin_stop(slot, now)]
             return self._probe_due(slot, now)
@@ -207,13 +270,8 @@ class Supervisor:
 
     # --- adoption -----------------------------------------------------------------------------------------------------
 
-    def _found(self, record: Record, now: float, *, heard: bool) -> Actions:
+    def _found(self, slot: Slot, record: Record, now: float, *, heard: bool) -> Actions:
         """Adopt a container. The next tick decides whether it stays."""
-        if record.state == "ended":
-            return [self._removal(record)]
-        slot = self._slots.get(record.name)
-        if slot is None:
-            slot = self._slots[record.name] = Slot(InstanceName.parse(record.name), now)
         slot.record, slot.not_before, slot.started_before = record, record.restart_min, True
         slot.upgrading = slot.instance is not None and slot.instance.config != record.config
         slot.ever_ready = record.ready_at is not None and not slot.upgrading
@@ -245,44 +303,44 @@ class Supervisor:
     def _starts(self, now: float) -> Actions:
         if self.stopping or self._holding_until is not None:
             return []
-        young = now - SLOW_START_S
-        launching = sum(slot.phase is Phase.LAUNCHING and slot.since > young for slot in self._slots.values())
+        launching = sum(slot.since + SLOW_START_S > now for slot in self._launching.values())
         actions: Actions = []
-        due = [slot for slot in self._slots.values() if slot.phase is Phase.WAITING and slot.not_before <= now]
-        for slot in sorted(due, key=lambda slot: slot.not_before):  # oldest first, or crash loops starve the rest
-            if launching >= self._starts_at_once:
-                break
-            if slot.instance is None:
-                continue
-            if self._removals and list(self._removals.values()).count(str(slot.name)) >= REMOVALS_MAX:
-                slot.error = "waits until what earlier containers left is removed"
-                continue
-            waits_for, said = self._awaited(slot.instance, now)
-            actions += said
-            if waits_for:
-                slot.error = slot.error or f"waits for {', '.join(waits_for)}"
-                continue
-            slot.step(Step.LAUNCH, now)
-            slot.record = self._new_record(slot.instance, now)
-            slot.not_before, slot.unheard = slot.record.restart_min, False
-            launching += 1
-            actions.append(e.Launch(slot.instance, slot.record))
+        while self._start_queue and launching < self._starts_at_once:
+            not_before, name = heapq.heappop(self._start_queue)
+            slot = self._slots.get(str(name))
+            if slot is not None and slot.instance and slot.phase is Phase.WAITING and slot.not_before == not_before:
+                actions += self._start_unless_blocked(slot, slot.instance, now)
+                self._reindex(slot)
+                launching += str(name) in self._launching
         return actions
+
+    def _start_unless_blocked(self, slot: Slot, instance: Instance, now: float) -> Actions:
+        if self._removal_counts[str(slot.name)] >= REMOVALS_MAX:
+            slot.error = "waits until what earlier containers left is removed"
+            return []
+        waits_for, actions = self._awaited(instance, now)
+        if waits_for:
+            slot.error = slot.error or f"waits for {', '.join(waits_for)}"
+            self._agenda.wait_for(str(slot.name), waits_for[0])
+            return actions
+        slot.step(Step.LAUNCH, now)
+        slot.record = self._new_record(instance, now)
+        slot.not_before, slot.unheard = slot.record.restart_min, False
+        return [*actions, e.Launch(instance, slot.record)]
 
     def _awaited(self, instance: Instance, now: float) -> tuple[list[str], Actions]:
         """The entries of `after` that are not ready yet, and a warning for each that does not exist."""
         waits_for: list[str] = []
         actions: Actions = []
         for awaited in instance.after:
-            members = self._members.get(awaited)
-            if members is None:
+            if awaited not in self._never_ready:
                 if now < self._began_at + MISSING_AWAITED_S:
                     waits_for.append(awaited)
                 elif (instance.name.entry, awaited) not in self._warned_missing:
                     self._warned_missing.add((instance.name.entry, awaited))
                     text = f'"{instance.name}" is to start after "{awaited}", which does not exist; it starts now'
                     actions.append(e.Log("warn", text))
-            elif not all(member.ever_ready for member in members):
+            elif self._never_ready[awaited]:
                 waits_for.append(awaited)
         return waits_for, actions
 
@@ -430,14 +488,9 @@ class Supervisor:
         for slot in alive:
             if slot.phase not in STOPPING_PHASES:  # dependents first; when they take too long, all the rest at once
                 slot.stop_asked_at = now + longest_s
+        for name in self._slots:
+            self._agenda.touch(name)
         return self.tick(now)
-
-    def _running_dependents(self, slot: Slot) -> bool:
-        return any(
-            other.instance is not None and slot.name.entry in other.instance.after
-            for other in self._slots.values()
-            if other.phase is not Phase.WAITING
-        )
 
     def _begin_stop(self, slot: Slot, now: float) -> Actions:
         assert slot.record is not None
@@ -532,6 +585,7 @@ class Supervisor:
         return actions
 
     def _removal(self, record: Record) -> e.Remove:
+        self._removal_counts[record.name] += record.id not in self._removals
         self._removals[record.id] = record.name
         retired = record.name not in self._wanted.instances and record.name not in self._wanted.broken
         return e.Remove(_changed(record, state="ended"), retired=retired or self.stopping)
@@ -543,10 +597,14 @@ class Supervisor:
         """Whether shutdown is complete."""
         return self.stopping and not self._slots and not self._removals
 
+    @property
+    def has_converged(self) -> bool:
+        """Whether every configured instance has been ready."""
+        return not any(self._never_ready.values())
+
     def may_leave(self, now: float) -> bool:
         """Whether a requested reload may proceed: starts in progress have finished or timed out."""
-        busy = any(slot.phase is Phase.LAUNCHING for slot in self._slots.values())
-        return self._holding_until is not None and (not busy or now >= self._holding_until)
+        return self._holding_until is not None and (not self._launching or now >= self._holding_until)
 
     def record_of(self, container_id: str) -> Record | None:
         slot = self._slot_of(container_id)
@@ -580,8 +638,9 @@ class Supervisor:
 
     def statuses(self) -> tuple[InstanceStatus, ...]:
         """Every instance by name."""
-        slots = (slot for _, slot in sorted(self._slots.items()))
-        return tuple(slot.status(self._ticked_at, self._to_epoch_s, self._output) for slot in slots)
+        for name in self._slots.keys() - self._statuses.keys():
+            self._statuses[name] = self._slots[name].status(self._ticked_at, self._to_epoch_s, self._output)
+        return tuple(self._statuses[name] for name in sorted(self._slots))
 
 
 def _changed(record: Record | None, **fields: object) -> Record:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import os
 import sys
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 def run(options: argparse.Namespace) -> int:
     """Run the master until it stops or re-executes itself to reload."""
+    gc.disable()  # imports make many objects and no garbage
     try:
         config, places = read_master_config(options.config)
         reexec_with_metrics_dir(places.metrics)
@@ -40,6 +42,8 @@ def run(options: argparse.Namespace) -> int:
 
         preload_msgspec_types()
         shorten_gil_interval()
+        gc.freeze()
+        gc.enable()
         life = MasterProcess(config, places, log_stderr=options.log_stderr, log_level=options.log_level)
         if not life.live():
             return 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -79,7 +80,7 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("cgroup_name",), f"`{self.cgroup_name}` is not a cgroup path; write names joined by `/`"
 
 
-class Places(msgspec.Struct, frozen=True, kw_only=True):
+class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The absolute paths of one master, derived from the master config and its directory."""
 
     config_file: Path
@@ -102,55 +103,55 @@ class Places(msgspec.Struct, frozen=True, kw_only=True):
             logs=Path(config.log_dir),
         )
 
-    @property
+    @cached_property
     def default_sandbox(self) -> Path:
         """The sandbox of roles without a sandbox file. It is enabled if this file exists."""
         return self.config_file.with_name("default-sandbox.yaml")
 
-    @property
+    @cached_property
     def default_public_key(self) -> Path:
         return self.config_file.with_name("default-sandbox.pub")
 
-    @property
+    @cached_property
     def id_ranges(self) -> Path:
         """Which sandbox has which range of `id-pool`."""
         return self.runtime / "ids"
 
-    @property
+    @cached_property
     def layers(self) -> Path:
         """Cached overlay layers with the owners and modes of delivered images."""
         return self.runtime / "layers"
 
-    @property
+    @cached_property
     def pid_file(self) -> Path:
         return self.runtime / "master.pid"
 
-    @property
+    @cached_property
     def status_file(self) -> Path:
         return self.runtime / "status.json"
 
-    @property
+    @cached_property
     def metrics(self) -> Path:
         return self.runtime / "metrics"
 
-    @property
+    @cached_property
     def records(self) -> Path:
         return self.runtime / "containers"
 
-    @property
+    @cached_property
     def notify(self) -> Path:
         return self.runtime / "notify"
 
-    @property
+    @cached_property
     def devices(self) -> Path:
         """What all containers see as /dev."""
         return self.runtime / "dev"
 
-    @property
+    @cached_property
     def filters(self) -> Path:
         return self.runtime / "filters"
 
-    @property
+    @cached_property
     def output(self) -> Path:
         """Container logs, in one directory per sandbox."""
         return self.logs / "output"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import grp
 import os
 import resource
@@ -113,6 +114,7 @@ def make_log_directory(path: Path) -> None:
         os.chown(path, 0, log_readers())
 
 
+@functools.cache
 def log_readers() -> int:
     """The group that may read logs."""
     try:

@@ -36,6 +36,10 @@ def resolve_image(image: Path) -> Path:
 
     The container's root can read all of its image, so whoever delivers images must not point one at the host's files.
     """
+    if ".." not in image.parts:
+        with contextlib.suppress(OSError):  # usually there is no symlink, which one lookup shows
+            os.close(open_beneath_no_symlinks("/", str(image).lstrip("/"), os.O_PATH))
+            return image
     resolved = Path("/")
     for name in image.parts[1:]:
         resolved = resolved.parent if name == ".." else resolved / name

@@ -6,7 +6,9 @@ import os
 import socket
 from pathlib import Path
 
+from manor.kernel.files import read_whole, write_all
 from manor.lithos.errors import StartRefused
+from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF
 from manor.lithos.validation.image import is_regular_in_image
 from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
@@ -18,9 +20,10 @@ def write_name_resolution(instance: Instance, files: Path) -> tuple[str, ...]:
     covered = []
     for path, generate in ((HOSTS, _hosts), (RESOLV_CONF, _resolv_conf)):
         if instance.limits.own_ids or is_regular_in_image(instance.image, path):
-            with open(files / os.path.basename(path), "wb") as file:
-                os.fchmod(file.fileno(), 0o644)
-                file.write(generate(instance))
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+            with closing_fd(os.open(f"{files}/{os.path.basename(path)}", flags, 0o644)) as fd:
+                os.fchmod(fd, 0o644)
+                write_all(fd, generate(instance))
             covered.append(path)
     return tuple(covered)
 
@@ -58,6 +61,6 @@ def _appended(text: bytes, lines: list[str]) -> bytes:
 
 def _read(source: str, option: str) -> bytes:
     try:
-        return Path(source).read_bytes()
+        return read_whole(source)
     except OSError as error:
         raise StartRefused(f"`{option}` {source}: {error.strerror}; name a file that can be read") from error

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import threading
 import zlib
@@ -18,6 +19,7 @@ from manor.container.launch import create_user_namespace, open_source
 from manor.container.plan import Source
 from manor.kernel import mounts
 from manor.kernel.id_map import IdMap, IdRange, format_map
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import Persistent
 from manor.lithos.formats.field_types import Span
@@ -70,6 +72,7 @@ def user_namespace(first_id: int, root_uid: int = 0, root_gid: int = 0) -> int:
         return _namespaces[key]
 
 
+@functools.cache
 def _shifted_map(first_id: int, root: int = 0) -> IdMap:
     """Map id N to `first_id` + N, except that `root` and 0 trade places."""
     if root == 0:
@@ -89,9 +92,17 @@ def closing_fd(fd: int) -> Iterator[int]:
         os.close(fd)
 
 
+def _open_source(source: Source) -> int:
+    """`open_source` with one lookup instead of one per component. It is still asked for the error message."""
+    try:
+        return open_beneath_no_symlinks(*source, os.O_PATH)
+    except OSError:
+        return open_source(source)
+
+
 def bind_source(source: Source, target: int, *, read_only: bool, id_map: int | None = None) -> None:
     """Bind-mount a host path. Raises IdMappingUnsupported, OSError."""
-    with closing_fd(open_source(source)) as fd:
+    with closing_fd(_open_source(source)) as fd:
         try:
             mounts.bind_descriptors(fd, target, read_only=read_only, id_map=id_map)
         except OSError as error:

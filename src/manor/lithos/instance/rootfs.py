@@ -23,6 +23,7 @@ from manor.kernel.rooted_paths import make_directories_inside, open_inside
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, ImagePath, Readonly, reserved_mount_point
 from manor.lithos.instance.data_volumes import ensure_volume
+from manor.lithos.instance.host import CONTROLLERS
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
 from manor.lithos.instance.plan import Prepared, device_mounts, volume_mount
@@ -40,7 +41,7 @@ _master_cgroups = functools.cache(cgroups.groups_of)
 def assemble_rootfs(
     instance: Instance, prepared: Prepared, attributes: Path | None, cgroup: str, layout: cgroups.Layout
 ) -> list[Mount]:
-    """Mount everything and return the mounts of the launch plan. Call it in `namespaces.with_private_mounts`."""
+    """Mount everything and return the mounts of the launch plan. Call it in a private mount namespace."""
     stage, first_id, size = prepared.files / "mounts", instance.identity.uid_map[0].outside, instance.writable_root_size
     stage.mkdir()
     mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
@@ -166,12 +167,11 @@ def _cgroup_view(stage: Path, cgroup: str, layout: cgroups.Layout) -> Source:
     for hierarchy in layout.mounted:
         if hierarchy.is_v2 or VISIBLE_V1_CONTROLLERS.isdisjoint(hierarchy.controllers):
             continue
-        name, source = ",".join(hierarchy.controllers), f"{hierarchy.path}{cgroup}"
-        if not os.path.isdir(source):  # cpuset, in which containers stay in the master's cgroup
-            source = f"{hierarchy.path}{_master_cgroups()[name]}"
+        name = ",".join(hierarchy.controllers)
+        has_own = any(one in CONTROLLERS for one in hierarchy.controllers)  # in cpuset it stays with the master
         os.mkdir(f"cgroup/{name}")
         with contextlib.suppress(FileNotFoundError):  # the machine is itself a container that sees only a subtree
-            mounts.bind(source, f"cgroup/{name}")
+            mounts.bind(f"{hierarchy.path}{cgroup if has_own else _master_cgroups()[name]}", f"cgroup/{name}")
         for controller in set(hierarchy.controllers) - {name}:
             os.symlink(name, f"cgroup/{controller}")
     return str(stage), "cgroup"

@@ -35,6 +35,10 @@ class SharedSockets:
         _listen_again(held)
         return held
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._sockets
+
     def close_unused(self, used: Collection[Address]) -> list[Address]:
         """Close unused sockets and return their addresses."""
         unused = sorted(address for address in self._sockets if address not in used)

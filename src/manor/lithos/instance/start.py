@@ -61,6 +61,7 @@ class Request:
         notify: the directory with its notify socket.
         interactive: use our standard streams, and `terminal` if given, instead of a log.
         tee: copy the output to our stdout and stderr as well as to the log.
+        owns_thread: the calling thread ends after this start, so it may be left in another mount namespace.
     """
 
     instance: Instance
@@ -72,6 +73,7 @@ class Request:
     interactive: bool = False
     terminal: str | None = None
     tee: bool = False
+    owns_thread: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +143,10 @@ def _launch(
             plan["mounts"] = assemble_rootfs(instance, prepared, attributes, request.record.cgroup, host.layout)
             return launch_container(plan, stdio, around)
 
-        return namespaces.with_private_mounts(assemble_and_launch)
+        if not request.owns_thread:
+            return namespaces.with_private_mounts(assemble_and_launch)
+        namespaces.enter_private_mounts()
+        return assemble_and_launch()
 
 
 def kill_leftovers(record: Record, host: Host) -> None:
@@ -231,7 +236,6 @@ def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str
     Yields the unenforceable limits, the v1 `tasks` descriptors and the v2 directory descriptor.
     """
     config, tasks, layout = instance.container, instance.pids_limit, host.layout
-    groups = cgroups.make(path, CONTROLLERS, at=layout)
     limits = cgroups.Limits(
         memory=instance.memory_limit,
         memory_high=config.memory_high,
@@ -240,7 +244,7 @@ def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str
         io_weight=config.io_weight,
         tasks=None if tasks is None else tasks + OWN_TASKS,
     )
-    lacking = cgroups.limit(path, limits, at=layout)
+    groups, lacking = cgroups.make_limited(path, CONTROLLERS, limits, at=layout)
     unified = f"{layout.unified}/"
     if layout.unified is not None and not any(str(group).startswith(unified) for group in groups):
         groups += cgroups.make(path, at=cgroups.Layout(tuple(h for h in layout.mounted if h.is_v2)))
@@ -251,7 +255,7 @@ def _group(instance: Instance, path: str, host: Host) -> Iterator[tuple[list[str
                 born_in = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 opened.callback(os.close, born_in)
             else:
-                entered.append(os.open(group / "tasks", os.O_WRONLY | os.O_CLOEXEC))
+                entered.append(os.open(f"{group}/tasks", os.O_WRONLY | os.O_CLOEXEC))
                 opened.callback(os.close, entered[-1])
         yield lacking, entered, born_in
 

@@ -15,6 +15,7 @@ from manor.container.launch import parse_pids
 from manor.kernel import cgroups, process
 from manor.kernel.files import UNFINISHED
 from manor.kernel.sd_notify import notify
+from manor.kernel.threads import grow_descriptor_table
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
@@ -77,6 +78,7 @@ class MasterProcess:
         aims = wanted(configured, [record for record in records if record.boot_id == process.boot_id()])
         self._clear_groups(groups, aims)
         drop_unused_layers(self._places.layers, (record.image for record in records))
+        grow_descriptor_table(1024 + 4 * len(aims.instances))
         self._make_ready(configured)
         metrics = Metrics(self._places.metrics, sum(len(one.entries) for one in configured.sandboxes.values()))
         master = Master(

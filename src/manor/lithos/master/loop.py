@@ -56,6 +56,7 @@ from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import DesiredState, Instance
 
 STARTS_AT_ONCE_MAX: Final = 8
+STARTS_PER_CPU: Final = 3  # a start spends much of its time waiting for the kernel
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
@@ -102,7 +103,7 @@ class Master:
             wanted,
             now=process.boottime(),
             boot_id=boot_id,
-            starts_at_once=min(STARTS_AT_ONCE_MAX, os.cpu_count() or 1),
+            starts_at_once=min(STARTS_AT_ONCE_MAX, STARTS_PER_CPU * (os.cpu_count() or 1)),
             output=host.places.output,
             cgroup=f"/{host.config.cgroup_name}",
             earlier=earlier,
@@ -120,6 +121,8 @@ class Master:
         self._timer: asyncio.TimerHandle | None = None
         self._restart_wanted = False
         self._all_known = False
+        self._converged = False
+        self._sockets_stale = False
 
     async def run(self, records: Iterable[Record], leftovers: Iterable[Path]) -> Outcome:
         """Adopt `records`, remove the `leftovers` directories, and supervise until shutdown or reload."""
@@ -141,6 +144,7 @@ class Master:
         self._all_known = True
         self._metrics.count_start()
         self._advance()
+        self._update_sockets()
         self._spawn("", self._clear(leftovers))
         self._spawn("", self._network.run(self._with_child, self._status.touch))
         if self._bridged:
@@ -206,6 +210,9 @@ class Master:
     # --- events and actions -------------------------------------------------------------------------------------------
 
     def _feed(self, event: e.Event) -> None:
+        if isinstance(event, e.Ended | e.NotLaunched | e.ProcessChanged) and not self._sockets_stale:
+            self._sockets_stale = True  # once for a batch of exits, and before the starts that follow from them
+            asyncio.get_running_loop().call_soon(self._update_sockets)
         try:
             self._perform(self._supervisor.receive(event, process.boottime()))
         except Exception as error:
@@ -213,17 +220,15 @@ class Master:
         self._advance()
 
     def _advance(self) -> None:
-        """Tick the supervisor, update sockets and status, and schedule the next tick."""
+        """Tick the supervisor, update the status, and schedule the next tick."""
         if not self._all_known:
             return  # a container not yet adopted would be started twice
         now, core = process.boottime(), self._supervisor
         self._perform(core.tick(now))
-        try:
-            for address in self._sockets.close_unused(core.addresses_in_use(now)):
-                log.info("Closed the socket %s", address)
-            self._status.touch()
-        except Exception as error:
-            self._report_error("", error)
+        self._status.touch()
+        if not self._converged and core.has_converged:
+            self._converged = True
+            self._status.hurry()  # this is what a deployment waits for
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -232,10 +237,21 @@ class Master:
         elif (moment := core.next_tick_at()) is not None:
             self._timer = asyncio.get_running_loop().call_later(max(0.0, moment - now), self._advance)
 
+    def _update_sockets(self) -> None:
+        self._sockets_stale = False
+        if self._sockets.is_empty:
+            return
+        try:
+            for address in self._sockets.close_unused(self._supervisor.addresses_in_use(process.boottime())):
+                log.info("Closed the socket %s", address)
+        except Exception as error:
+            self._report_error("", error)
+
     def _look(self) -> tuple[InstanceStatus, ...]:
-        """Collect the statuses for status.json, and update the gauges at the same rate."""
+        """Collect the statuses for status.json, and update sockets and gauges at the same rate."""
         core = self._supervisor
         self._reserve.balance()
+        self._update_sockets()
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
         return tuple(map(self._network.hold_back, core.statuses()))
 
@@ -364,7 +380,9 @@ class Master:
                 held_once += [] if port.shared else [held]
             notices = self._notices.open(record.id) if instance.container.wants_notify_socket else None
             term = os.environ.get("TERM") or "dumb"
-            request = Request(instance=instance, record=record, sockets=sockets, notify=notices, term=term)
+            request = Request(
+                instance=instance, record=record, sockets=sockets, notify=notices, term=term, owns_thread=True
+            )
             started = in_thread(partial(start, request, self._host))
             await asyncio.wait({started}, timeout=START_WITHIN_S)
             if not started.done():

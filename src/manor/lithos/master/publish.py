@@ -42,6 +42,12 @@ class StatusPublisher:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(max(loop.time() + WRITE_SOON_S, self._last_at + WRITE_EVERY_S), self.write)
 
+    def hurry(self) -> None:
+        """Schedule a write that ignores the rate limit."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(0, self.write)
+
     def write(self) -> None:
         """Write the file atomically now, if anything changed."""
         if self._timer is not None:
@@ -139,14 +145,13 @@ class Metrics:
                 sandbox, _, process = entry.partition("/")
                 for gauge, number in zip(self._levels, now, strict=True):
                     gauge.labels(sandbox, process).set(number)
+                if entry in levels:  # so that a new one has all its series from the beginning
+                    for counter in self._counters.values():
+                        counter.labels(sandbox, process)
                 if any(now):
                     self._told[entry] = now
                 else:
                     self._told.pop(entry, None)
-        for entry in levels:  # so that a new one has all its series from the beginning
-            for counter in self._counters.values():
-                sandbox, _, process = entry.partition("/")
-                counter.labels(sandbox, process)
 
     def remove(self) -> None:
         for file in self._directory.glob("*.db"):

@@ -7,9 +7,11 @@ import asyncio
 import contextlib
 import signal
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T")
+
+_ALL_SIGNALS: Final = signal.valid_signals()
 
 
 def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
@@ -26,7 +28,7 @@ def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
             future.set_exception(error)
 
     def run() -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the main thread
+        signal.pthread_sigmask(signal.SIG_BLOCK, _ALL_SIGNALS)  # they are for the main thread
         result, error = None, None
         try:
             result = work()

@@ -146,12 +146,14 @@ def _workdir_findings(instance: Instance) -> Iterator[Finding]:
     if (place := reserved_mount_point(path)) and above is None:
         yield container("workdir", f"working directory `{path}` is in `{place}`; name one of image or volumes")
         return
+    if instance.limits.own_ids or path == "/":  # it is created in the overlay, or is the image itself
+        return
     if above is None:
         there = _is_own_directory(instance.image, path)
     else:
         beneath = path.removeprefix(above.mount_point)
         there = not beneath or (above.host is not None and _is_in(above.host, beneath))
-    if not there and not instance.limits.own_ids:
+    if not there:
         yield container("workdir", f"working directory `{path}` does not exist in image or volumes; make it")
 
 

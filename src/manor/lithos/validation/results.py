@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import json
 from collections.abc import Mapping, Sequence
@@ -85,6 +86,7 @@ class Address:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @classmethod
+    @functools.cache
     def parse(cls, text: str) -> Address:
         """The reverse of str(); ValueError for anything else."""
         host, _, port = text.rpartition(":")
