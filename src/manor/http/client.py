@@ -14,7 +14,7 @@ import http.client
 import socket
 import ssl
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -102,10 +102,18 @@ class Client:
     ssh: tuple[str, ...] = ("ssh",)
     ca: Path | None = None
     dial: Callable[[str, int], socket.socket] | None = None  # opens connections instead of the default
+    connection: http.client.HTTPConnection | None = None  # set by `keep_alive`
 
     def at(self, address: str) -> Client:
         """Return a client with the same settings for another `HOST:PORT`."""
-        return replace(self, url=f"{self._parts[0]}://{address}")
+        return replace(self, url=f"{self._parts[0]}://{address}", connection=None)
+
+    @contextlib.contextmanager
+    def keep_alive(self) -> Iterator[Client]:
+        """Yield a client for one thread, whose requests share a connection. Once that is lost, they all fail."""
+        with self._connected() as connection:
+            connection.auto_open = 0  # reconnecting would bypass the tunnel
+            yield replace(self, connection=connection)
 
     def get(self, path: str, into: Any = Any) -> Any:
         return self.decoded("GET", path, self.ask("GET", path), into)
@@ -140,7 +148,7 @@ class Client:
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         if self.token is None and self.signer is not None:
             sent["Authorization"] = self.signer(method, path, content or b"")
-        with self._connected() as connection:
+        with contextlib.nullcontext(self.connection) if self.connection else self._connected() as connection:
             try:
                 connection.request(method, path, content, sent | dict(headers or {}))
                 response = connection.getresponse()
