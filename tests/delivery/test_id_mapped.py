@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from manor.delivery.id_mapped import open_id_map
-from manor.delivery.manifest import build
+from manor.delivery.manifest import build, hash_file
 from manor.delivery.push import send
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source
+from manor.delivery.upload import object_opener
 
 pytestmark = pytest.mark.system
 
@@ -105,6 +106,8 @@ def deliver(root: Path, shell: Path, node: Path) -> None:
     source = find_source(root)
     with open_id_map(source, str(shell)) as inside:
         manifest, set_id = inside.read(source.root)
+        open_object = object_opener(source.root, manifest, inside)  # as for an upload through the API
+        assert all(hash_file(open_object(name)) == entry.hash for name, entry in manifest.objects.items())
         begun = receiver.begin("site", "deploy", manifest.text)
         send(source, manifest, begun, "10.0.0.9", RsyncTransport(rsh=str(shell)), inside, lambda _percent: None)
         receiver.commit("site", "deploy", manifest.id)

@@ -9,8 +9,10 @@ import pytest
 
 from manor.cli.push import main
 from manor.delivery.manifest import build
+from manor.http.client import Client
 from manor.trust.keys import generate_key
-from tests.verwalter.cluster import Cluster, until, with_sandbox
+from manor.trust.tokens import make_token
+from tests.verwalter.cluster import ALONE, Cluster, until, with_sandbox
 
 pytestmark = pytest.mark.system
 
@@ -88,3 +90,26 @@ def test_without_a_key_every_node_is_sent_to(tmp_path: Path, capsys: pytest.Capt
     finally:
         cluster.close()
     assert "`nobody` has no sandbox" in capsys.readouterr().err
+
+
+def test_a_limited_token_delivers_only_to_the_sandboxes_of_its_roles(tmp_path, capsys, monkeypatch):
+    tokens = {role: make_token(role, "deployer", roles_allowed=(f"{role}*",)) for role in ("shop", "site", "bank")}
+    (tmp_path / "tokens.yaml").touch(mode=0o600)
+    (tmp_path / "tokens.yaml").write_text("".join(entry for _, entry in tokens.values()))
+    cluster, image = Cluster(tmp_path, ["alpha"], ALONE), make_image(tmp_path / "image", 3)
+    with_sandbox(cluster)
+    roles = "schema: 1\nroles: {shop: {template: site/v1, sandbox: site, daemons: {web: {instances: 1}}}}"
+    cluster.write("alpha", "scheduler/v1/roles.yaml", roles)  # before the role's first release
+    try:
+        cluster.start()
+        until(lambda: "shop" in (cluster.ask("alpha", "roles", Authorization=f"Bearer {tokens['shop'][0]}")[1] or ()))
+        for role, status in (("bank", 5), ("site", 5), ("shop", 0)):
+            monkeypatch.setenv("VERWALTER_TOKEN", tokens[role][0])
+            assert push(cluster, "alpha", image, "--name", "app.1") == status
+        agent = Client(f"{cluster.address['alpha']}:{cluster.port}", tokens["bank"][0])
+        what = {"sandbox": "site", "name": "app.1", "id": build(image)[0].id}
+        for method, path in (("POST", "commit"), ("POST", "spread"), ("PUT", f"objects/site/app.1/{what['id']}")):
+            assert agent.ask(method, f"/v1/delivery/{path}", what).status == 403
+    finally:
+        cluster.close()
+    assert "`bank` may not deliver images to the sandbox `site`; add `shop`" in capsys.readouterr().err

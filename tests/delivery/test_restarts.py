@@ -78,7 +78,9 @@ def test_the_entry_node_restarts_before_every_step(cluster, tmp_path):
     image = make_image(tmp_path, 5, "entry")
     (image / "config").mkdir(mode=0o700)
     (image / "config/image.yaml").touch()
-    faults = dict.fromkeys(("begin", "commit", "spread", "status", "runtime"), lambda: restart(cluster, entry))
+    faults = dict.fromkeys(
+        ("begin", "objects", "commit", "spread", "status", "runtime"), lambda: restart(cluster, entry)
+    )
     assert push_with_faults(cluster, entry, image, "v3", faults) == 0
     assert_delivered(cluster, image, "v3")
 

@@ -30,7 +30,6 @@ MANOR = Path(sys.executable).with_name("manor")
 ACCOUNT = """
 useradd --create-home --password '*' deploy
 cp -r /root/.ssh /home/deploy/ && chown -R deploy: /home/deploy
-echo 'deploy ALL=(verwalter) NOPASSWD: /usr/bin/rsync' > /etc/sudoers.d/deploy
 """
 DATABASE = r"""cd /data; echo $PASSWORD >> starts; /bin/busybox mkdir -p cgi-bin
 printf '#!/bin/sh\necho $QUERY_STRING >> ../rows; echo; echo committed\n' > cgi-bin/add

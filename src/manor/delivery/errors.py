@@ -4,11 +4,13 @@ DeliveryError          1  refused or failed
     ImageMalformed     7  the tree or manifest is not a deliverable image
     NameTaken          8  the name exists with other contents
     BadUsage           2  invalid options or names
+        NotBegun       2  the node has no such delivery in progress
     NotSupported       2  an unsupported kind of input
     Corrupt            1  an upload does not match the manifest
     Busy               1  a node is at its limit of concurrent transfers
     Unreachable        1  a node does not respond
-    NoSpace            1  the node's disk is too full
+    DiskFailed         1  the node cannot write to its disk
+        NoSpace        1  the disk is too full
 """
 
 from __future__ import annotations
@@ -38,6 +40,10 @@ class BadUsage(DeliveryError):
     exit_status = 2
 
 
+class NotBegun(BadUsage):
+    """no delivery of site/app.1 is in progress; call `begin` first"""
+
+
 class NotSupported(DeliveryError):
     """`app.tar: pushing an archive` is not supported yet"""
 
@@ -59,5 +65,9 @@ class Unreachable(DeliveryError):
     """10.0.0.2:8379 is unreachable: Connection refused"""
 
 
-class NoSpace(DeliveryError):
+class DiskFailed(DeliveryError):
+    """/var/lib/lithos/containers/site: Read-only file system; check the node's disk"""
+
+
+class NoSpace(DiskFailed):
     """1.2 GiB are free below /var/lib/lithos/containers/site, 2.0 GiB are needed"""

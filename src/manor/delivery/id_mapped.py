@@ -4,7 +4,7 @@ Such an image's files belong to subordinate ids, so the manifest builder and rsy
 not: it would consider itself root and use root's keys. rsync's remote shell is therefore the `outside` helper, which
 passes its arguments and standard descriptors over a socket to the pushing process, where the real ssh starts.
 
-    python -m manor.delivery.id_mapped make                     hold a new namespace until stdin closes
+    python -m manor.delivery.id_mapped make                     hold a new namespace, and serve requests on stdin
     python -m manor.delivery.id_mapped enter FD COMMAND...      execute COMMAND in the namespace of FD
     python -m manor.delivery.id_mapped read ROOT                print the number of set-id files and the manifest
     python -m manor.delivery.id_mapped outside SOCKET ARG...    run the remote shell outside the namespace
@@ -19,16 +19,16 @@ import shlex
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
 from manor.delivery.errors import DeliveryError, ImageMalformed
 from manor.delivery.manifest import Manifest, build, parse
+from manor.delivery.scratch import scratch_directory
 from manor.delivery.source import Source
 from manor.kernel import namespaces
 from manor.kernel.id_map import apply_maps
@@ -45,16 +45,42 @@ class IdMapped:
 
     namespace: int  # a descriptor
     socket_path: Path
+    holder: socket.socket | None = None  # to the process that made the namespace; saves starting others
+    _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)
 
     def read(self, root: Path) -> tuple[Manifest, int]:
         """As `manifest.build`."""
-        words = self.command([*_SELF, "read", os.fspath(root)])
-        done = subprocess.run(words, capture_output=True, pass_fds=(self.namespace,), timeout=READ_WITHIN_S)
-        if done.returncode != 0:
-            text = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise (ImageMalformed if done.returncode == ImageMalformed.exit_status else DeliveryError)(text)
-        set_id, _, manifest = done.stdout.partition(b"\n")
-        return parse(manifest), int(set_id)
+        with open(os.memfd_create("manifest"), "rb") as output, open(os.memfd_create("errors"), "rb") as errors:
+            if self.holder is None:
+                words, fds = self.command([*_SELF, "read", os.fspath(root)]), (self.namespace,)
+                status = subprocess.call(words, stdout=output, stderr=errors, pass_fds=fds, timeout=READ_WITHIN_S)
+            else:
+                status, _ = self._request(b"read " + os.fsencode(root), [output.fileno(), errors.fileno()])
+            if status != 0:
+                errors.seek(0)
+                text = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+                raise (ImageMalformed if status == ImageMalformed.exit_status else DeliveryError)(text)
+            output.seek(0)
+            set_id = int(output.readline())
+            return parse(output.read()), set_id
+
+    def open(self, path: bytes) -> int:
+        """Open a file for reading, from inside the namespace if need be. Raises OSError."""
+        with contextlib.suppress(PermissionError):
+            return os.open(path, os.O_RDONLY)
+        number, descriptors = self._request(b"open " + path, [])
+        if not descriptors:
+            raise OSError(number, os.strerror(number), path)
+        return descriptors[0]
+
+    def _request(self, message: bytes, descriptors: list[int]) -> tuple[int, list[int]]:
+        assert self.holder is not None
+        with self._lock:
+            socket.send_fds(self.holder, [message], descriptors)
+            status, received, _flags, _address = socket.recv_fds(self.holder, 16, 1)
+        if not status:
+            raise DeliveryError("the process that reads the image in its user namespace has exited; try again")
+        return int(status), received
 
     def command(self, words: Sequence[str]) -> list[str]:
         """Wrap a command to run in the namespace. It must inherit the `namespace` descriptor."""
@@ -69,38 +95,42 @@ class IdMapped:
 @contextlib.contextmanager
 def open_id_map(source: Source, remote_shell: str) -> Iterator[IdMapped]:
     """Create an image's user namespace and serve its remote shells. Raises DeliveryError."""
-    namespace = _make_namespace(source)
-    try:
-        with tempfile.TemporaryDirectory(prefix="manor-push-") as directory:  # mode 0700
-            path = Path(directory) / "remote-shell"
-            with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening:
-                listening.bind(os.fspath(path))
-                listening.listen(64)
-                threading.Thread(target=_serve, args=(listening, remote_shell), daemon=True).start()
-                try:
-                    yield IdMapped(namespace, path)
-                finally:
-                    with contextlib.suppress(OSError):
-                        listening.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
-    finally:
-        os.close(namespace)
-
-
-def _make_namespace(source: Source) -> int:
-    assert source.uid_map is not None and source.gid_map is not None
-    with subprocess.Popen([*_SELF, "make"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        assert holder.stdin is not None and holder.stdout is not None
+    with (
+        _make_namespace(source) as (namespace, holder),
+        scratch_directory() as directory,
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening,
+    ):
+        path = directory / "remote-shell"
+        listening.bind(os.fspath(path))
+        listening.listen(64)
+        threading.Thread(target=_serve, args=(listening, remote_shell), daemon=True).start()
         try:
-            if holder.stdout.readline() != b"ready\n":
-                raise DeliveryError("user namespaces are not allowed on this machine; `vagga _doctor` says what to do")
-            try:
-                apply_maps(holder.pid, source.uid_map, source.gid_map)
-                return os.open(f"/proc/{holder.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
-            except OSError as error:
-                reason = f"{error.filename or 'id map'}: {error.strerror}"
-                raise DeliveryError(f"{source.root}: cannot be read inside its id map: {reason}") from error
+            yield IdMapped(namespace, path, holder)
         finally:
-            holder.stdin.close()
+            with contextlib.suppress(OSError):
+                listening.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
+
+
+@contextlib.contextmanager
+def _make_namespace(source: Source) -> Iterator[tuple[int, socket.socket]]:
+    assert source.uid_map is not None and source.gid_map is not None
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, contextlib.ExitStack() as stack:
+        with theirs:  # in its own process group, Ctrl-C does not make it print a traceback
+            holder = subprocess.Popen([*_SELF, "make"], stdin=theirs.fileno(), stdout=subprocess.PIPE, process_group=0)
+        stack.callback(stack.enter_context(holder).kill)
+        assert holder.stdout is not None
+        if holder.stdout.readline() != b"ready\n":
+            raise DeliveryError("user namespaces are not allowed on this machine; `vagga _doctor` says what to do")
+        try:
+            apply_maps(holder.pid, source.uid_map, source.gid_map)
+            namespace = os.open(f"/proc/{holder.pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as error:
+            reason = f"{error.filename or 'id map'}: {error.strerror}"
+            raise DeliveryError(f"{source.root}: cannot be read inside its id map: {reason}") from error
+        stack.callback(os.close, namespace)
+        ours.settimeout(READ_WITHIN_S)
+        yield namespace, ours
 
 
 def _serve(listening: socket.socket, remote_shell: str) -> None:
@@ -138,8 +168,32 @@ def _make() -> int:
         print(error.strerror, flush=True)
         return 1
     print("ready", flush=True)
-    sys.stdin.read()
+    with socket.socket(fileno=0) as parent, contextlib.suppress(ConnectionError):
+        while _serve_request(parent):
+            pass
     return 0
+
+
+def _serve_request(parent: socket.socket) -> bool:
+    """`read ROOT` comes with an output and an error file, and gets a status. `open PATH` gets a descriptor or errno."""
+    message, descriptors, _flags, _address = socket.recv_fds(parent, ARGUMENT_BYTES_MAX, 2)
+    verb, _, path = message.partition(b" ")
+    if verb == b"read":
+        with (
+            open(descriptors[0], "w") as output,
+            open(descriptors[1], "w", errors="replace") as errors,
+            contextlib.redirect_stdout(output),
+            contextlib.redirect_stderr(errors),
+        ):
+            status = _read(os.fsdecode(path))
+        parent.send(b"%d" % status)
+    elif verb == b"open":
+        try:
+            with open(path, "rb", buffering=0) as file:
+                socket.send_fds(parent, [b"0"], [file.fileno()])
+        except OSError as error:
+            parent.send(str(error.errno).encode())
+    return bool(message)
 
 
 def _enter(namespace: str, words: Sequence[str]) -> int:

@@ -25,9 +25,11 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final, Literal, TypeVar
+
+import msgspec
 
 from manor.delivery.attributes import ATTRIBUTES_FILE, ID_MAX, Attributes, read_attributes, uses_attributes
 from manor.delivery.errors import ImageMalformed
@@ -44,6 +46,12 @@ CHUNK_BYTES: Final = 256 * 1024
 THREADED_BYTES_MIN: Final = 32 * 1024  # for smaller files, contention for the GIL costs more than threads gain
 
 _SHA256: Final = re.compile(rb"[0-9a-f]{64}")
+# Most lines: a file whose path needs no escapes. The groups are kind, path, parent, size, hash and attributes.
+_PLAIN_FILE: Final = re.compile(
+    rb"([fx]) ((?:([!-$&-~]+)/)?(?!\.\.? )[!-$&-.0-~]+) (0|[1-9][0-9]{0,17}) ([0-9a-f]{64})(?: (.+))?"
+)
+_INDEXED_FILE: Final = re.compile(rb"^f [^ ]+ [^ ]+ ([0-9]+) (-?[0-9]+) ([0-9a-f]{64}) [^ ]+ ([^\\\n]+)$", re.MULTILINE)
+_FILE_LINE_BYTES_MIN: Final = 70  # without the path
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _WORDS: Final = {"d": 2, "l": 3, "f": 4, "x": 4}  # in a line, before its attributes
 _RESERVED: Final = ATTRIBUTES_FILE.encode()
@@ -51,8 +59,7 @@ _RESERVED: Final = ATTRIBUTES_FILE.encode()
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(msgspec.Struct, frozen=True, gc=False):
     kind: Literal["d", "f", "x", "l"]
     path: bytes
     size: int = 0
@@ -65,14 +72,13 @@ class Entry:
         return self.hash + (EXECUTABLE if self.kind == "x" else "")
 
     def line(self) -> bytes:
-        words = [self.kind.encode(), escape_path(self.path)]
-        if self.kind == "l":
-            words.append(escape_path(self.target))
-        elif self.kind != "d":
-            words += [b"%d" % self.size, self.hash.encode()]
-        if self.attributes is not None:
-            words.append(bytes(self.attributes))
-        return b" ".join(words)
+        if self.kind == "d":
+            line = b"d " + escape_path(self.path)
+        elif self.kind == "l":
+            line = b"l %b %b" % (escape_path(self.path), escape_path(self.target))
+        else:
+            line = b"%b %b %d %b" % (self.kind.encode(), escape_path(self.path), self.size, self.hash.encode())
+        return line if self.attributes is None else b"%b %b" % (line, bytes(self.attributes))
 
 
 @dataclass(frozen=True)
@@ -89,7 +95,7 @@ class Manifest:
 
     @cached_property
     def text(self) -> bytes:
-        return b"\n".join([HEADERS[self.version], *(entry.line() for entry in self.entries), b""])
+        return b"\n".join([HEADERS[self.version], *map(Entry.line, self.entries), b""])
 
     @cached_property
     def id(self) -> str:
@@ -101,7 +107,7 @@ class Manifest:
         return {entry.object: entry for entry in self.entries if entry.kind in "fx"}
 
     def without_attributes(self) -> Manifest:
-        return Manifest(tuple(replace(entry, attributes=None) for entry in self.entries))
+        return Manifest(tuple(msgspec.structs.replace(entry, attributes=None) for entry in self.entries))
 
 
 def build(root: Path, *, uid_map: IdMap | None = None, gid_map: IdMap | None = None) -> tuple[Manifest, int]:
@@ -110,29 +116,47 @@ def build(root: Path, *, uid_map: IdMap | None = None, gid_map: IdMap | None = N
     Hashes that vagga recorded are reused for unmodified files. The maps translate owners on disk to those in the image.
 
     Raises:
-        ImageMalformed: the tree has a device, socket or pipe, or an owner that no container can have.
+        ImageMalformed: the tree is too large, or has a device, socket or pipe, or an owner that no container can have.
         OSError: something cannot be read.
     """
     top = os.fsencode(root) + b"/"
-    found = dict(sorted(_walk(top)))
-    was_delivered = found.pop(_RESERVED, None) is not None
     noted = read_cached_hashes(root.parent / "files")
-    entries = {path: _entry(top, path, status, noted.get(path)) for path, status in found.items()}
-    unhashed = [entry for entry in entries.values() if entry.kind in "fx" and not entry.hash]
+    listed = read_attributes(root) if os.path.lexists(top + _RESERVED) else None  # a delivered image
+    on_disk = _attribute_reader(root, uid_map, gid_map) if listed is None and uses_attributes(root) else None
+    entries, set_id, least_bytes = {}, 0, 0
+    for path, status in _walk(top):
+        entry = _entry(top, path, status, noted.pop(path, None))
+        if on_disk is not None:
+            special = on_disk(entry, status)
+        else:
+            special = _normalise(entry.kind, listed[path]) if listed and path in listed else None
+        entries[path] = entry if special is None else msgspec.structs.replace(entry, attributes=special)
+        least_bytes += len(path)
+        if entry.kind in "fx":
+            least_bytes += _FILE_LINE_BYTES_MIN
+            set_id += status.st_mode & _SET_ID != 0
+        if least_bytes > MANIFEST_BYTES_MAX:  # before any file is read
+            raise _too_large(str(root))
+    entries.pop(_RESERVED, None)
+    unhashed = [entry for entry in entries.values() if not entry.hash and entry.kind in "fx"]
     for entry, digest in map_files(lambda entry: hash_file(os.open(top + entry.path, os.O_RDONLY)), unhashed):
-        entries[entry.path] = Entry(entry.kind, entry.path, entry.size, digest)
-    if was_delivered or uses_attributes(root):
-        listed = read_attributes(root).items() if was_delivered else _attributes_on_disk(root, found, uid_map, gid_map)
-        for path, attributes in listed:
-            if path in entries and (special := _normalise(entries[path].kind, attributes)) is not None:
-                entries[path] = replace(entries[path], attributes=special)
-    set_id = sum(stat.S_ISREG(status.st_mode) and bool(status.st_mode & _SET_ID) for status in found.values())
-    return Manifest(tuple(entries.values())), set_id
+        entries[entry.path] = msgspec.structs.replace(entry, hash=digest)
+    manifest = Manifest(tuple(map(entries.__getitem__, sorted(entries))))
+    if len(manifest.text) > MANIFEST_BYTES_MAX:
+        raise _too_large(str(root))
+    return manifest, set_id
+
+
+def _too_large(where: str) -> ImageMalformed:
+    limit = f"its manifest exceeds {MANIFEST_BYTES_MAX >> 20} MiB (about 500,000 files)"
+    return ImageMalformed(f"{where}: the image has too many files: {limit}; remove some, or move them to a volume")
 
 
 def map_files(function: Callable[[Entry], T], entries: Sequence[Entry]) -> list[tuple[Entry, T]]:
     """Pair files with the results of a function that reads them, in any order. Large files are read in parallel."""
     results = [(entry, function(entry)) for entry in entries if entry.size < THREADED_BYTES_MIN]
+    if len(results) == len(entries):
+        return results
     large = iter([entry for entry in entries if entry.size >= THREADED_BYTES_MIN])  # shared by all workers
     with ThreadPoolExecutor(HASHERS) as pool:
         for part in pool.map(lambda _worker: [(entry, function(entry)) for entry in large], range(HASHERS)):
@@ -145,13 +169,10 @@ def read_cached_hashes(file: Path) -> dict[bytes, tuple[int, int, str]]:
 
     Lines are `f MODE OWNER BYTES TIME HASH ATTRIBUTES PATH`. Escaped paths (with a backslash) are skipped.
     """
-    noted = {}
     with contextlib.suppress(OSError, ValueError):
-        for line in file.read_bytes().splitlines():
-            kind, _mode, _owner, size, time, content, _attributes, path = line.split(b" ")
-            if kind == b"f" and _SHA256.fullmatch(content) and b"\\" not in path:
-                noted[path] = int(size), int(time), content.decode()
-    return noted
+        lines = map(re.Match.groups, _INDEXED_FILE.finditer(file.read_bytes()))
+        return {path: (int(size), int(time), content.decode()) for size, time, content, path in lines}
+    return {}
 
 
 def hash_file(descriptor: int) -> str:
@@ -169,12 +190,15 @@ def _walk(top: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
     directories = [b""]
     while directories:
         prefix = directories.pop()
-        for name in os.listdir(top + prefix):
-            path = prefix + name
-            status = os.lstat(top + path)
-            if stat.S_ISDIR(status.st_mode):
-                directories.append(path + b"/")
-            yield path, status
+        directory = os.open(top + prefix, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            for name in sorted(os.listdir(top + prefix)):
+                status = os.lstat(name, dir_fd=directory)
+                if stat.S_ISDIR(status.st_mode):
+                    directories.append(prefix + name + b"/")
+                yield prefix + name, status
+        finally:
+            os.close(directory)
 
 
 def _entry(top: bytes, path: bytes, status: os.stat_result, noted: tuple[int, int, str] | None) -> Entry:
@@ -191,16 +215,24 @@ def _entry(top: bytes, path: bytes, status: os.stat_result, noted: tuple[int, in
     return Entry("x" if mode & 0o111 else "f", path, status.st_size, digest)
 
 
-def _attributes_on_disk(
-    root: Path, found: dict[bytes, os.stat_result], uid_map: IdMap | None, gid_map: IdMap | None
-) -> Iterator[tuple[bytes, Attributes]]:
+def _attribute_reader(
+    root: Path, uid_map: IdMap | None, gid_map: IdMap | None
+) -> Callable[[Entry, os.stat_result], Attributes | None]:
+    """Return a function that gives an entry's normalised attributes. An image has only a few different ones."""
     top = root.stat()
-    for path, status in found.items():
-        uid, gid = _id_in_image(status.st_uid, top.st_uid, uid_map), _id_in_image(status.st_gid, top.st_gid, gid_map)
-        if max(uid, gid) > ID_MAX:
-            shown = root / path.decode(errors="replace")
-            raise ImageMalformed(f"{shown}: is owned by {uid}:{gid}; chown it to ids up to {ID_MAX}")
-        yield path, Attributes(stat.S_IMODE(status.st_mode), uid, gid)
+    known: dict[tuple[int, int, int], Attributes | None] = {}
+
+    def read(entry: Entry, status: os.stat_result) -> Attributes | None:
+        key = mode, uid, gid = status.st_mode, status.st_uid, status.st_gid
+        if key not in known:
+            uid, gid = _id_in_image(uid, top.st_uid, uid_map), _id_in_image(gid, top.st_gid, gid_map)
+            if max(uid, gid) > ID_MAX:
+                shown = root / entry.path.decode(errors="replace")
+                raise ImageMalformed(f"{shown}: is owned by {uid}:{gid}; chown it to ids up to {ID_MAX}")
+            known[key] = _normalise(entry.kind, Attributes(stat.S_IMODE(mode), uid, gid))
+        return known[key]
+
+    return read
 
 
 def _id_in_image(on_disk: int, top_owner: int, id_map: IdMap | None) -> int:
@@ -220,16 +252,26 @@ def _normalise(kind: str, attributes: Attributes) -> Attributes | None:
 
 def parse(text: bytes) -> Manifest:
     """Parse an untrusted manifest; whatever passes is safe to write below a directory. Raises ImageMalformed."""
-    head, _, rest = text.partition(b"\n")
+    if len(text) > MANIFEST_BYTES_MAX:
+        raise _too_large("manifest:1:1")
+    head, *lines = text.removesuffix(b"\n").split(b"\n")
     if head not in HEADERS.values():
         raise ImageMalformed("manifest:1:1: expected `manor-manifest 1` or `2`; for a newer format, upgrade this node")
     entries, directories, previous = [], {b""}, b""
-    for number, line in enumerate(rest.splitlines(), 2):
+    for number, line in enumerate(lines, 2):
         try:
-            entry = _parse_entry(line.split(b" "))
-            if entry.path <= previous or not is_relative_path(entry.path):
+            if match := _PLAIN_FILE.fullmatch(line):
+                kind, path, parent, size, digest, extra = match.groups(b"")
+                attributes = _parse_attributes(kind.decode(), extra) if extra else None
+                entry = Entry("f" if kind == b"f" else "x", path, int(size), digest.decode(), b"", attributes)
+            else:
+                entry = _parse_entry(line.split(b" "))
+                parent = entry.path.rpartition(b"/")[0]
+                if entry.line() != line:
+                    raise ValueError("not in canonical form")
+            if entry.path <= previous or not (match or is_relative_path(entry.path)):
                 raise ValueError("paths must be sorted, unique and relative, without `.` or `..`")
-            if entry.path.rpartition(b"/")[0] not in directories:
+            if parent not in directories:
                 raise ValueError("the parent of this path is not listed as a directory")
             if entry.path == _RESERVED and head != HEAD:
                 raise ValueError(f"the name {ATTRIBUTES_FILE} is reserved")
@@ -240,16 +282,25 @@ def parse(text: bytes) -> Manifest:
         previous = entry.path
         entries.append(entry)
     manifest = Manifest(tuple(entries))
-    if manifest.text != text:
+    if head != HEADERS[manifest.version] or not text.endswith(b"\n"):
         raise ImageMalformed("manifest:1:1: not in canonical form")
+    vars(manifest)["text"] = text  # fills the cached property
     return manifest
+
+
+@lru_cache(maxsize=256)
+def _parse_attributes(kind: str, text: bytes) -> Attributes:
+    attributes = _normalise(kind, Attributes.parse(text))
+    if attributes is None or bytes(attributes) != text:
+        raise ValueError("not in canonical form")
+    return attributes
 
 
 def _parse_entry(words: list[bytes]) -> Entry:
     kind = words[0].decode(errors="replace")
     if kind in _WORDS and len(words) >= _WORDS[kind]:
         path, extra = unescape_path(words[1]), words[_WORDS[kind] :]
-        attributes = _normalise(kind, Attributes.parse(b" ".join(extra))) if extra else None
+        attributes = _parse_attributes(kind, b" ".join(extra)) if extra else None
         if kind == "d":
             return Entry("d", path, attributes=attributes)
         if kind == "l" and (target := unescape_path(words[2])) and b"\0" not in target:

@@ -50,7 +50,7 @@ def flat(name: str) -> str:
 
 
 def escape_path(path: bytes) -> bytes:
-    return _NEEDS_ESCAPE.sub(lambda match: b"%%%02X" % match[0][0], path)
+    return _NEEDS_ESCAPE.sub(lambda match: b"%%%02X" % match[0][0], path) if _NEEDS_ESCAPE.search(path) else path
 
 
 def unescape_path(text: bytes) -> bytes:

@@ -1,37 +1,40 @@
 """A sandbox's content-addressed object store, and building an image's tree from it.
 
-Uploads are untrusted. Each is copied while it is hashed, because the sender may still have the file open, and symlinks
-are never followed. A copy enters the store only after it is on disk, so a power loss cannot leave a truncated object
-under a valid name. Paths are strings here: `pathlib` would cost more than the system calls.
+Uploads are untrusted. Batches are written straight into the tree. A file that rsync staged is copied while it is
+hashed, because the sender may still have it open, and symlinks are never followed. An object enters the store only
+after it is on disk, so a power loss cannot leave a truncated object under a valid name.
+
+Paths are bytes relative to open directories here: `pathlib` and long lookups would cost more than the work itself.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import heapq
 import os
 import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Final
 
 from manor.delivery import packs
 from manor.delivery.attributes import ATTRIBUTES_FILE, format_attributes
-from manor.delivery.manifest import CHUNK_BYTES, DEFAULT_MODES, Entry, Manifest, map_files
+from manor.delivery.batches import Piece, Range
+from manor.delivery.manifest import CHUNK_BYTES, DEFAULT_MODES, Entry, Manifest, hash_file, map_files
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, write_whole
+
+FLUSH_EVERY_BYTES: Final = 16 * 1024 * 1024
+
+_FLUSHER: Final = ThreadPoolExecutor(1, thread_name_prefix="delivery-flush")
 
 
 def missing_objects(store: Path, manifest: Manifest) -> list[Entry]:
     """One entry for each object that the store lacks."""
-    missing, prefix = [], f"{store}/"
-    for name, entry in manifest.objects.items():
-        try:
-            if os.stat(prefix + name).st_size != entry.size:
-                missing.append(entry)
-        except FileNotFoundError:
-            missing.append(entry)
-    return missing
+    return list(_absent(store, manifest.objects).values())
 
 
 def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> list[str]:
@@ -39,36 +42,202 @@ def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> li
 
     Returns the objects that are missing or corrupt. If any, the tree is incomplete but valid uploads are kept.
     """
-    top = os.fsencode(root) + b"/"
-    for entry in manifest.entries:
-        if entry.kind == "d":
-            os.mkdir(top + entry.path, DEFAULT_MODES["d"])
-    wanted = missing_objects(store, manifest)
-    copies = _take_packs(staging, top, manifest, {entry.object for entry in wanted})
-    loose = [entry for entry in wanted if entry.object not in copies]
-    results = map_files(lambda entry: _take_upload(f"{staging}/{entry.object}", top + entry.path, entry), loose)
-    copies |= {entry.object: top + entry.path for entry, is_valid in results if is_valid}
-    bad = sorted(entry.object for entry in wanted if entry.object not in copies)
-    if not bad:
-        _link_entries(top, manifest, copies, os.fsencode(store) + b"/")
-        if manifest.attributes:
-            write_whole(root / ATTRIBUTES_FILE, format_attributes(manifest.attributes.items()))
-    sync_file_system(root)  # one wait for the disk instead of an fsync per file
-    for name, path in copies.items():
-        _add_object(path, f"{store}/{name}")
-    return bad
+    tree = ImageTree(root, manifest, store)
+    tree.take_staged(staging)
+    tree.link_entries()
+    tree.save()
+    return sorted(tree.missing)
 
 
-def _take_packs(staging: Path, top: bytes, manifest: Manifest, wanted: set[str]) -> dict[str, bytes]:
-    """Extract and delete the uploaded packs. Returns the file that each object was written to."""
-    copies = {}
-    for pack in staging.glob(f"*{packs.SUFFIX}"):
-        for entry, content in packs.read_pack(pack, manifest):
-            if (name := entry.object) in wanted and name not in copies:
-                copies[name] = top + entry.path
-                _write_file(copies[name], entry, [content])
-        remove_tree(pack)
-    return copies
+class ImageTree:
+    """An image's tree while its objects arrive. Not thread-safe; methods raise OSError if the disk fails."""
+
+    def __init__(self, root: Path, manifest: Manifest, store: Path) -> None:
+        self.root, self.manifest, self._store = root, manifest, store
+        self.missing = _absent(store, manifest.objects)
+        self.offsets: dict[str, int] = {}  # bytes received without a gap, of objects that come in several pieces
+        self._early: dict[str, list[tuple[int, int]]] = {}  # heaps of the (start, end) received beyond a gap
+        self._verified: dict[str, bytes] = {}  # object -> its path in the tree
+        self._top = os.fsencode(root) + b"/"
+        self._has_directories, self._needs_chmod = False, True
+        self._linked = 0  # entries that `link_entries` has done
+        self._flush: Future[None] | None = None
+        self._unflushed_bytes = 0
+
+    def missing_ranges(self) -> list[Range]:
+        """May be called from another thread."""
+        offsets = self.offsets.copy()
+        return [(name, at := offsets.get(name, 0), entry.size - at) for name, entry in self.missing.copy().items()]
+
+    def write(self, pieces: Iterable[Piece]) -> None:
+        """Write untrusted pieces. An object stays missing until its hash matches, and is never written after that."""
+        self._make_directories()
+        with _opened(self.root) as root:
+            for piece in pieces:
+                entry, size = self.missing.get(piece.name), len(piece.content)
+                if entry is None or not 0 <= piece.offset <= entry.size - size:
+                    continue
+                if size == entry.size and hashlib.sha256(piece.content).hexdigest() != entry.hash:
+                    continue
+                self._write_piece(root, entry, piece)
+                self._unflushed_bytes += size
+                if size == entry.size or self._completes(entry, piece):
+                    self._accept(piece.name)
+        self._flush_in_background()
+
+    def take_staged(self, staging: Path) -> None:
+        """Verify and delete what rsync has uploaded."""
+        for pack in staging.glob(f"*{packs.SUFFIX}"):
+            self.write(Piece(entry.object, 0, memoryview(data)) for entry, data in packs.read_pack(pack, self.manifest))
+            remove_tree(pack)
+        staged = [self.missing[path.name] for path in staging.glob("*") if path.name in self.missing]
+        self._take_files(staged, lambda entry: f"{staging}/{entry.object}")
+
+    def take_leftover(self, old_root: Path) -> None:
+        """Verify and reuse the files of an interrupted tree of the same image, and delete it."""
+        self._take_files(list(self.missing.values()), lambda entry: f"{old_root}/{os.fsdecode(entry.path)}")
+        remove_tree(old_root)
+
+    def link_entries(self) -> bool:
+        """Complete the tree with hard links and symlinks. Returns False if objects are still `missing`."""
+        self._make_directories()
+        for name in self.missing.keys() - _absent(self._store, self.missing).keys():  # another delivery brought it
+            remove_tree(os.fsdecode(self._top + self.missing.pop(name).path))
+            self._forget_pieces(name)
+        if self.missing:
+            return False
+        with _opened(self.root) as root, _opened(self._store) as store:
+            for entry in self.manifest.entries[self._linked :]:
+                if entry.kind == "l":
+                    os.symlink(entry.target, entry.path, dir_fd=root)
+                elif entry.kind != "d" and not self._link_file(entry, root, store):
+                    return False
+                self._linked += 1
+        if self.manifest.attributes:
+            write_whole(self.root / ATTRIBUTES_FILE, format_attributes(self.manifest.attributes.items()))
+        return True
+
+    def save(self) -> None:
+        """Sync the tree to disk, then add its new objects to the store."""
+        sync_file_system(self.root)  # one wait for the disk instead of an fsync per file
+        if self._flush is not None:
+            self._flush.result()  # a write error may have been reported only there
+        with _opened(self.root) as root, _opened(self._store) as store:
+            for name, path in self._verified.items():
+                try:
+                    os.link(path, name, src_dir_fd=root, dst_dir_fd=store)
+                except OSError:  # it exists (truncated, or from a concurrent delivery), or cannot be linked
+                    _copy_object(self._top + path, f"{self._store}/{name}")
+
+    def remove(self) -> None:
+        """Delete the tree, and the objects that only it has added to the store."""
+        remove_tree(self.root)
+        for name in self._verified:
+            with contextlib.suppress(FileNotFoundError):
+                if os.stat(path := f"{self._store}/{name}").st_nlink == 1:
+                    os.unlink(path)
+
+    def _make_directories(self) -> None:
+        if self._has_directories:
+            return
+        mode = DEFAULT_MODES["d"]
+        with contextlib.suppress(FileExistsError):
+            self.root.mkdir(mode)
+            self._needs_chmod = self.root.stat().st_mode & mode != mode  # because of the umask
+        with _opened(self.root) as root:
+            for entry in self.manifest.entries:
+                if entry.kind == "d":
+                    os.mkdir(entry.path, mode, dir_fd=root)
+        self._has_directories = True
+
+    def _write_piece(self, root: int, entry: Entry, piece: Piece) -> None:
+        descriptor = os.open(entry.path, os.O_WRONLY | os.O_CREAT, DEFAULT_MODES[entry.kind], dir_fd=root)
+        try:
+            written = os.pwrite(descriptor, piece.content, piece.offset)
+            while written < len(piece.content):
+                written += os.pwrite(descriptor, piece.content[written:], piece.offset + written)
+            if self._needs_chmod:
+                os.fchmod(descriptor, DEFAULT_MODES[entry.kind])
+            if piece.mtime_ns is not None:
+                os.utime(descriptor, ns=(piece.mtime_ns, piece.mtime_ns))
+        finally:
+            os.close(descriptor)
+
+    def _completes(self, entry: Entry, piece: Piece) -> bool:
+        """Record a part of an object. Returns whether the object is now whole and has the right hash."""
+        early, offset = self._early.setdefault(piece.name, []), self.offsets.get(piece.name, 0)
+        heapq.heappush(early, (piece.offset, piece.offset + len(piece.content)))
+        while early and early[0][0] <= offset:
+            offset = max(offset, heapq.heappop(early)[1])
+        self.offsets[piece.name] = offset
+        if offset < entry.size:
+            return False
+        is_valid = hash_file(os.open(self._top + entry.path, os.O_RDONLY)) == entry.hash
+        self._forget_pieces(piece.name)
+        return is_valid
+
+    def _forget_pieces(self, name: str) -> None:
+        if name in self.offsets:
+            del self.offsets[name], self._early[name]
+
+    def _accept(self, name: str) -> None:
+        self._verified[name] = self.missing.pop(name).path
+        self._forget_pieces(name)
+
+    def _flush_in_background(self) -> None:
+        """Keep the disk busy during the transfer, so that the final sync has little left to do."""
+        if self._flush is not None and self._flush.done():
+            self._flush.result()
+            self._flush = None
+        if self._flush is None and self._unflushed_bytes >= FLUSH_EVERY_BYTES:
+            self._flush, self._unflushed_bytes = _FLUSHER.submit(sync_file_system, self._store), 0
+
+    def _take_files(self, entries: list[Entry], source: Callable[[Entry], str]) -> None:
+        self._make_directories()
+        for entry, is_valid in map_files(lambda one: _take_upload(source(one), self._top + one.path, one), entries):
+            if is_valid:
+                self._accept(entry.object)
+
+    def _link_file(self, entry: Entry, root: int, store: int) -> bool:
+        name = entry.object
+        twin = self._verified.get(name)
+        try:
+            if twin is None:
+                os.link(name, entry.path, src_dir_fd=store, dst_dir_fd=root)
+            elif twin != entry.path:
+                os.link(twin, entry.path, src_dir_fd=root, dst_dir_fd=root)
+        except OSError:  # too many links, a filesystem without them, or the object was collected since `begin`
+            source = f"{self._store}/{name}" if twin is None else os.fsdecode(self._top + twin)
+            if twin is None and not os.path.exists(source):
+                rest = Manifest(self.manifest.entries[self._linked :]).objects
+                self.missing = _absent(self._store, {one: rest[one] for one in rest if one not in self._verified})
+                self.missing[name] = entry
+                return False
+            shutil.copy2(source, os.fsdecode(self._top + entry.path))
+        return True
+
+
+@contextlib.contextmanager
+def _opened(directory: Path) -> Iterator[int]:
+    descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _absent(store: Path, objects: dict[str, Entry]) -> dict[str, Entry]:
+    if not store.exists():
+        return objects.copy()
+    absent = {}
+    with _opened(store) as directory:
+        for name, entry in objects.items():
+            try:
+                if os.stat(name, dir_fd=directory).st_size != entry.size:
+                    absent[name] = entry
+            except FileNotFoundError:
+                absent[name] = entry
+    return absent
 
 
 def _take_upload(upload: str, target: bytes, entry: Entry) -> bool:
@@ -99,7 +268,7 @@ def _read_chunks(source: int, size: int, on_chunk: Callable[[bytes], None]) -> I
 
 
 def _write_file(target: bytes, entry: Entry, chunks: Iterable[bytes]) -> None:
-    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
         for chunk in chunks:
             written = 0
@@ -110,26 +279,14 @@ def _write_file(target: bytes, entry: Entry, chunks: Iterable[bytes]) -> None:
         os.close(descriptor)
 
 
-def _link_entries(top: bytes, manifest: Manifest, copies: dict[str, bytes], store: bytes) -> None:
-    for entry in manifest.entries:
-        target = top + entry.path
-        if entry.kind == "l":
-            os.symlink(entry.target, target)
-        elif entry.kind != "d" and (source := copies.get(entry.object) or store + entry.object.encode()) != target:
-            try:
-                os.link(source, target)
-            except OSError:  # too many links, or a filesystem without them
-                shutil.copy2(os.fsdecode(source), os.fsdecode(target))
-
-
-def _add_object(source: bytes, target: str) -> None:
+def _copy_object(source: bytes, target: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        if os.stat(target).st_size == os.stat(source).st_size:
+            return
+    temporary = f"{target}.{os.urandom(4).hex()}"
     try:
-        os.link(source, target)
-    except OSError:  # it exists (truncated, or from a concurrent delivery), or cannot be linked
-        with contextlib.suppress(FileNotFoundError):
-            if os.stat(target).st_size == os.stat(source).st_size:
-                return
-        temporary = shutil.copy2(os.fsdecode(source), f"{target}.{os.urandom(4).hex()}")
-        with open(temporary, "rb") as file:
+        with open(shutil.copy2(os.fsdecode(source), temporary), "rb") as file:
             os.fsync(file.fileno())
         os.rename(temporary, target)
+    finally:
+        remove_tree(temporary)

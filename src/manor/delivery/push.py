@@ -1,6 +1,6 @@
 """Push an image to a cluster, then publish its release.
 
-begin (which objects are missing?) -> rsync to one node -> commit -> spread to the others -> publish the release
+begin (which objects are missing?) -> upload to one node -> commit -> spread to the others -> publish the release
 
 Every request is idempotent and is retried, so any node may restart at any step.
 """
@@ -9,31 +9,34 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import yaml
 
 from manor.delivery import rsync
 from manor.delivery.attributes import runs_without_attributes
+from manor.delivery.batches import Range, count_bytes
 from manor.delivery.errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
-from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name
+from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name, flat
 from manor.delivery.packs import write_packs
 from manor.delivery.progress import Display
 from manor.delivery.releases import check_metadata
 from manor.delivery.retry import retrying
+from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
 from manor.delivery.spread import Spread, report_down
-from manor.http.client import Client, ClientError, Refused
+from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
+from manor.http.client import Client, ClientError, NoConnection, Refused
 
-TRIES: Final = 3  # uploads to one node, when objects arrive corrupt
+TRIES: Final = 3  # uploads to one node that make no progress; also nodes tried, if their disks fail
 PARALLEL: Final = 8  # nodes contacted at once
 S_PER_FILE: Final = 0.002  # allowed for a commit on a slow disk
 
@@ -65,6 +68,7 @@ def push(options: Options, agent: Client, display: Display) -> int:
     check_sandbox_name(options.sandbox)
     check_image_name(name)
     release = _release(options, name)
+    remove_abandoned_scratch()
     with contextlib.ExitStack() as stack:
         inside = stack.enter_context(open_id_map(source, options.way.remote_shell)) if source.needs_id_map else None
         if inside is None:
@@ -117,6 +121,10 @@ def read_release(file: Path, image: str) -> dict[str, Any]:
     return document
 
 
+class _Interrupted(DeliveryError):
+    """The connection broke, or the node has discarded the delivery. `begin` tells where to resume."""
+
+
 @dataclass(slots=True)
 class _Push:
     options: Options
@@ -138,11 +146,9 @@ class _Push:
         display.say(f"{options.sandbox}/{self.name} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}")
         if options.dry_run:
             return 0
-        first = asked if asked in targets else targets[0]
-        by_ssh = options.way.by_ssh  # another command knows the nodes by their names
-        self._deliver(first, None if first == asked else first, nodes[first]["address"] if by_ssh else None)
+        first = self._deliver_to_first(asked, targets, nodes)
         others = [host for host in targets if host != first]
-        missing = self._spread(others, nodes) if others else []
+        missing = self._spread(others, nodes, None if first == asked else first) if others else []
         if missing and options.wait == "all":
             return 1
         if release is not None:
@@ -210,38 +216,79 @@ class _Push:
         port = self.agent.url.rpartition(":")[2].rstrip("/")
         return self.agent.at(f"[{address}]:{port}" if ":" in str(address) else f"{address}:{port}")
 
+    def _deliver_to_first(self, asked: str, targets: Sequence[str], nodes: Mapping[str, Any]) -> str:
+        """Upload to one node and return its name. One whose disk fails is passed over, and fetches the image later."""
+        failure = None
+        for host in sorted(targets, key=lambda host: host != asked)[:TRIES]:
+            address = nodes[host]["address"] if self.options.way.by_ssh else None  # other shells know nodes by name
+            try:
+                self._deliver(host, None if host == asked else host, address)
+            except Refused as error:
+                if error.status != 507 and not error.document.get("disk_failed"):
+                    raise failure or error from None
+                cause = str(error.document.get("error", error))
+                self.display.node(host, "failed", error=cause)
+                failure = failure or Refused(f"{host}: {cause}", error.status, error.document)
+            else:
+                return host
+        raise failure or DeliveryError(f"all nodes with the sandbox `{self.options.sandbox}` are down")
+
     def _deliver(self, host: str, through: str | None, address: str | None, agent: Client | None = None) -> None:
         """Upload the image to one node. Raises DeliveryError, ClientError."""
         way = self.options.way if through is None and agent is None else self.options.way.to_node(host)
         agent, query = agent or self.agent, "" if through is None else f"?node={quote(through)}"
         what = {"sandbox": self.options.sandbox, "name": self.name}
-        for attempt in range(1, TRIES + 1):
+        failures, least_left = 0, float("inf")
+        while True:
             self.display.node(host, "waiting")
             body = {**what, "manifest": self.manifest.text.decode("ascii")}
             begun = self._request(agent, "POST", f"/v1/delivery/begin{query}", body)
             if begun["state"] == "have":
                 break
+            ranges = wanted_ranges(self.manifest, begun)
+            if (left := count_bytes(ranges)) < least_left:
+                failures, least_left = 0, left
             try:
-                send(
-                    self.source, self.manifest, begun, address or host, way, self.inside,
-                    lambda percent: self.display.node(host, "sending", percent),
-                )  # fmt: skip
+                on_percent = partial(self.display.node, host, "sending")
+                if ranges and not (begun.get("batches") and self._send_batches(agent, query, ranges, on_percent)):
+                    send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
                 self._request(agent, "POST", f"/v1/delivery/commit{query}", {**what, "id": self.manifest.id})
                 break
-            except (Corrupt, rsync.RsyncFailed) as error:
-                if attempt == TRIES:
+            except (Corrupt, _Interrupted, rsync.RsyncFailed) as error:
+                failures += 1
+                if failures == TRIES:
                     self.display.node(host, "failed", error=str(error))
                     raise DeliveryError(f"{host}: {error}") from error
         self.display.node(host, "ready")
 
-    def _spread(self, others: Sequence[str], nodes: Mapping[str, Any]) -> list[str]:
+    def _send_batches(self, agent: Client, query: str, ranges: list[Range], on_percent: Callable[[int], None]) -> bool:
+        """Upload through the API. Returns False if rsync has to do it."""
+        if _needs_rsync(agent, self.options.way):
+            return False
+        path = f"/v1/delivery/objects/{self.options.sandbox}/{flat(self.name)}/{self.manifest.id}{query}"
+        open_object = object_opener(self.source.root, self.manifest, self.inside)
+        try:
+            with _delivery_errors():
+                upload_objects(agent, path, ranges, open_object, on_percent)
+        except NoConnection as error:
+            raise _Interrupted(str(error)) from error
+        except Refused as error:
+            if error.status in (404, 413):  # from an old node or a proxy in between
+                return False
+            if error.status in (408, 503):
+                raise _Interrupted(str(error)) from error
+            raise
+        return True
+
+    def _spread(self, others: Sequence[str], nodes: Mapping[str, Any], source: str | None) -> list[str]:
         """Get the image to the other nodes, and return those that failed."""
         if self.options.direct:
             return self._send_to_each(others, nodes)
         what = {"sandbox": self.options.sandbox, "name": self.name, "id": self.manifest.id}
         try:
-            return Spread(self.agent, self.display, what, others).run(self.options.wait, self.options.timeout_s)
+            spread = Spread(self.agent, self.display, what, others, source)
+            return spread.run(self.options.wait, self.options.timeout_s)
         except Refused as error:
             if error.document.get("code") != "no-key":
                 raise
@@ -281,6 +328,14 @@ class _Push:
             return retrying(lambda: agent.send(method, path, body), extra_s=len(self.manifest.entries) * S_PER_FILE)
 
 
+def _needs_rsync(agent: Client, way: rsync.RsyncTransport) -> bool:
+    """Whether the user gave options for rsync, or the API would carry the image over a network in clear text."""
+    url = urlsplit(agent.url if "://" in agent.url else f"http://{agent.url}")
+    has_own_login = agent.through is None and replace(way, logins=()) != DEFAULT_TRANSPORT
+    is_private = url.scheme == "https" or rsync.is_loopback(url.hostname or "")
+    return has_own_login or way.bytes_per_second is not None or not is_private
+
+
 def send(
     source: Source,
     manifest: Manifest,
@@ -291,13 +346,13 @@ def send(
     on_percent: Callable[[int], None],
 ) -> None:
     """Upload the missing objects: small ones in packs, others as symlinks that rsync follows. Raises RsyncFailed."""
-    with tempfile.TemporaryDirectory(prefix="manor-push-") as directory:
+    with scratch_directory() as directory:
         wanted = [manifest.objects[name] for name in begun["objects"]]
-        packed = write_packs(source.root, wanted, Path(directory)) if begun.get("packs") else set()
+        packed = write_packs(source.root, wanted, directory) if begun.get("packs") else set()
         for name in set(begun["objects"]) - packed:
             path = os.path.join(os.fsencode(source.root), manifest.objects[name].path)
             os.symlink(path, os.path.join(os.fsencode(directory), name.encode()))
-        words, fds = way.command(Path(directory), address, begun["staging"], begun["user"]), ()
+        words, fds = way.command(directory, address, begun["staging"], begun["user"]), ()
         if inside is not None:
             words = inside.command(way.by_shell(words, inside.remote_shell))
             fds = (inside.namespace,)  # type: ignore[assignment]
@@ -314,4 +369,6 @@ def _delivery_errors() -> Iterator[None]:
             raise NameTaken(str(error)) from error
         if error.status == 422 and "objects" in error.document:
             raise Corrupt(str(error)) from error
+        if error.document.get("not_begun"):
+            raise _Interrupted(str(error)) from error
         raise

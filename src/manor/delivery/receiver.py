@@ -1,38 +1,44 @@
-"""Receive images on a node: objects are uploaded to a staging directory, verified, and published by one rename.
+"""Receive images on a node: objects are verified, assembled into a tree, and published by one rename.
 
-    IMAGE_DIR/.staging/ID/    uploads, by any transport
+    IMAGE_DIR/.staging/ID/    uploads by rsync
     IMAGE_DIR/.objects/       verified objects, which images share through hard links
     IMAGE_DIR/.new.ID.XXXX/   a tree being built
     IMAGE_DIR/NAME            a complete image
 
-The tree is built from the manifest alone, so an interrupted or hostile upload can damage only the staging directory.
+The tree is built from the manifest alone, so an interrupted or hostile upload cannot damage any image.
 All methods block: call them in a thread.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import hashlib
 import os
 import pwd
 import secrets
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from manor.delivery import packs
-from manor.delivery.errors import BadUsage, Corrupt, NameTaken, NoSpace
+from manor.delivery.batches import Range, count_bytes, decode_batch
+from manor.delivery.errors import BadUsage, Corrupt, DiskFailed, NameTaken, NoSpace, NotBegun
 from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
-from manor.delivery.objects import build_tree, missing_objects
+from manor.delivery.objects import ImageTree
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 
 STAGING: Final = ".staging"
 OBJECTS: Final = ".objects"
 UNFINISHED: Final = ".new."
 KEPT_S: Final = 24 * 3600.0  # before garbage is collected
+RESUMABLE_S: Final = 3600.0  # an idle delivery is discarded after this time ...
+EVICTABLE_S: Final = 5.0  # ... or after this, if another one needs its space
 SPACE_FACTOR: Final = 1.05
 WRONG_NAMED: Final = 1_000
 
@@ -53,63 +59,77 @@ class BadObjects(Corrupt):
         self.names = names[:WRONG_NAMED]
 
 
+@dataclass(slots=True)
+class _Delivery:
+    tree: ImageTree
+    staging: Path
+    active_at: float = field(default_factory=time.time)
+
+
 class Receiver:
     """Installs images in one node's sandboxes."""
 
     def __init__(self, places: Callable[[str], Place | None], state_dir: Path) -> None:
         """`places` looks up a sandbox, and returns None if this node lacks it."""
         self._places, self._state = places, state_dir
-        self._locks: dict[tuple[str, str], threading.Lock] = {}
+        self._locks: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()  # by image id, or by path
         self._guard = threading.Lock()
         self._ids: dict[Path, tuple[int, str]] = {}  # manifest file -> (mtime, image id)
-        self._coming: dict[tuple[str, str], Manifest] = {}
+        self._coming: dict[tuple[str, str, str], _Delivery] = {}  # by sandbox, name and id
 
     def begin(self, sandbox: str, name: str, text: bytes) -> dict[str, Any]:
         """Start a delivery: report that the image is present, or which objects to upload where.
 
         Raises:
-            BadUsage, ImageMalformed: names or manifest; NameTaken: other contents under this name; NoSpace.
+            BadUsage, ImageMalformed: names or manifest; NameTaken: other contents under this name; DiskFailed.
         """
         place, manifest = self._place(sandbox, name), parse(text)
-        if self.has(sandbox, name, manifest.id):
-            return {"state": "have", "id": manifest.id}
-        staging, objects = self._directories(place, manifest.id)
-        wanted = missing_objects(objects, manifest)
-        sizes = sorted(entry.size for entry in wanted)
-        copied_at_once = max(sum(sizes[-HASHERS:]), min(sum(sizes), packs.PACK_BYTES))
-        needed = (sum(sizes) + copied_at_once) * SPACE_FACTOR
-        free = _free_bytes(place.image_dir)
-        if needed > free:
-            raise NoSpace(f"{free >> 20} MiB are free below {place.image_dir}, {int(needed) >> 20} MiB are needed")
-        kept = self._state / "coming" / manifest.id
-        kept.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(kept, text)
-        os.utime(staging)  # `sweep` counts the day from the last attempt
-        self._coming[sandbox, name] = manifest
-        return {
-            "state": "wanted",
-            "id": manifest.id,
-            "staging": os.fspath(staging),
-            "user": pwd.getpwuid(os.geteuid()).pw_name,
-            "packs": True,
-            "objects": sorted(entry.object for entry in wanted),
-        }
+        with self._working_on(sandbox, name, manifest.id):
+            if self.has(sandbox, name, manifest.id):
+                self._discard(sandbox, name, manifest.id)
+                return {"state": "have", "id": manifest.id}
+            delivery = self._coming.get((sandbox, name, manifest.id)) or self._start(sandbox, name, manifest)
+            self._require_space(place.image_dir, delivery)
+            delivery.staging.mkdir(mode=0o700, exist_ok=True)
+            os.utime(delivery.staging)  # fails on a read-only disk
+            self._write_state(self._state / "coming" / manifest.id, text, durable=False)
+            return {
+                "state": "wanted",
+                "id": manifest.id,
+                "staging": os.fspath(delivery.staging),
+                "user": pwd.getpwuid(os.geteuid()).pw_name,
+                "packs": True,
+                "batches": True,
+                "objects": sorted(delivery.tree.missing),
+                "offsets": dict(delivery.tree.offsets),
+            }
+
+    def write(self, sandbox: str, name: str, id: str, batch: bytes) -> None:
+        """Store a batch of objects. Idempotent; `commit` reports corrupt ones. Raises BadUsage, DiskFailed."""
+        pieces = decode_batch(batch)
+        with self._working_on(sandbox, name, id):
+            self._resume(sandbox, name, id).tree.write(pieces)
+
+    def missing_ranges(self, sandbox: str, name: str, id: str) -> list[Range]:
+        """What a delivery still lacks. Raises NotBegun."""
+        with self._working_on(sandbox, name, id):
+            return self._resume(sandbox, name, id).tree.missing_ranges()
 
     def commit(self, sandbox: str, name: str, id: str) -> None:
         """Verify the uploads and publish the image atomically. Idempotent.
 
         Raises:
-            BadObjects: objects must be sent again; NameTaken: the name has other contents; BadUsage: never begun.
+            BadObjects: objects must be sent again; NameTaken: the name has other contents; NotBegun; DiskFailed.
         """
-        place = self._place(sandbox, name)
-        check_id(id)
-        with self._lock(sandbox, id):
-            if self.has(sandbox, name, id):
-                return
-            self._install(sandbox, name, place, self._begun_manifest(sandbox, name, id))
-            self._coming.pop((sandbox, name), None)
-            with contextlib.suppress(OSError):  # another push of the same image may still write there
-                remove_tree(place.image_dir / STAGING / id)
+        with self._working_on(sandbox, name, id):
+            if not self.has(sandbox, name, id):
+                delivery = self._resume(sandbox, name, id)
+                delivery.tree.take_staged(delivery.staging)
+                if not delivery.tree.link_entries():
+                    raise BadObjects(sorted(delivery.tree.missing))
+                delivery.tree.save()
+                self._publish(sandbox, name, delivery.tree)
+            self._discard(sandbox, name, id)
 
     def has(self, sandbox: str, name: str, id: str) -> bool:
         """Whether this image is present under this name, even if it was copied by hand.
@@ -146,21 +166,20 @@ class Receiver:
         for path in self._state.glob("*/**/*.manifest"):
             sandbox = path.relative_to(self._state).parts[0]
             name = str(path.relative_to(self._state / sandbox)).removesuffix(".manifest")
-            if self.image_id(sandbox, name) == id:
+            place = self._places(sandbox) if self.image_id(sandbox, name) == id else None
+            if place is not None and (place.image_dir / name).is_dir():
                 return path.read_bytes()
         return None
 
     def incoming(self, sandbox: str) -> dict[str, float]:
         """Deliveries in progress, each with the fraction of its bytes that has arrived."""
         found = {}
-        for (of, name), manifest in list(self._coming.items()):
-            place = self._places(sandbox) if of == sandbox else None
-            if place is None:
+        for (of, name, _id), delivery in self._coming.copy().items():
+            if of != sandbox:
                 continue
-            staging, objects = place.image_dir / STAGING / manifest.id, place.image_dir / OBJECTS
-            total = sum(entry.size for entry in manifest.objects.values()) or 1
-            arrived = {*_list_directory(staging), *_list_directory(objects)}
-            here = sum(entry.size for one, entry in manifest.objects.items() if one in arrived)
+            total = sum(entry.size for entry in delivery.tree.manifest.objects.values()) or 1
+            arrived = set(_list_directory(delivery.staging))
+            here = total - count_bytes(one for one in delivery.tree.missing_ranges() if one[0] not in arrived)
             here += packs.PACK_BYTES * sum(one.endswith(packs.SUFFIX) for one in arrived)  # an estimate
             found[name] = round(min(here / total, 1.0), 3)
         return found
@@ -174,17 +193,22 @@ class Receiver:
             if path.stat().st_mtime >= since
         ]
 
+    def expire(self, sandbox: str) -> None:
+        """Discard the deliveries that nobody has resumed in time. Cheap enough to call often."""
+        before = time.time() - RESUMABLE_S
+        if (place := self._places(sandbox)) is not None:
+            self._discard_idle(place.image_dir, before)
+        active = {id for _sandbox, _name, id in self._coming.copy()}
+        for path in (self._state / "coming").glob("*"):  # also the directory of a sandbox named `coming`
+            if path.name not in active and path.suffix != ".manifest" and path.is_file() and _is_idle(path, before):
+                remove_tree(path)
+
     def sweep(self, sandbox: str) -> None:
-        """Garbage-collect unreferenced objects, manifests and failed deliveries that are over a day old."""
+        """Garbage-collect failed deliveries, and unreferenced objects and manifests that are over a day old."""
         place, before = self._places(sandbox), time.time() - KEPT_S
         if place is None:
             return
-        for path in (*(place.image_dir / STAGING).glob("*"), *place.image_dir.glob(f"{UNFINISHED}*")):
-            if path.lstat().st_mtime < before:
-                remove_tree(path)
-        for (of, name), manifest in list(self._coming.items()):
-            if of == sandbox and not (place.image_dir / STAGING / manifest.id).exists():
-                self._coming.pop((of, name), None)
+        self.expire(sandbox)
         for path in (place.image_dir / OBJECTS).glob("*"):
             status = path.lstat()
             if status.st_nlink == 1 and status.st_ctime < before:
@@ -193,9 +217,6 @@ class Receiver:
         for path in root.glob("**/*.manifest"):
             name = str(path.relative_to(root)).removesuffix(".manifest")
             if not (place.image_dir / name).exists() and path.stat().st_mtime < before:
-                path.unlink()
-        for path in (self._state / "coming").glob("*"):
-            if path.stat().st_mtime < before:
                 path.unlink()
 
     def _place(self, sandbox: str, name: str) -> Place:
@@ -206,53 +227,158 @@ class Receiver:
         check_image_name(name, place.levels)
         return place
 
-    def _directories(self, place: Place, id: str) -> tuple[Path, Path]:
-        place.image_dir.mkdir(parents=True, exist_ok=True)
-        staging, objects = place.image_dir / STAGING / id, place.image_dir / OBJECTS
-        for path in (staging.parent, staging, objects):
-            path.mkdir(mode=0o700, exist_ok=True)
-        return staging, objects
-
-    def _lock(self, sandbox: str, id: str) -> threading.Lock:
+    def _lock(self, key: str) -> threading.Lock:
         with self._guard:
-            return self._locks.setdefault((sandbox, id), threading.Lock())
+            return self._locks.setdefault(key, threading.Lock())
+
+    @contextlib.contextmanager
+    def _working_on(self, sandbox: str, name: str, id: str) -> Iterator[None]:
+        """Lock a delivery, and discard it after an error that another upload would not fix."""
+        place = self._place(sandbox, name)
+        check_id(id)
+        with self._lock(id):
+            try:
+                yield
+            except (DiskFailed, NameTaken):
+                self._discard(sandbox, name, id)
+                raise
+            except OSError as error:
+                self._discard(sandbox, name, id)
+                raise _disk_error(place.image_dir, error) from error
+            finally:
+                if delivery := self._coming.get((sandbox, name, id)):
+                    delivery.active_at = time.time()
 
     def _manifest_file(self, sandbox: str, name: str) -> Path:
         return self._state / sandbox / f"{name}.manifest"
 
     def _keep_manifest(self, sandbox: str, name: str, manifest: Manifest) -> None:
-        path = self._manifest_file(sandbox, name)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, manifest.text, durable=True)
+        self._write_state(self._manifest_file(sandbox, name), manifest.text, durable=True)
 
-    def _begun_manifest(self, sandbox: str, name: str, id: str) -> Manifest:
-        manifest = self._coming.get((sandbox, name))
-        if manifest is None or manifest.id != id:  # the daemon has restarted since `begin`
-            with contextlib.suppress(FileNotFoundError):
-                manifest = parse((self._state / "coming" / id).read_bytes())
-        if manifest is None or manifest.id != id:
-            raise BadUsage(f"no delivery of {sandbox}/{name} is in progress; call `begin` first")
-        return manifest
-
-    def _install(self, sandbox: str, name: str, place: Place, manifest: Manifest) -> None:
-        staging, objects = self._directories(place, manifest.id)
-        new = place.image_dir / f"{UNFINISHED}{manifest.id[:8]}.{secrets.token_hex(4)}"
-        new.mkdir(mode=0o755)
+    def _write_state(self, path: Path, text: bytes, *, durable: bool) -> None:
         try:
-            if bad := build_tree(new, manifest, staging, objects):
-                raise BadObjects(bad)
-            visible = place.image_dir / name
-            visible.parent.mkdir(parents=True, exist_ok=True)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_whole(path, text, durable=durable)
+        except OSError as error:
+            raise _disk_error(self._state, error) from error
+
+    def _start(self, sandbox: str, name: str, manifest: Manifest) -> _Delivery:
+        directory, prefix = self._place(sandbox, name).image_dir, f"{UNFINISHED}{manifest.id}."
+        for path in (directory / STAGING, directory / OBJECTS):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        tree = ImageTree(directory / f"{prefix}{secrets.token_hex(4)}", manifest, directory / OBJECTS)
+        delivery = self._coming[sandbox, name, manifest.id] = _Delivery(tree, directory / STAGING / manifest.id)
+        for path in self._leftovers(directory):
+            if path.name.startswith(prefix):
+                tree.take_leftover(path)
+        return delivery
+
+    def _resume(self, sandbox: str, name: str, id: str) -> _Delivery:
+        if delivery := self._coming.get((sandbox, name, id)):
+            return delivery
+        text = b""
+        with contextlib.suppress(FileNotFoundError):  # the daemon may have restarted since `begin`
+            text = (self._state / "coming" / id).read_bytes()
+        if not text or hashlib.sha256(text).hexdigest() != id:  # a power loss can truncate the file
+            raise NotBegun(f"no delivery of {sandbox}/{name} is in progress; call `begin` first")
+        return self._start(sandbox, name, parse(text))
+
+    def _publish(self, sandbox: str, name: str, tree: ImageTree) -> None:
+        """The manifest is stored first, so that an image is never visible without its id, or with an earlier one."""
+        visible = self._place(sandbox, name).image_dir / name
+        with self._lock(str(visible)):
+            if self.has(sandbox, name, tree.manifest.id):  # raises NameTaken if another image won the race
+                return
+            self._keep_manifest(sandbox, name, tree.manifest)
             try:
-                os.rename(new, visible)
+                visible.parent.mkdir(parents=True, exist_ok=True)
+                os.rename(tree.root, visible)
             except OSError:
-                if not self.has(sandbox, name, manifest.id):  # raises NameTaken if another image won the race
-                    raise
+                self._manifest_file(sandbox, name).unlink()
+                raise
             sync_directory(visible.parent)
-            self._keep_manifest(sandbox, name, manifest)
-        finally:
-            if new.exists():
-                remove_tree(new)
+
+    def _require_space(self, directory: Path, delivery: _Delivery) -> None:
+        """Raise NoSpace, unless discarding abandoned uploads frees enough."""
+        if _shortage(directory, delivery.tree) is None:
+            return
+        remove_tree(delivery.staging)
+        if len(self._coming) > 1 or self._leftovers(directory):
+            since = time.time()
+            time.sleep(EVICTABLE_S)  # tells live uploads from abandoned ones
+            for other in {one.tree.root.parent for one in self._coming.copy().values()}:
+                self._discard_idle(other, since)
+        if shortage := _shortage(directory, delivery.tree):
+            raise NoSpace(f"{shortage}; free some space there")
+
+    def _discard(self, sandbox: str, name: str, id: str) -> None:
+        """Forget a locked delivery and delete its temporary files. What a failed disk keeps is left to `expire`."""
+        if (delivery := self._coming.pop((sandbox, name, id), None)) is None:
+            return
+        with contextlib.suppress(OSError):
+            if delivery.tree.root.exists():
+                delivery.tree.remove()
+        twins = [one for key, one in self._coming.copy().items() if key[2] == id]  # under other names
+        with contextlib.suppress(OSError):
+            if all(twin.staging != delivery.staging for twin in twins):
+                remove_tree(delivery.staging)
+        with contextlib.suppress(OSError):
+            if not twins:
+                remove_tree(self._state / "coming" / id)
+
+    def _discard_idle(self, directory: Path, since: float) -> None:
+        for (sandbox, name, id), delivery in self._coming.copy().items():
+            if delivery.tree.root.parent == directory:
+                with _try_lock(self._lock(id)) as is_free:
+                    if is_free and delivery.active_at < since and _is_idle(delivery.staging, since):
+                        self._discard(sandbox, name, id)
+        for path in self._leftovers(directory):
+            with _try_lock(self._lock(path.name.removeprefix(UNFINISHED).partition(".")[0])) as is_free:
+                if is_free and _is_idle(path, since):
+                    remove_tree(path)
+
+    def _leftovers(self, directory: Path) -> set[Path]:
+        """Temporary directories that belong to no delivery of this process."""
+        found = {*(directory / STAGING).glob("*"), *directory.glob(f"{UNFINISHED}*")}
+        used = {path.name for one in self._coming.copy().values() for path in (one.tree.root, one.staging)}
+        return {path for path in found if path.name not in used}
+
+
+@contextlib.contextmanager
+def _try_lock(lock: threading.Lock) -> Iterator[bool]:
+    is_acquired = lock.acquire(blocking=False)
+    try:
+        yield is_acquired
+    finally:
+        if is_acquired:
+            lock.release()
+
+
+def _is_idle(path: Path, since: float) -> bool:
+    """Whether neither the path nor anything directly in it has changed."""
+    try:
+        return all((path / name).lstat().st_ctime < since for name in (".", *_list_directory(path)))
+    except FileNotFoundError:  # rsync has just renamed a file
+        return not path.exists()
+
+
+def _disk_error(directory: Path, error: OSError) -> DiskFailed:
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return NoSpace(f"{directory}: {error.strerror}; free some space there")
+    return DiskFailed(f"{directory}: {error.strerror}; check that directory and its disk")
+
+
+def _shortage(directory: Path, tree: ImageTree) -> str | None:
+    """Say what the disk lacks for the rest of a tree, if anything."""
+    status, free = os.statvfs(directory), _free_bytes(directory)
+    block = min(status.f_frsize, 4096)
+    sizes = sorted(length + -length % block for _name, _offset, length in tree.missing_ranges())
+    copied_at_once = max(sum(sizes[-HASHERS:]), min(sum(sizes), packs.PACK_BYTES))
+    if (needed := int((sum(sizes) + copied_at_once) * SPACE_FACTOR)) > free:
+        return f"{free >> 20} MiB are free below {directory}, {max(needed >> 20, (free >> 20) + 1)} MiB are needed"
+    if status.f_files and len(sizes) > status.f_favail:
+        return f"{status.f_favail} inodes are free below {directory}, {len(sizes)} are needed"
+    return None
 
 
 def _list_directory(directory: Path) -> list[str]:

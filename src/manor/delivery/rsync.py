@@ -53,7 +53,7 @@ class RsyncTransport:
         if self.bytes_per_second is not None:
             words.append(f"--bwlimit={max(1, self.bytes_per_second // 1024)}")
         host = self.host or address
-        if self.host is None and self.by_ssh and _is_here(address):
+        if self.host is None and self.by_ssh and is_loopback(address):
             return [*words, "--", f"{directory}/", f"{staging}/"]
         become = f'cd /; s=; u={shlex.quote(owner)}; [ "$(id -un)" = "$u" ] || s="sudo -n -u $u"; exec $s rsync "$@"'
         words += ["-e", self.remote_shell]
@@ -68,7 +68,7 @@ class RsyncTransport:
         return [remote_shell if before == "-e" else word for before, word in zip(("", *words), words, strict=False)]
 
 
-def _is_here(address: str) -> bool:
+def is_loopback(address: str) -> bool:
     try:
         return ipaddress.ip_address(address).is_loopback
     except ValueError:

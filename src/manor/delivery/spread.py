@@ -14,6 +14,7 @@ from manor.delivery.progress import Display
 from manor.delivery.retry import RESTART_WITHIN_S, retrying
 from manor.http.client import Client
 
+FIRST_POLL_S: Final = 0.03  # the interval grows by half each time, up to POLL_S
 POLL_S: Final = 0.2
 REPEAT_EVERY_S: Final = 5.0
 ERROR_PERSISTS_S: Final = 5.0  # a reported error may be that of an earlier attempt
@@ -26,8 +27,11 @@ def report_down(display: Display, host: str) -> None:
 class Spread:
     """The progress of one image on the nodes other than the first."""
 
-    def __init__(self, agent: Client, display: Display, image: Mapping[str, str], hosts: Iterable[str]) -> None:
-        """`image` has the keys `sandbox`, `name` and `id`."""
+    def __init__(
+        self, agent: Client, display: Display, image: Mapping[str, str], hosts: Iterable[str], source: str | None = None
+    ) -> None:
+        """`image` has the keys `sandbox`, `name` and `id`. `source` is the node that has it, if not that of `agent`."""
+        self._query = "" if source is None else f"?node={quote(source)}"
         self._agent, self._display, self._image = agent, display, image
         self._pending = set(hosts)
         self._ready = 1
@@ -41,9 +45,10 @@ class Spread:
         self._request_fetch(patience_s=0.0 if wait == "none" else RESTART_WITHIN_S)
         if wait == "none":
             return []
-        requested_at = time.monotonic()
+        requested_at, poll_s = time.monotonic(), FIRST_POLL_S
         while self._pending and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+            time.sleep(poll_s)
+            poll_s = min(1.5 * poll_s, POLL_S)
             self._poll()
             if wait == "majority" and 2 * self._ready > total:
                 return []
@@ -57,7 +62,7 @@ class Spread:
 
     def _request_fetch(self, *, patience_s: float) -> None:
         body = {**self._image, "nodes": sorted(self._pending)}
-        reasons = retrying(lambda: self._agent.send("POST", "/v1/delivery/spread", body))["failed"]
+        reasons = retrying(lambda: self._agent.send("POST", f"/v1/delivery/spread{self._query}", body))["failed"]
         now = time.monotonic()
         self._unreachable_since = {host: self._unreachable_since.get(host, now) for host in reasons}
         for host, since in self._unreachable_since.items():

@@ -227,6 +227,8 @@ class Daemon:
         path = asked.path.partition("?")[0]
         if path == "/v1/node_report" and asked.status == 200:
             return
+        if path.startswith("/v1/delivery/objects/") and asked.status in (200, 429):  # `begin` and `commit` are logged
+            return
         who = asked.identity
         entry: dict[str, Any] = {
             "who": None if who is None else who.name,

@@ -64,7 +64,8 @@ class Peers:
             sent["Authorization"] = sign(
                 keys, method=method, path=signed_path, body=body, node_id=own_id, to=to, now=time.time()
             )
-        if len(body) > COMPRESS_ABOVE_BYTES:  # the signature covers its content
+        is_image_data = path.startswith("/v1/delivery/objects/")  # gzip would be the bottleneck
+        if len(body) > COMPRESS_ABOVE_BYTES and not is_image_data:  # the signature covers its content
             body, sent["Content-Encoding"] = gzip.compress(body, compresslevel=1), "gzip"
         url = URL(f"{self._scheme}://{address}{path}", encoded=True)  # as sent: this is what was signed
         return self.session.request(method, url, data=body or None, headers=sent, allow_redirects=False)

@@ -34,6 +34,10 @@ class GarbageCollector:
             if not path.exists() or path.read_text() != text:
                 write_whole(path, text.encode())
 
+    def expire_deliveries(self) -> None:
+        for sandbox in () if self._options.dry_run else self._store.sandboxes:
+            self._store.receiver.expire(sandbox)
+
     async def collect_if_due(self) -> None:
         """Delete unused images and the remains of failed deliveries, but only under a stable schedule."""
         stamp = self._directory / CLEANED

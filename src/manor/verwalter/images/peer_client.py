@@ -11,13 +11,17 @@ from urllib.parse import quote
 
 import aiohttp
 
-from manor.delivery.errors import DeliveryError, Unreachable
+from manor.delivery.errors import Busy, DeliveryError, Unreachable
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 
 PATH: Final = "/v1/delivery"
 TIMEOUT_S: Final = 30.0
+
+
+class UnknownRoute(DeliveryError):
+    """The other node runs an older version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +40,7 @@ class PeerClient:
         if address is None:
             raise Unreachable("its address is unknown")
         target, headers = f"{PATH}/{quote(path)}", {"Content-Type": "application/json"} if body else {}
+        headers["Accept-Encoding"] = "identity"  # gzip is slower than the network between nodes
         try:
             async with (
                 asyncio.timeout(timeout_s),
@@ -46,6 +51,8 @@ class PeerClient:
             raise Unreachable(f"{address} is unreachable: {str(error) or type(error).__name__}") from error
         if response.status != 200:
             with contextlib.suppress(ValueError, KeyError, TypeError):
-                raise DeliveryError(str(json.loads(content)["error"]))
+                text = str(json.loads(content)["error"])
+                kind = Busy if response.status == 429 else UnknownRoute if text == "no such path" else DeliveryError
+                raise kind(text)
             raise DeliveryError(f"{address}: HTTP status {response.status}")
         return content

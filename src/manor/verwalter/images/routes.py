@@ -5,13 +5,25 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import time
 from collections.abc import Callable, Mapping
+from fnmatch import fnmatchcase
 from typing import Any, Final, TypeVar
 
 from manor.config.errors import ConfigError, ManorError
-from manor.delivery.errors import BadUsage, DeliveryError, ImageMalformed, NameTaken, NoSpace, Unreachable
+from manor.delivery.batches import BODY_BYTES_MAX
+from manor.delivery.errors import (
+    BadUsage,
+    DeliveryError,
+    DiskFailed,
+    ImageMalformed,
+    NameTaken,
+    NoSpace,
+    NotBegun,
+    Unreachable,
+)
 from manor.delivery.manifest import HEADERS, MANIFEST_BYTES_MAX
-from manor.delivery.receiver import BadObjects
+from manor.delivery.receiver import OBJECTS, BadObjects
 from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
@@ -19,16 +31,19 @@ from manor.http.routes import Route
 from manor.verwalter.api.actions import require_role_allowed
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.election.node import Node
+from manor.verwalter.images.downloads import DownloadSlots, read_objects
 from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.peer_client import PATH, PeerClient
-from manor.verwalter.images.store import ImageStore
+from manor.verwalter.images.store import ImageStore, in_delivery_thread
 from manor.verwalter.scheduler.input import nodes_document
 from manor.verwalter.scheduler.reports import Reports
 
 RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
+UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name
+DOWNLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{id}}"
 BROADCAST_WITHIN_S: Final = 15.0  # well below the timeout of the client that waits for the result
 
-_STATUSES: Final = ((NameTaken, 409), (NoSpace, 507), (BadUsage, 400), (ImageMalformed, 422), (ConfigError, 422))
+_STATUSES: Final = ((NameTaken, 409), (BadUsage, 400), (ImageMalformed, 422), (ConfigError, 422))
 
 T = TypeVar("T")
 
@@ -36,12 +51,15 @@ T = TypeVar("T")
 class DeliveryApi:
     def __init__(self, node: Node, reports: Reports, client: PeerClient, store: ImageStore, fetcher: Fetcher) -> None:
         self._node, self._reports, self._client, self._store, self._fetcher = node, reports, client, store, fetcher
+        self._slots = DownloadSlots()
 
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
         here, leader = forwarding.anywhere, forwarding.by_leader_if_any
         return (
             Route("GET", f"{PATH}/formats", here(lambda _request: {"manifest": list(HEADERS)})),
             Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=2 * MANIFEST_BYTES_MAX),
+            Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False),
+            Route("POST", DOWNLOAD, self._download, "c", BODY_BYTES_MAX),
             Route("POST", f"{PATH}/commit", here(self._commit), "dc"),
             Route("POST", f"{PATH}/spread", here(self._spread), "d"),
             Route("POST", f"{PATH}/fetch", self._fetch, "c"),
@@ -56,16 +74,51 @@ class DeliveryApi:
 
     async def _begin(self, request: Request) -> Any:
         sandbox, name, text = _string_fields(request, "sandbox", "name", "manifest")
+        self._require_sandbox_allowed(sandbox, request)
         return await _in_thread(self._store.receiver.begin, sandbox, name, text.encode("ascii", errors="replace"))
 
+    async def _upload(self, request: Request) -> Any:
+        sandbox, name, id = (request.parameters[key] for key in ("sandbox", "name", "id"))
+        self._require_sandbox_allowed(sandbox, request)
+        await _in_thread(self._store.receiver.write, sandbox, name.replace("+", "/"), id, request.body)
+        return {"ok": True}
+
+    async def _download(self, request: Request) -> Any:
+        """Send a batch of objects to another node. A request without a body ends its download."""
+        assert request.identity is not None, "only nodes have access"
+        download, place = f"{request.identity.name} {request.path}", self._store.place(request.parameters["sandbox"])
+        if not request.body:
+            self._slots.release(download)
+            return {"ok": True}
+        if place is None:
+            raise HttpProblem(404, "this node does not have the sandbox")
+        if not self._slots.acquire(download, time.monotonic()):
+            raise HttpProblem(429, f"{self._node.identity.hostname} is at its limit of transfers")
+        return Response(body=await _in_thread(read_objects, place.image_dir / OBJECTS, request.body))
+
+    def _require_sandbox_allowed(self, sandbox: str, request: Request) -> None:
+        """A limited token delivers to the sandboxes of its roles. An unused one counts as that of its namesake."""
+        token, transport = request.identity, self._node.transport
+        if token is None or "*" in token.roles_allowed:
+            return
+        schedule = transport.stable or transport.last_known
+        roles = (schedule.data.get("roles") or {}) if schedule is not None else {}
+        users = [name for name, role in roles.items() if role.get("sandbox", name) == sandbox] or [sandbox]
+        if not any(fnmatchcase(role, pattern) for role in users for pattern in token.roles_allowed):
+            text = f"`{token.name}` may not deliver images to the sandbox `{sandbox}`"
+            raise HttpProblem(403, f"{text}; add `{users[0]}` to the token's `roles-allowed`")
+
     async def _commit(self, request: Request) -> Any:
-        await _in_thread(self._store.receiver.commit, *_string_fields(request, "sandbox", "name", "id"))
+        sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
+        self._require_sandbox_allowed(sandbox, request)
+        await _in_thread(self._store.receiver.commit, sandbox, name, id)
         self._store.report_change()
         return {"ok": True}
 
     async def _spread(self, request: Request) -> Any:
         """Tell other nodes to fetch an image. Idempotent."""
         sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
+        self._require_sandbox_allowed(sandbox, request)
         wanted = request.json().get("nodes") or []
         if not isinstance(wanted, list) or not all(isinstance(host, str) for host in wanted):
             raise HttpProblem(400, "`nodes` must be a list of host names")
@@ -146,6 +199,8 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
     for host, one in nodes_document(node, reports).items():
         report = one["report"] or {}
         here = (report.get("sandboxes") or {}).get(sandbox)
+        if here is None and report.get("default_sandbox"):  # a failed disk cannot even create a new role's directory
+            here = {"images": {}}
         if here is None:
             continue
         share, error = (here.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
@@ -165,9 +220,14 @@ def _string_fields(request: Request, *names: str) -> list[str]:
 async def _in_thread(function: Callable[..., T], *arguments: Any) -> T:
     """Call a blocking function, and translate its errors to HTTP statuses."""
     try:
-        return await asyncio.to_thread(function, *arguments)
+        return await in_delivery_thread(function, *arguments)
     except BadObjects as error:
         raise HttpProblem(422, str(error), code="wrong-objects", details={"objects": error.names}) from error
+    except NotBegun as error:
+        raise HttpProblem(400, str(error), details={"not_begun": True}) from error
+    except DiskFailed as error:
+        status = 507 if isinstance(error, NoSpace) else 500
+        raise HttpProblem(status, str(error), details={"disk_failed": True}) from error
     except ManorError as error:
         status = next((status for kind, status in _STATUSES if isinstance(error, kind)), 400)
         raise HttpProblem(status, str(error)) from error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from typing import Final
 
 from manor.config.errors import ManorError
@@ -60,11 +61,18 @@ class ImageService:
                 async with asyncio.timeout(MAINTAIN_EVERY_S):
                     await self._schedule_changed.wait()
             self._schedule_changed.clear()
-            try:
+            with self._reporting("expiry"):  # separately: on a full disk, the next step fails
+                await asyncio.to_thread(self._collector.expire_deliveries)
+            with self._reporting("upkeep"):
                 await asyncio.to_thread(self._collector.write_used_images)
                 await self._catch_up.run_once()
                 await self._collector.collect_if_due()
-            except (ManorError, OSError) as error:
-                self._errors.set("delivery", str(error), "upkeep")
-            else:
-                self._errors.set("delivery", None, "upkeep")
+
+    @contextlib.contextmanager
+    def _reporting(self, source: str) -> Iterator[None]:
+        try:
+            yield
+        except (ManorError, OSError) as error:
+            self._errors.set("delivery", str(error), source)
+        else:
+            self._errors.set("delivery", None, source)

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, TypeVar
 
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.releases import Releases
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options
+
+T = TypeVar("T")
+
+_THREADS: Final = ThreadPoolExecutor(16, thread_name_prefix="delivery")
+
+
+async def in_delivery_thread(function: Callable[..., T], *arguments: Any) -> T:
+    """Deliveries wait for locks and the disk, and must not use up the threads that the rest of the daemon needs."""
+    return await asyncio.get_running_loop().run_in_executor(_THREADS, function, *arguments)
 
 
 class ImageStore:
