@@ -29,6 +29,7 @@ BENCHMARKS = (
     "service_network",
     "ingress",
     "delivery",
+    "delivery_scale",
     "compose_deploy",
     "pages_frames",
 )

@@ -1,7 +1,10 @@
 """`manor push` to one node and to ten, beside `rsync --archive` to a local directory.
 
-The daemons are real and listen on loopback, so all nodes share this machine's CPUs and disk. A push also hashes on both
-sides and syncs to disk; rsync does neither. MANOR_BENCH_FILES sets the number of small files (default 20,000).
+The daemons are real and listen on loopback, so all nodes share this machine's CPUs and disk. A node verifies every new
+file and syncs to disk; rsync does neither. The sender's start (Python and its imports) is not timed.
+
+An *image* has the index of hashes that vagga writes during a build, as in every `manor deploy`. A *directory* has none,
+so the sender hashes all of it. MANOR_BENCH_FILES sets the number of small files (default 20,000).
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import io
 import os
 import subprocess
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -20,58 +23,83 @@ from benchmarks.measure import Row, Size, in_turn, seconds
 from manor.cli.push import main
 from manor.kernel.file_systems import sync_file_system
 from manor.trust.keys import generate_key
-from tests.verwalter.cluster import Cluster, until, with_sandbox
+from manor.vagga.image_store.layers import normalize_layer
+from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, until, with_sandbox
 
 
 def run(size: Size) -> Iterable[Row]:
     nodes, files, runs = (10, 2_000, 3) if size is Size.FULL else (3, 20, 1)
-    with tempfile.TemporaryDirectory(prefix="manor-bench-") as name, contextlib.ExitStack() as stack:
-        place = Path(name).resolve()
+    many = int(os.environ.get("MANOR_BENCH_FILES", 10 * files))
+    with running_nodes(nodes) as cluster:
+        for kind, count, file_bytes in (("image", files, 50_000), ("directory", files, 50_000), ("image", many, 5_000)):
+            image = Image(cluster, f"{kind}{file_bytes}", count, file_bytes, is_indexed=kind == "image")
+            push, shape = partial(image.push, "--nodes", "node1"), f"{count * file_bytes / 1e6:.0f} MB in {count} files"
+            new_s, rsync_s, shared_s, linked_s = in_turn(
+                runs, partial(push, every=1), image.rsync, partial(push, every=20), partial(image.rsync, link=True)
+            )
+            yield Row(f"{kind}, {shape}, to one node", new_s, "s", "rsync", rsync_s, at_most=1)
+            yield Row("  95 % already there", shared_s, "s", "rsync of all", rsync_s, note="goal: 0.1 x")
+            yield Row("  the same", shared_s, "s", "rsync --link-dest", linked_s)
+            if (kind, count) == ("image", files):
+                yield Row(f"  all of it to {nodes} nodes; one run", image.push(every=1), "s", "one node", new_s)
+
+
+@contextlib.contextmanager
+def running_nodes(count: int) -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory(prefix="manor-bench-") as name:
+        place, names = Path(name).resolve(), [f"node{number}" for number in range(1, count + 1)]
         (place / "cluster.key").touch(mode=0o600)
         (place / "cluster.key").write_text(generate_key() + "\n")
-        cluster = Cluster(place, [f"node{number}" for number in range(1, nodes + 1)])
-        with_sandbox(cluster)
-        stack.callback(cluster.close)
-        cluster.start()
-        leader = cluster.wait_leader()
-        until(lambda: all(one["report"] for one in cluster.ask(leader, "nodes")[1].values()), "all reports")
-        url = f"http://{cluster.address[leader]}:{cluster.port}"
-        many = int(os.environ.get("MANOR_BENCH_FILES", 10 * files))
-        for count, file_bytes in ((files, 50_000), (many, 5_000)):
-            image = _Image(place / f"image{count}x{file_bytes}", count, file_bytes)
-            shape, to_one = f"{count * file_bytes / 1e6:.0f} MB in {count} files", ("--url", url, "--nodes", leader)
-            new_s, similar_s, rsync_s = in_turn(
-                runs, partial(image.push, 1, *to_one), partial(image.push, 20, *to_one), image.rsync
-            )
-            yield Row(f"{shape} to one node", new_s, "s", "rsync", rsync_s)
-            yield Row(f"{shape}, 95 % already there", similar_s, "s", "rsync of all", rsync_s)
-            if count == files:
-                (all_s,) = in_turn(runs, partial(image.push, 1, "--url", url))
-                yield Row(f"{shape} to {nodes} nodes", all_s, "s", "one node", new_s)
+        with contextlib.closing(Cluster(place, names, ALONE if count == 1 else SETTINGS)) as cluster:
+            with_sandbox(cluster)
+            cluster.start()
+            cluster.wait_leader()
+            until(lambda: all(one["report"] for one in cluster.ask("node1", "nodes")[1].values()), "all reports")
+            yield cluster
 
 
 @dataclass
-class _Image:
-    root: Path
+class Image:
+    cluster: Cluster
+    name: str
     files: int
     file_bytes: int
+    is_indexed: bool = True
     version: int = 0
 
-    def push(self, change_every: int, *options: str) -> float:
-        self.version += 1
-        for number in range(0, self.files, change_every):
-            path = self.root / f"{number // 40}/{number}"
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(os.urandom(self.file_bytes))
-        sync_file_system(self.root)  # or the node's syncfs would pay for writing the source, too
-        words = [str(self.root), "--sandbox", "site", "--name", f"{self.root.name}.{self.version}", *options]
-        with contextlib.redirect_stdout(io.StringIO()):
-            return seconds(lambda: _succeeds(main(words)))
+    @property
+    def root(self) -> Path:
+        return self.cluster.directory / self.name / "root"
 
-    def rsync(self) -> float:
-        words = ["rsync", "--archive", f"{self.root}/", f"{self.root}.copy{self.version}/"]
+    def change(self, *, every: int) -> list[str]:
+        """Make the next version, and return the arguments that push it."""
+        root, self.version = self.root, self.version + 1
+        for number in range(0, self.files, every):
+            if number % 40 == 0:
+                os.makedirs(f"{root}/{number // 40}", exist_ok=True)
+            with open(os.open(f"{root}/{number // 40}/{number}", os.O_WRONLY | os.O_CREAT, 0o644), "wb", 0) as file:
+                file.write(os.urandom(self.file_bytes))
+        if self.is_indexed:
+            index = normalize_layer(root, epoch=2**32)  # keeps the mtimes, by which rsync finds changes
+            root.with_name("files").write_text("".join(entry.line(path) for path, entry in index.items()))
+        sync_file_system(root)  # or the node's syncfs would pay for writing the source, too
+        url = f"http://{self.cluster.address['node1']}:{self.cluster.port}"
+        return [str(root), "--sandbox", "site", "--name", f"{self.name}.{self.version}", "--url", url]
+
+    def push(self, *options: str, every: int) -> float:
+        return time_push([*self.change(every=every), *options])
+
+    def rsync(self, *, link: bool = False) -> float:
+        """Copy this version. With `link`, unchanged files become hard links to the copy of the previous one."""
+        options = [f"--link-dest={self.root}.{self.version - 1}", "--modify-window=-1"] if link else []
+        words = ["rsync", "--archive", *options, f"{self.root}/", f"{self.root}.{self.version}/"]
         return seconds(lambda: subprocess.run(words, check=True))
 
 
-def _succeeds(status: int) -> None:
-    assert status == 0, f"status {status}"
+def time_push(words: list[str]) -> float:
+    def push() -> None:
+        status = main(words)
+        assert status == 0, f"status {status}"
+
+    with contextlib.redirect_stdout(io.StringIO()):
+        return seconds(push)
