@@ -1,5 +1,5 @@
 """Authentication and encryption, shared by cantal, verwalter and delivery.
 
 `keys.py`: the cluster key and packet encryption. `replay.py`: replay protection for packets. `requests.py`: signed HTTP
-requests between nodes. `tokens.py`: bearer tokens and roles for users.
+requests between nodes. `tokens.py`: bearer tokens and roles for users. `plain_cbor.py`: decodes untrusted CBOR.
 """

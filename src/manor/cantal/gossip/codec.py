@@ -18,7 +18,6 @@ import ipaddress
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from io import BytesIO
 from typing import Any, Final
 
 import cbor2
@@ -51,6 +50,7 @@ from manor.cantal.gossip.messages import (
 )
 from manor.trust.errors import BadSeal
 from manor.trust.keys import PurposeKeys
+from manor.trust.plain_cbor import decode_plain
 
 MAGIC: Final = b"\xca\x47"
 VERSION: Final = 1
@@ -138,14 +138,11 @@ def encode_payload(packet: Packet) -> bytes:
 
 def decode_payload(payload: bytes) -> Packet:
     """Raises _Malformed for anything a correct sender would not have made."""
-    if _depth_of(payload) > bounds.DEPTH_MAX:
-        raise _Malformed("too deep")
-    source = BytesIO(payload)
     try:
-        document = cbor2.CBORDecoder(source).decode()
-    except Exception as error:  # the decoder raises many types on bad input
-        raise _Malformed("no CBOR") from error
-    if not isinstance(document, dict) or source.tell() != len(payload):
+        document = decode_plain(payload, depth_max=bounds.DEPTH_MAX)
+    except ValueError as error:
+        raise _Malformed(str(error)) from error
+    if not isinstance(document, dict):
         raise _Malformed("not one map")
     kind = document.get("t")
     decode_body = _BODIES_IN.get(kind) if isinstance(kind, int) else None
@@ -468,36 +465,3 @@ def _unpacked(packed: Any) -> str:
         raise _Malformed("no address")
     host, port = ipaddress.ip_address(packed[:-2]), int.from_bytes(packed[-2:], "big")
     return f"[{host}]:{port}" if host.version == 6 else f"{host}:{port}"
-
-
-def _depth_of(payload: bytes) -> int:
-    """Measure nesting depth without decoding. Raises _Malformed for invalid CBOR, oversized lists, and tags or
-    indefinite lengths, which the protocol never uses."""
-    at, deepest, open_items = 0, 0, [1]
-    end = len(payload)
-    while open_items:
-        if open_items[-1] == 0:
-            open_items.pop()
-            continue
-        open_items[-1] -= 1
-        if at >= end:
-            raise _Malformed("cut short")
-        major, short = payload[at] >> 5, payload[at] & 31
-        at += 1
-        argument = short
-        if short >= 24:
-            if short > 27:
-                raise _Malformed("not of definite length")
-            width = 1 << (short - 24)
-            argument = int.from_bytes(payload[at : at + width], "big")
-            at += width
-        if major in (2, 3):
-            at += argument
-        elif major in (4, 5):
-            if argument > bounds.LIST_MAX:
-                raise _Malformed("too long a list")
-            open_items.append(argument * (major - 3))
-            deepest = max(deepest, len(open_items) - 1)
-        elif major == 6:
-            raise _Malformed("a tag")
-    return deepest

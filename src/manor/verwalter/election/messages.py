@@ -11,7 +11,6 @@ Keys of the map: `type`, `id`, `epoch`, `cluster`, `boot`, `seq`, `schedule`; in
 
 from __future__ import annotations
 
-import io
 from collections import OrderedDict
 from typing import Annotated, Any, Final, Literal
 
@@ -21,6 +20,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.trust.errors import BadSeal
 from manor.trust.keys import PurposeKeys
+from manor.trust.plain_cbor import decode_plain
 from manor.trust.replay import SequenceWindow
 from manor.verwalter.schedule import Stamp
 
@@ -94,6 +94,7 @@ class BadPacket(ManorError):
     """A dropped packet. `kind` comes from a fixed set, so senders cannot grow the table of counters."""
 
     def __init__(self, kind: str, text: str = "") -> None:
+        text = text if text.isprintable() else ascii(text)  # it may quote the packet, and is logged
         super().__init__(f"{kind}: {text}" if text else kind)
         self.kind = kind
 
@@ -153,17 +154,14 @@ def decode(data: bytes, keys: PurposeKeys | None) -> Packet:
             plain = keys.open(data[:2], data[2:])
         except BadSeal as error:
             raise BadPacket("does not open", str(error)) from error
-    stream = io.BytesIO(plain)
     try:
-        document = cbor2.load(stream)
-    except Exception as error:  # whatever the decoder thinks of bytes from the network
+        document = decode_plain(plain)
+    except ValueError as error:
         raise BadPacket("body is no CBOR", str(error)) from error
     try:
         body = msgspec.convert(document, _Body, builtin_types=(bytes,))
     except msgspec.ValidationError as error:
         raise BadPacket("body", str(error)) from error
-    if stream.read(1):
-        raise BadPacket("body", "something follows it")
     if body.type == "Vote" and not body.target:
         raise BadPacket("body", "a vote without `target`")
     stamp = body.schedule
