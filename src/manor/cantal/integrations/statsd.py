@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import math
 import re
 import threading
 import time
@@ -32,6 +31,8 @@ BUCKETS: Final = (  # as prometheus_client has them
 )  # fmt: skip
 
 LISTEN_AGAIN_S: Final = 1.0
+NAME_AND_TAGS_MAX: Final = 4096  # characters; they are kept for each series
+MAGNITUDE_MAX: Final = 1e100  # of a value and of 1 / rate, so that no sum ever overflows
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ class Statsd(asyncio.DatagramProtocol):
     def __init__(self, name: str, config: StatsdConfig) -> None:
         self.inbox = Inbox(refresh=lambda: self.publish(time.monotonic()))
         self._lock = threading.Lock()  # the event loop updates the metrics, and the scan thread reads them
-        self._series = 0
+        self._series: set[Labels] = set()
         self.bad_lines = 0
         self._config = config
         self._labels = {**config.labels, "job": config.job or name}
@@ -99,31 +100,33 @@ class Statsd(asyncio.DatagramProtocol):
         if found is None:
             raise BadLine(line)
         name, values, type_, rest = found.groups()
-        name = re.sub(r"[^a-zA-Z0-9_:]", "_", name)
-        name = f"_{name}" if name[0].isdigit() else name
+        if len(name) + len(rest) > NAME_AND_TAGS_MAX:
+            raise BadLine(line)
         parts = rest.split("|")[1:]
         rate = next((float(part[1:]) for part in parts if part.startswith("@")), 1.0)
-        if not 0 < rate <= 1:
+        numbers = [(float(text) / (1000 if type_ == "ms" else 1), text[0] in "+-") for text in values.split(":")]
+        if not 1 / MAGNITUDE_MAX <= rate <= 1 or not all(abs(value) <= MAGNITUDE_MAX for value, _ in numbers):
             raise BadLine(line)
         pairs = [tag.partition(":") for part in parts if part.startswith("#") for tag in part[1:].split(",") if tag]
-        tags = {re.sub(r"[^a-zA-Z0-9_]", "_", label): text for label, _, text in pairs}
-        tags = exported(tags, (*self._labels, "instance", "__name__"))
         kind = {"c": "counter", "g": "gauge"}.get(type_, "histogram")
-        for text in values.split(":"):
-            value = float(text) / (1000 if type_ == "ms" else 1)
-            if not math.isfinite(value):  # would poison a counter permanently
-                raise BadLine(line)
-            metric = self._metric(kind, labels_of(name, {**tags, **self._labels}), now)
-            if metric is not None:
-                metric.take(value, 1 / rate, relative=text[0] in "+-")
+        reserved = (*self._labels, "instance", "__name__", *["le"] * (kind == "histogram"))
+        tags = exported({_valid_name(label): text for label, _, text in pairs if label}, reserved)
+        metric = self._metric(kind, labels_of(_valid_name(name), {**tags, **self._labels}), now)
+        if metric is not None:
+            for value, relative in numbers:
+                metric.take(value, 1 / rate, relative=relative)
 
     def _metric(self, kind: str, labels: Labels, now: float) -> Metric | None:
         metric = self._metrics.get((kind, labels))
         if metric is None:
-            if self._series + _series_count(kind) > self._config.max_series:
+            if len(self._series) + _series_count(kind) > self._config.max_series:
                 return None
-            self._series += _series_count(kind)
-            metric = self._metrics[kind, labels] = Metric(kind, now, counts=[0.0] * len(BUCKETS))
+            metric = Metric(kind, now, counts=[0.0] * len(BUCKETS))
+            series = [one for one, _ in _samples(labels, metric)]
+            if not self._series.isdisjoint(series):
+                raise BadLine("a metric of another type has this series")
+            self._series.update(series)
+            self._metrics[kind, labels] = metric
         metric.seen_at = now
         return metric
 
@@ -150,12 +153,17 @@ class Statsd(asyncio.DatagramProtocol):
     def publish(self, now: float) -> None:
         oldest = now - self._config.expire
         with self._lock:
-            self._metrics = {key: metric for key, metric in self._metrics.items() if metric.seen_at >= oldest}
-            self._series = sum(_series_count(kind) for kind, _ in self._metrics)
+            for kind, labels in [key for key, metric in self._metrics.items() if metric.seen_at < oldest]:
+                self._series -= {one for one, _ in _samples(labels, self._metrics.pop((kind, labels)))}
             metrics = {key: replace(metric, counts=metric.counts.copy()) for key, metric in self._metrics.items()}
         found = [sample for (_, labels), metric in metrics.items() for sample in _samples(labels, metric)]
         meanings = {dict(labels)["__name__"]: Metadata(kind) for kind, labels in metrics}
         self.inbox.put([labels for labels, _ in found], [value for _, value in found], meanings)
+
+
+def _valid_name(text: str) -> str:
+    name = re.sub(r"[^a-zA-Z0-9_]", "_", text)
+    return f"_{name}" if name[0].isdigit() else name
 
 
 def _series_count(kind: str) -> int:
