@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 NESTING_MAX: Final = 32
+REMEDY_LENGTH_MAX: Final = 1000
 VALUE_LENGTH_MAX: Final = 1024 * 1024  # variables that refer to each other can double in size with every line
 
 _NAME: Final = "[A-Za-z_][A-Za-z0-9_]*"
@@ -45,7 +46,7 @@ def interpolate(text: str, variables: Mapping[str, str], on_unset: Callable[[str
             if is_set == (operator[-1] == "+"):
                 value = interpolate(text[offset:end], variables, on_unset, _depth + 1)
                 if operator[-1] == "?":
-                    remedy = value or "set it in .env or in the environment"
+                    remedy = " ".join(value[:REMEDY_LENGTH_MAX].split()) or "set it in .env or in the environment"
                     raise ValueError(f"the required variable {name} has no value; {remedy}")
             offset = end + 1
         length += len(value)
