@@ -280,3 +280,34 @@ def test_old_lines_without_a_recorded_time_do_not_appear_as_new(tmp_path: Path) 
     times_of(log).write_text("9 5000\n")
     os.utime(log, (60, 60))
     assert OutputReader(log).read() == [(5000, "recorded"), (61_000, "missed")]
+
+
+@pytest.mark.parametrize("renames", range(1, 9))
+@pytest.mark.parametrize("opened_before", [True, False])
+def test_reading_in_the_middle_of_a_rotation_skips_nothing(log, monkeypatch, renames, opened_before):
+    kept = limits(output_count=5)
+    for number in range(3):
+        write(log, [number])
+        rotate_open(log, kept, lambda: True, lambda: None)
+    write(log, [3])
+    reader, rename, done, lines = OutputReader(log), Path.rename, [], []
+
+    def rename_and_read(path, target):
+        nonlocal reader
+        done.append(rename(path, target))
+        if len(done) == renames:
+            reader = reader if opened_before else OutputReader(log)
+            lines.extend(all_of(reader))
+
+    monkeypatch.setattr(Path, "rename", rename_and_read)
+    rotate_open(log, kept, lambda: True, lambda: None)
+    write(log, [4])
+    assert len(done) == 8 and numbers(lines + all_of(reader)) == [0, 1, 2, 3, 4]
+
+
+def test_a_search_decodes_only_the_lines_around_a_match(log):
+    for number in range(1000):
+        write(log, [number], at_s=number + 1)
+    pieces = OutputReader(log).read_pieces(lambda text: "512" in text, margin=3)
+    assert {0, *range(509, 516), 999} <= set(numbers(pieces)) and len(pieces) < 100
+    assert all(piece.at == (int(piece.text) + 1) * 1000 for piece in pieces)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import bisect
 import codecs
 import contextlib
+import itertools
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -27,6 +28,7 @@ TIMES_SUFFIX: Final = ".times"
 PARTS_MAX: Final = 101  # the highest `output-count`, plus the live log
 LINE_BYTES_MAX: Final = 65_536  # a longer line may be returned in pieces
 BLOCK_BYTES: Final = 2**20
+SEARCH_LINES: Final = 64  # a search tests this many lines at once
 NOTHING_THERE: Final = (FileNotFoundError, BlockingIOError)
 TRIES_MAX: Final = 10  # a rotation takes milliseconds
 
@@ -102,7 +104,7 @@ class OutputReader:
         self._grew_at = 0.0
         self._gap = False
         self.skipped = False  # whether `last` left anything out
-        number = next((n for n in reversed(range(PARTS_MAX)) if part(times_of(log), n).exists()), 0)
+        number = _oldest_part(log)
         while number > 0 and since and _ended_before(log, number, since):
             number -= 1
         self._enter(number)
@@ -119,13 +121,13 @@ class OutputReader:
         """Like `read`, but marks partial lines.
 
         Args:
-            wanted: speeds up searches. Of a block whose text it rejects, only `margin` lines at each end are returned.
+            wanted: speeds up searches. Of a run of lines that it rejects, only `margin` at each end are returned.
         """
         for _ in range(TRIES_MAX + 2 * PARTS_MAX):
             number = self._number()
             if number is None:
                 break
-            block = _read(part(self._log, number), self._offset)
+            block = _read_part(self._log, number, self._offset)
             if self._number() != number:
                 continue  # rotated meanwhile, so the block may belong to another part
             if block:
@@ -133,10 +135,10 @@ class OutputReader:
                 self._grew_at = time.monotonic()
                 if pieces := self._split(block, wanted, margin, _written_by(part(self._log, number))):
                     return pieces
-            elif number == 0:
+            elif number == 0 or (following := _next_times(self._log, number)) is None:
                 break
-            else:
-                self._enter(number - 1, self._rest)  # rotation may cut a line in two
+            elif self._number() == number:
+                self._times, self._offset = following, 0  # `_rest` stays: rotation may cut a line in two
         return []
 
     def read_unfinished(self, idle_s: float = 0.0) -> list[Piece]:
@@ -191,12 +193,8 @@ class OutputReader:
         data = self._rest + block
         *lines, self._rest = data.split(b"\n")
         self._rest_at = self._times.at(self._offset) or latest
-        runs = [(self._offset - len(data), lines)]  # consecutive lines, with the offset of the first
-        if wanted is not None and len(lines) > 2 * margin and not wanted(data.decode(errors="replace")):
-            tail_bytes = sum(map(len, lines[-margin:])) + margin + len(self._rest)
-            runs = [(runs[0][0], lines[:margin]), (self._offset - tail_bytes, lines[-margin:])]
         found = []
-        for end, run in runs:
+        for end, run in _candidates(lines, self._offset - len(data), wanted, margin):
             for line in run:
                 end += len(line) + 1
                 at = self._times.at(end) or latest
@@ -259,6 +257,49 @@ class _Times:
         """The last recorded size before this time."""
         index = bisect.bisect_left(self._ms, at)
         return self._bytes[index - 1] if index else 0
+
+
+def _candidates(
+    lines: list[bytes], offset: int, wanted: Callable[[str], bool] | None, margin: int
+) -> Iterator[tuple[int, list[bytes]]]:
+    """Yield the runs of lines that a search has to look at, each with its offset."""
+    if wanted is None:
+        yield offset, lines
+        return
+    chunks = (lines[at : at + SEARCH_LINES] for at in range(0, len(lines), SEARCH_LINES))
+    for matches, group in itertools.groupby(chunks, lambda chunk: wanted(b"\n".join(chunk).decode(errors="replace"))):
+        run = list(itertools.chain.from_iterable(group))
+        end = offset + sum(map(len, run)) + len(run)
+        if matches or len(run) <= 2 * margin:
+            yield offset, run
+        else:
+            yield offset, run[:margin]
+            yield end - sum(map(len, run[-margin:])) - margin, run[-margin:]
+        offset = end
+
+
+def _oldest_part(log: Path) -> int:
+    """Parts are always scanned upwards, the way that a rotation moves them, so that none is missed."""
+    times = times_of(log)
+    return max((number for number in range(1, PARTS_MAX) if os.path.exists(f"{times}.{number}")), default=0)
+
+
+def _next_times(log: Path, number: int) -> _Times | None:
+    """Open the `.times` of the part that follows this one. During a rotation it still has a lower number."""
+    found = None
+    for lower in range(max(0, number - 2), number):
+        found = _Times.open(log, lower) or found
+    return found or next(filter(None, (_Times.open(log, lower) for lower in reversed(range(number)))), None)
+
+
+def _read_part(log: Path, number: int, offset: int) -> bytes:
+    """Read the part whose `.times` has this number. A rotation renames that file first, and the log a moment later."""
+    path = part(log, number)
+    if number and not path.exists() and not part(times_of(log), number - 1).exists():
+        block = _read(part(log, number - 1), offset)
+        if not path.exists():
+            return block
+    return _read(path, offset)
 
 
 def _ended_before(log: Path, number: int, at: int) -> bool:
