@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate fuzz lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -44,6 +44,10 @@ test-targets:
 
 simulate: venv
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)
+
+# SECONDS of CPU time for each TARGET; see `python -m tests.fuzz --help`
+fuzz: venv
+	.venv/bin/python -m tests.fuzz $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(TARGET) $(ARGS)
 
 lint: web
 	.venv/bin/ruff check .

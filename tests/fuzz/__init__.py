@@ -1,0 +1,1 @@
+"""Fuzz manor's own parsers in process, with Hypothesis. See `python -m tests.fuzz --help`."""

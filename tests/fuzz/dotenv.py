@@ -1,0 +1,38 @@
+"""`.env` files: problems are single lines with a position, output is bounded, and quoting round-trips."""
+
+import contextlib
+import re
+
+from hypothesis import strategies as st
+
+from manor.compose.parser.dotenv import EXPANDED_LENGTH_MAX, parse_env
+from manor.compose.parser.interpolation import VALUE_LENGTH_MAX
+from manor.compose.parser.model import Diagnostics
+from manor.config.errors import ConfigError
+from manor.config.syntax_errors import decoded
+from tests.fuzz.interpolation import VARIABLES
+from tests.fuzz.mutations import SPLICES, pumped, splice, texts
+
+TEXT = texts(
+    *"\n\r\t \"'\\#=$}A", "\nA=", '\nB="', "\nC: '", "export ", "\r\n", "\\0044", "\\0000", "\\n", "\\$", "$A$A",
+    "$BIG", "${A:-", "${U?", '}"', "\nSET\n",
+)  # fmt: skip
+CASES = st.tuples(TEXT | pumped(TEXT), st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]), SPLICES)
+
+
+def check(case):
+    text, encoding, splices = case
+    quoted = re.sub(r'["\\$]', r"\\\g<0>", text).replace("\r", "\\r")
+    diagnostics = Diagnostics()
+    assert parse_env(f'A="{quoted}"\nB=1\n', ".env", {}, diagnostics) == {"A": text, "B": "1"}
+    assert diagnostics == Diagnostics()
+    for content in (text, f'A="{text}"', decoded(splice(text.encode(encoding), splices), ".env")[0]):
+        for raw in (False, True):
+            diagnostics = Diagnostics()
+            with contextlib.suppress(ConfigError):  # too many problems
+                values = parse_env(content, ".env", VARIABLES, diagnostics, raw=raw)
+                assert sum(map(len, values.values())) <= len(content) + EXPANDED_LENGTH_MAX + VALUE_LENGTH_MAX
+                assert all(re.fullmatch(r"[^=\s\0]+", name) for name in values)
+            lines = 1 + content.count("\n") + content.count("\r")
+            for problem in (*diagnostics.errors, *diagnostics.warnings):
+                assert 1 <= problem.at.line <= lines and "\n" not in problem.text

@@ -1,0 +1,47 @@
+"""Inputs that once broke a property of the fuzz targets."""
+
+import cbor2
+import pytest
+
+from manor.cantal.integrations.statsd import Statsd, StatsdConfig
+from manor.compose.parser.interpolation import interpolate
+from manor.verwalter.election import messages
+from tests.fuzz import election, statsd
+from tests.fuzz.mutations import shared_references
+
+PING = messages.encode(messages.Packet("02", messages.Ping(1), "a\nforged", bytes(8), 1), None)
+
+
+def test_election_packets_with_shared_references_are_not_decoded():
+    body = cbor2.loads(PING[2:]) | {"extra": shared_references(2)}
+    with pytest.raises(messages.BadPacket, match="a tag"):
+        messages.decode(PING[:2] + cbor2.dumps(body), None)
+
+
+def test_an_election_packet_cannot_forge_a_log_line(caplog):
+    election.Machine("01", None, []).node.receive(PING, "02")
+    assert r"a\nforged" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "lines",
+    ["a:1e308:1e308|c", "a:0|c|@1e-320", "a:1:x|c", "a:1|c|#:v", "a:1|c|#1:v", "a:1|c a:1|g", "a:1|h a.sum:1|c",
+     "a_count:1|g a:1|h", "a:1|h|#le:1 a:1|h|#le:2"],
+)  # fmt: skip
+def test_statsd_publishes_only_valid_series(lines):
+    statsd.check((lines.split(), "", []))
+
+
+def test_statsd_limits_tags_and_frees_expired_series():
+    listener = Statsd("job", StatsdConfig(expire=1))
+    with pytest.raises(ValueError):
+        listener.take(f"a:1|c|#{statsd.MANY_TAGS}", 0)
+    listener.take("a:1|c", 0)
+    listener.publish(2)
+    listener.take("a:7|g", 2)
+    assert list(statsd.published(listener).values()) == [7]
+
+
+def test_the_message_of_a_required_variable_is_one_short_line():
+    with pytest.raises(ValueError, match=r"; set it x{,1000}$"):
+        interpolate("${A?set\nit $BIG}", {"BIG": "x" * 100_000}, print)
