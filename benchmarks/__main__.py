@@ -17,6 +17,8 @@ BENCHMARKS = (
     "lithos_restart",
     "lithos_many",
     "lithos_images",
+    "lithos_scale",
+    "lithos_logs",
     "cantal_scan",
     "cantal_history",
     "cantal_queries",

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import signal
 import statistics
 import tempfile
@@ -74,14 +73,14 @@ def wait_ready(directory: Path, count: int, after: int = 0) -> MasterStatus:
             return None
         return status if all(one.state == "ready" for one in status.instances) else None
 
-    found = children.wait_until(ready, f"{count} ready instances")
+    found = children.wait_until(ready, f"{count} ready instances", every_s=max(0.01, count / 10_000))
     assert found is not None
     return found
 
 
 def cpu_s(pid: int) -> float:
-    words = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(words[11]) + int(words[12])) / os.sysconf("SC_CLK_TCK")
+    """CPU time of all threads of a process, from the clock that clock_getcpuclockid(3) names."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def memory_bytes(pid: int) -> int:

@@ -139,7 +139,7 @@ def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
 
 @contextlib.contextmanager
 def master(
-    directory: Path, configs: Mapping[str, str], *, instances: int, own_ids: bool = False
+    directory: Path, configs: Mapping[str, str], *, instances: int, own_ids: bool = False, output_count: int = 5
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run lithos_tree with one image that holds these container configs. `data` is writable for them."""
     documents = {
@@ -153,6 +153,7 @@ def master(
             "allow-users": ["1-100"],
             "default-user": 1,
             "own-ids": own_ids,
+            "output-count": output_count,
             "allow-groups": ["0-100"],
             "writable-paths": {"/data": str(directory / "data")},
         },
