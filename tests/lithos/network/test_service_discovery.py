@@ -1,5 +1,6 @@
 """Virtual IPs, names and isolation, with real containers and nftables on two nodes."""
 
+import errno
 import select
 import signal
 import socket
@@ -91,6 +92,20 @@ def test_other_projects_and_hosts_outside_the_cluster_are_kept_out(lan):
     del lan.schedule["roles"]["blog"]
     lan.publish()
     assert blog.fetch(db) == "refused" and "db.shop" not in blog.names()
+
+
+@pytest.mark.parametrize(("master", "open_port"), [({}, 53), ({"open-link-local-ports": [80]}, 80)])
+def test_link_local_addresses_are_closed_to_containers(lan, master, open_port):
+    node, neighbour, address = lan.node("a", **master), lan.host("neighbour"), "169.254.77.7"
+    neighbour.run("ip", "address", "add", address, "dev", "eth0")
+    node.run("ip", "route", "add", address, "dev", "eth0")
+    lan.place(node, "shop", web="idle")
+    start(lan, node)
+    for port in (53, 80):
+        with neighbour.call(socket.create_server, (address, port)):
+            for client, is_open in ((node, True), (node.container("shop/web.0"), port == open_port)):
+                with client.socket() as connection:
+                    assert connection.connect_ex((address, port)) == (0 if is_open else errno.ECONNREFUSED)
 
 
 def test_a_replaced_instance_serves_nodes_that_have_not_heard_of_it_yet(lan):

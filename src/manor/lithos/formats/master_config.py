@@ -65,6 +65,7 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
     service_addresses: Annotated[str, Check(_service_range_problem)] = "10.213.0.0/16"
     services_file: AbsolutePath = "/var/lib/verwalter/services.json"
     open_host_ports: PortRanges = (Span(53, 53), Span(80, 80), Span(443, 443))
+    open_link_local_ports: PortRanges = (Span(53, 53),)  # some clouds serve DNS there
     drain_delay: Timeout = 5.0
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:

@@ -79,6 +79,12 @@ table {table} {{
         oifname {links} goto refuse
         ip daddr {{ {services}, {containers} }} goto refuse
         ip daddr @members goto to_host
+        ip daddr 169.254.0.0/16 goto to_link_local
+    }}
+    chain to_link_local {{
+        # A cloud's metadata service would take the container for its node, and hand it the node's credentials.
+{open_link_local_ports}
+        goto refuse
     }}
     chain to_host {{
         meta l4proto . th dport @node_ports goto refuse
@@ -151,12 +157,17 @@ def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[i
         gateway=gateway,
         services=config.service_addresses,
         containers=config.routed_addresses,
-        open_ports="\n".join(f"meta l4proto {{ tcp, udp }} th dport {span} accept" for span in config.open_host_ports),
+        open_ports=_accept(config.open_host_ports),
+        open_link_local_ports=_accept(config.open_link_local_ports),
         balancers="\n".join(
             f"chain balance_{count} {{ dnat ip to {_FRONTEND} . numgen random mod {count} map @endpoints; }}"
             for count in balancers
         ),
     )
+
+
+def _accept(ports: Iterable[object]) -> str:
+    return "\n".join(f"meta l4proto {{ tcp, udp }} th dport {span} accept" for span in ports)
 
 
 def update_commands(old: Ruleset, new: Ruleset) -> str:
