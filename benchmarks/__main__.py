@@ -27,6 +27,7 @@ BENCHMARKS = (
     "gossip_simulated",
     "verwalter_failover",
     "verwalter_round",
+    "cluster_scale",
     "volume_move",
     "service_network",
     "ingress",

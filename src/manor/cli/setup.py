@@ -35,6 +35,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import Display, open_display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.targets import MACHINES, Target
+from manor.verwalter.limits import NODES_MAX
 
 ON_NODE: Final = "exec /usr/lib/manor/bin/python3 -Im manor.cli.on_node"
 CONFIGURE_TIMEOUT_S: Final = 1800.0
@@ -102,6 +103,10 @@ def setup(cluster: Cluster, options: argparse.Namespace, display: Display) -> in
     logins = list(dict.fromkeys([*known, *options.hosts]))
     if not logins:
         raise SetupFailed("the cluster has no nodes yet; name them: `manor setup root@HOST...`")
+    if len(logins) > max(NODES_MAX, len(known)):
+        raise SetupFailed(
+            f"{len(logins):,} nodes; a cluster has at most {NODES_MAX:,}; start a second one with `--cluster`"
+        )
     if options.etc is not None:
         cluster.file.etc = str(options.etc.absolute())
     etc = etc_files(Path(cluster.file.etc)) if cluster.file.etc is not None else {}

@@ -41,7 +41,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         agent = cluster.any_agent()
         while True:
             try:
-                found = fetch_overview(cluster, agent)
+                found = fetch_overview(cluster, agent, brief=not options.json)
             except NoConnection:
                 if not options.watch:
                     raise
@@ -62,7 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
 
 
-def fetch_overview(cluster: Cluster, agent: Client) -> dict[str, Any]:
+def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> dict[str, Any]:
     """Return the document that `--json` prints. Nodes and roles are passed on as the node sent them."""
     status: Status = agent.get("/v1/status", Status)
     try:
@@ -75,7 +75,7 @@ def fetch_overview(cluster: Cluster, agent: Client) -> dict[str, Any]:
     return {
         "cluster": cluster.name,
         "leader": None if status.leader is None else status.leader.hostname,
-        "nodes": agent.get("/v1/nodes"),
+        "nodes": agent.get("/v1/nodes?brief=1" if brief else "/v1/nodes"),
         "roles": roles,
         "measured": fetch_load(agent),
         "wrong": [one.message for one in problems],

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import random
+import resource
 import signal
 import ssl
 from collections.abc import Awaitable, Iterable
@@ -18,6 +20,7 @@ import aiohttp
 from manor import VERSION
 from manor.cantal.query_client import Client
 from manor.config.errors import ConfigError, ManorError
+from manor.http.connections import ConnectionLimiter
 from manor.http.service import AuditRecord, Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel.sd_notify import notify
@@ -35,10 +38,12 @@ from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
+from manor.verwalter.event_loop import new_event_loop
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
 from manor.verwalter.ingress.publisher import IngressPublisher
 from manor.verwalter.ingress.routes import served_domains
+from manor.verwalter.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
@@ -58,6 +63,7 @@ CLEAN_UP_EVERY_S: Final = 86_400.0
 COUNT_EVERY_S: Final = 2.0
 METRICS_WITHIN_S: Final = 1.0
 CONNECTIONS_MAX: Final = 200  # of our own requests to other nodes
+GC_THRESHOLD: Final = 20_000
 TASK_ENDED: Final = 81
 
 
@@ -78,14 +84,24 @@ def run(options: Options, secrets: Secrets, warning: str | None) -> int:
         raise StartupError(f"{options.log_dir}: {error.strerror}") from error
     except ManorError as error:
         raise StartupError(str(error).strip()) from error
+    _prepare_process()
     try:
-        asyncio.run(Daemon(options, secrets, storage, warning).run())
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            runner.run(Daemon(options, secrets, storage, warning).run())
     except BaseExceptionGroup as group:
         expected = group.subgroup(ManorError)
         if expected is None:
             raise
         raise _first(expected) from None
     return 0
+
+
+def _prepare_process() -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
+    # A schedule is up to millions of objects without cycles, which the default thresholds would scan again and again.
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
 
 
 class Daemon:
@@ -174,7 +190,7 @@ class Daemon:
             peers,
             image_id=self.delivered.receiver.image_id,
             incoming=self.delivered.receiver.incoming,
-            wake_round=self.rounds.wake,
+            wake_round=self.rounds.wake_for_report,
         )
         self.delivered.reporter = self.reporter
         self.counted = DaemonMetrics()
@@ -202,6 +218,7 @@ class Daemon:
             verifier=None if keys is None else RequestVerifier(keys.purpose("node-report"), identity.id),
             allowed_hosts=(identity.name, identity.hostname, *settings.allowed_hosts),
             audit=self._noticed,
+            gate=ConnectionLimiter(connections_max=INCOMING_CONNECTIONS_MAX),
         )
         service.doorkeeper.tokens_in_clear = not settings.tls.require or self.options.insecure
         parts = Parts(
@@ -225,11 +242,11 @@ class Daemon:
     def _noticed(self, asked: AuditRecord) -> None:
         """Write a mutating request to the audit log."""
         path = asked.path.partition("?")[0]
-        if path == "/v1/node_report" and asked.status == 200:
-            return
         if path.startswith("/v1/delivery/objects/") and asked.status in (200, 429):  # `begin` and `commit` are logged
             return
         who = asked.identity
+        if path == "/v1/node_report" and (asked.status == 200 or (who is not None and who.role == "node")):
+            return  # refusals too: a deposed leader refuses a report of every node
         entry: dict[str, Any] = {
             "who": None if who is None else who.name,
             "role": None if who is None else who.role,

@@ -6,7 +6,7 @@ A custom scheduler may write anything into a schedule, so a value of an unexpect
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -21,13 +21,20 @@ ScheduleData = Mapping[str, Any]
 _JOB_ID: Final = re.compile(r"(.+?)\.([0-9]{9,12})(?:\..+)?")  # ROLE.COMMAND.SECONDS[.HOST]
 
 
-def describe_nodes(scheduler_nodes: Mapping[str, Any], schedule: ScheduleData) -> dict[str, NodeInfo]:
-    """Convert the `nodes` of the scheduler's input, and add the modes that operators have set."""
+def describe_nodes(
+    scheduler_nodes: Mapping[str, Any], schedule: ScheduleData, without: Collection[str] = ()
+) -> dict[str, NodeInfo]:
+    """Convert the `nodes` of the scheduler's input, and add the modes that operators have set.
+
+    `without` names fields to leave out of the reports. In a large cluster, `sandboxes` is most of the work.
+    """
     nodes = {}
     for host, document in scheduler_nodes.items():
-        node = nodes[host] = msgspec.convert({**document, "errors": {}}, NodeInfo)
+        report = document.get("report")
+        wanted = report and {key: value for key, value in report.items() if key not in without}
+        node = nodes[host] = msgspec.convert({**document, "errors": {}, "report": wanted}, NodeInfo)
         if node.report is not None:
-            node.errors, node.instances = node.report.errors, len(node.report.instances or ())
+            node.errors, node.instances = node.report.errors, len(report.get("instances") or ())
         mode = found_at(schedule, "state", "_cluster", "modes", host)
         if isinstance(mode, Mapping):
             node.mode = _convert({**mode, "since": mode.get("ts"), "until": mode.get("until_ts")}, NodeMode)

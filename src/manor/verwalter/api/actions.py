@@ -15,6 +15,7 @@ from manor.http.service import Service
 from manor.trust.tokens import PERMISSIONS, Identity
 from manor.verwalter.api.forwarding import not_leader
 from manor.verwalter.election.node import Node
+from manor.verwalter.limits import NODES_MAX, TOO_MANY_NODES
 from manor.verwalter.models import ActionQueued, Caller, Ok, Restored
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.logs import DeploymentLogs
@@ -126,11 +127,26 @@ class ActionHandlers:
         if id not in node.membership.known:
             self._rounds.reports.by_id.pop(id, None)
             raise HttpProblem(403, f"{id} is not a known node of this cluster")
+        if self._is_over_limit(id):
+            del self._rounds.reports.by_id[id]  # a node without a report gets no instances
+            raise HttpProblem(400, TOO_MANY_NODES)
         node.errors.set("nodes", None, source)
         node.membership.hear(id, node.outside.now())
         if is_new:
-            self._rounds.wake("report")
+            self._rounds.wake_for_report()
         return Ok()
+
+    def _is_over_limit(self, id: str) -> bool:
+        """Whether the cluster is full without this node. Nodes with roles keep their places across elections."""
+        members, envelope = self._node.membership.members, self._node.transport.last_known
+        placed = envelope.data.get("nodes", {}) if envelope is not None else {}
+
+        def has_roles(member: str) -> bool:
+            return bool(placed.get(members[member].hostname, {}).get("roles"))
+
+        if len(members) < NODES_MAX or has_roles(id):
+            return False
+        return 1 + sum(one in self._rounds.reports.by_id or has_roles(one) for one in members) > NODES_MAX
 
 
 def require_role_allowed(role: object, request: Request) -> None:

@@ -32,7 +32,7 @@ OPERATIONS: Final = {
     "/v1/openapi": Operation("This API as an OpenAPI document", dict[str, Any]),
     "/v1/problems": Operation("Everything that is wrong with the cluster", models.Problems),
     "/v1/status": Operation("State of one verwalter", models.Status, "node"),
-    "/v1/nodes": Operation("All nodes with their reports", dict[str, models.NodeInfo]),
+    "/v1/nodes": Operation("All nodes with their reports", dict[str, models.NodeInfo], "brief"),
     "/v1/roles": Operation("All roles with versions, rollouts and jobs", dict[str, models.RoleInfo]),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
     "/v1/election": Operation("State of the leader election", models.Election, "node"),
@@ -78,6 +78,7 @@ OPERATIONS: Final = {
 
 PARAMETERS: Final = {
     "node": "Forward the request to this node.",
+    "brief": "`1` leaves instances, roles, sandboxes and jobs out of the reports.",
     "hash": "Hash of a schedule.",
     "from": "`prev` (default), `now`, `shadow:NAME` or the start of a hash.",
     "to": "Like `from`; default `now`.",

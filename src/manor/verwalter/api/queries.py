@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -12,14 +12,16 @@ import msgspec
 from manor import VERSION
 from manor.config.errors import ConfigError
 from manor.http.errors import HttpProblem
+from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.verwalter import models
 from manor.verwalter.api.history import parse_count
+from manor.verwalter.api.response_cache import CompressedResponses
 from manor.verwalter.default_sandbox import DefaultSandbox, describe_default_sandbox
 from manor.verwalter.election.leader_election import Electing
 from manor.verwalter.election.node import Node
 from manor.verwalter.render.deployer import Deployer
-from manor.verwalter.schedule import Envelope, encode, patch_between, texts
+from manor.verwalter.schedule import Envelope, as_patch, encode, texts
 from manor.verwalter.scheduler import explain
 from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round
@@ -28,7 +30,7 @@ from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 from manor.verwalter.views import ScheduleData, describe_nodes, describe_roles, list_instances
 
-DOWNLOADS_MAX: Final = 16  # concurrent schedule downloads
+DOWNLOADS_MAX: Final = 16  # concurrent schedule downloads that are not served from the cache
 HOLDERS_NAMED: Final = 8
 
 
@@ -36,6 +38,7 @@ class QueryHandlers:
     def __init__(self, node: Node, rounds: Rounds, deployer: Deployer, storage: Storage) -> None:
         self._node, self._rounds, self._deployer, self._storage = node, rounds, deployer, storage
         self._downloads = 0
+        self._responses = CompressedResponses()
 
     def status(self, _request: Request | None = None) -> models.Status:
         node, deployer, transport = self._node, self._deployer, self._node.transport
@@ -119,14 +122,19 @@ class QueryHandlers:
         )
 
     def nodes(self, _request: Request | None = None) -> dict[str, models.NodeInfo]:
-        return describe_nodes(nodes_document(self._node, self._rounds.reports), self._schedule_or_empty())
+        if _request is None or _request.query.get("brief") != "1":
+            return self._nodes()
+        return self._nodes(without=("sandboxes", "instances", "roles", "jobs"))
+
+    def _nodes(self, without: Collection[str] = ()) -> dict[str, models.NodeInfo]:
+        return describe_nodes(nodes_document(self._node, self._rounds.reports), self._schedule_or_empty(), without)
 
     def roles(self, _request: Request) -> dict[str, models.RoleInfo]:
-        schedule, nodes = self._known_schedule().data, self.nodes()
+        schedule, nodes = self._known_schedule().data, self._nodes(without=["sandboxes"])
         return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)
 
     async def instances(self, leader_nodes: Mapping[str, models.NodeInfo] | None) -> list[models.InstanceInfo]:
-        return list_instances(self._schedule_or_empty(), leader_nodes or self.nodes())
+        return list_instances(self._schedule_or_empty(), leader_nodes or self._nodes(without=["sandboxes"]))
 
     def _schedule_or_empty(self) -> ScheduleData:
         envelope = self._node.transport.stable or self._node.transport.last_known
@@ -145,7 +153,16 @@ class QueryHandlers:
     # Schedules.
 
     async def download(self, request: Request) -> Response:
-        """Serve a schedule. All followers fetch at once, so those over the limit are referred to peers that have it."""
+        """Serve a schedule. Uncached requests over the limit are referred to peers that have it."""
+        shelf = self._node.transport.shelf
+        envelope = shelf.get(request.query["hash"]) if "hash" in request.query else self._known_schedule()
+        if (
+            envelope
+            and request.format is Format.JSON
+            and "gzip" in request.headers.get("Accept-Encoding", "").split(", ")
+        ):
+            base = shelf.get(request.query.get("from", ""))
+            return await self._responses.get((envelope.stamp, base and base.hash), lambda: self.schedule(request))
         if self._downloads >= DOWNLOADS_MAX:
             node, wanted = self._node, request.query.get("hash")
             having = [
@@ -172,9 +189,7 @@ class QueryHandlers:
         headers = {"ETag": f'"{envelope.hash}-{envelope.timestamp}"'}
         base = transport.shelf.get(request.query.get("from", ""))
         if base is not None:
-            document = msgspec.to_builtins(envelope)
-            document["patch"] = patch_between(base.data, document.pop("data"))
-            return Response(data=document, headers=headers)
+            return Response(data=as_patch(envelope, base), headers=headers)
         return Response(body=encode(envelope), content_type="application/json", headers=headers)
 
     def schedules(self, _request: Request) -> list[models.StoredSchedule]:

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import gzip
 import logging
+import socket
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
@@ -18,19 +20,24 @@ from manor.config.errors import ManorError
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
 from manor.verwalter.election.membership import ListedPeer
+from manor.verwalter.election.messages import PACKET_BYTES_MAX
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
+from manor.verwalter.limits import NODES_MAX
 from manor.verwalter.schedule import BadSchedule, Envelope, decode
 from manor.verwalter.settings import Identity
 
 log = logging.getLogger(__name__)
 
 SLEEP_MAX_S: Final = 1.0  # an idle node still wakes once a second
-CANTAL_WITHIN_S: Final = 1.0
+CANTAL_WITHIN_S: Final = 3.0  # includes the time for which this daemon is busy
 FIRST_BYTE_WITHIN_S: Final = 3.0
 SECONDS_PER_MIB: Final = 1.0
 MIB: Final = 1024 * 1024
 COMPRESS_ABOVE_BYTES: Final = 1024
+SOCKET_BUFFER_BYTES: Final = 2 * MIB  # `net.core.rmem_max` may cap it at about 300 packets
+DRAIN_EVERY: Final = 32  # packets sent or handled
+INBOX_MAX: Final = 4 * NODES_MAX
 
 
 class Peers:
@@ -96,6 +103,10 @@ class Network(asyncio.DatagramProtocol):
         self._peers, self._port, self._listener = peers, port, listener
         self._wake = asyncio.Event()
         self._transport: asyncio.DatagramTransport | None = None
+        self._socket: socket.socket | None = None
+        self._inbox: deque[tuple[bytes, tuple[Any, ...]]] = deque()
+        self._pending: asyncio.Handle | None = None
+        self._sent = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self.on_change: list[Callable[[], None]] = []
 
@@ -103,9 +114,38 @@ class Network(asyncio.DatagramProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.DatagramTransport, transport)  # it is one without saying so
+        self._socket = own = transport.get_extra_info("socket").dup()
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._socket is not None:
+            self._socket.close()
 
     def datagram_received(self, data: bytes, address: tuple[Any, ...]) -> None:
-        self.node.receive(data, str(address[0]).partition("%")[0])
+        self._inbox.append((data, address))
+        self._handle_inbox()
+
+    def _handle_inbox(self) -> None:
+        """Handle all waiting packets: asyncio reads only one per iteration of the loop, however long that takes."""
+        for count in range(INBOX_MAX):
+            if count % DRAIN_EVERY == 0:
+                self._drain_socket()
+            if not self._inbox:
+                return
+            data, address = self._inbox.popleft()
+            self.node.receive(data, str(address[0]).partition("%")[0])
+        self._handle_soon()
+
+    def _handle_soon(self) -> None:
+        if self._pending is not None:
+            self._pending.cancel()
+        self._pending = asyncio.get_running_loop().call_soon(self._handle_inbox)
+
+    def _drain_socket(self) -> None:
+        """All nodes reply to a broadcast at once. If the socket's buffer overflowed, no majority would get through."""
+        with contextlib.suppress(OSError):  # it is empty
+            while self._socket is not None and len(self._inbox) < INBOX_MAX:
+                self._inbox.append(self._socket.recvfrom(PACKET_BYTES_MAX + 1))
 
     def error_received(self, error: Exception) -> None:
         """A packet could not be delivered, for example to a host that is off: the machine expects losses."""
@@ -121,6 +161,10 @@ class Network(asyncio.DatagramProtocol):
     def send(self, address: str, packet: bytes) -> None:
         if self._transport is not None:
             self._transport.sendto(packet, (address, self._port))
+            self._sent += 1
+            if self._sent % DRAIN_EVERY == 0:
+                self._drain_socket()
+                self._handle_soon()
 
     def fetch(self, order: Fetch, address: str) -> None:
         task = asyncio.get_running_loop().create_task(self._download(order, address))

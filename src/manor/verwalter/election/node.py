@@ -37,6 +37,7 @@ from manor.verwalter.election.messages import (
 from manor.verwalter.election.replication import Action as TransportAction
 from manor.verwalter.election.replication import Adopt, Fetch, ParentsReady, Replicator
 from manor.verwalter.errors import Errors
+from manor.verwalter.limits import NODES_MAX, TOO_MANY_NODES
 from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Identity, Settings, with_port
 from manor.verwalter.storage import ElectionState, StorageError
@@ -179,6 +180,7 @@ class Node:
     def _look_at_names(self) -> None:
         shared = shared_hostnames(self.membership.members.values(), self.identity.id, self.identity.hostname)
         self.errors.set("nodes", _shared_names(shared) if shared else None, "names")
+        self.errors.set("nodes", TOO_MANY_NODES if 1 + len(self.membership.members) > NODES_MAX else None, "size")
 
     def cantal_failed(self, reason: str) -> None:
         """Handle a missing or invalid response. The last view is kept while it is fresh."""

@@ -83,7 +83,7 @@ class HealthMonitor:
         began, now = time.thread_time(), node.outside.wall_ms()
         envelope = node.transport.stable or node.transport.last_known
         schedule = None if envelope is None else envelope.data
-        nodes = leader_nodes or describe_nodes(nodes_document(node, self._reports), schedule or {})
+        nodes = leader_nodes or describe_nodes(nodes_document(node, self._reports), schedule or {}, ["sandboxes"])
         instances = list_instances(schedule or {}, nodes)
         self._history = observe(self._history, instances, now, now if envelope is None else envelope.timestamp)
         snapshot = Snapshot(

@@ -41,6 +41,7 @@ from manor.verwalter.scheduler.reports import Reports
 RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
 UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name
 DOWNLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{id}}"
+LISTING_CACHED_S: Final = 1.0
 BROADCAST_WITHIN_S: Final = 15.0  # well below the timeout of the client that waits for the result
 
 _STATUSES: Final = ((NameTaken, 409), (BadUsage, 400), (ImageMalformed, 422), (ConfigError, 422))
@@ -52,6 +53,7 @@ class DeliveryApi:
     def __init__(self, node: Node, reports: Reports, client: PeerClient, store: ImageStore, fetcher: Fetcher) -> None:
         self._node, self._reports, self._client, self._store, self._fetcher = node, reports, client, store, fetcher
         self._slots = DownloadSlots()
+        self._listing, self._listing_expires = b"", float("-inf")
 
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
         here, leader = forwarding.anywhere, forwarding.by_leader_if_any
@@ -66,7 +68,7 @@ class DeliveryApi:
             Route("GET", f"{PATH}/manifest/{{id}}", self._manifest, "c"),
             Route("GET", f"{PATH}/status/{{sandbox}}/{{name*}}", leader(self._status)),
             Route("PUT", RELEASE, self._put_release, "dc", METADATA_BYTES_MAX, json_body=False),
-            Route("GET", f"{PATH}/runtime", lambda _request: self._store.releases.versions(), "c"),
+            Route("GET", f"{PATH}/runtime", self._list_releases, "c"),
             Route("GET", RELEASE, self._get_release, "c"),
             Route("GET", f"{PATH}/base/{{role}}", self._base, "d"),
             Route("GET", f"{PATH}/base/{{role}}/{{version}}", self._base, "d"),
@@ -153,6 +155,7 @@ class DeliveryApi:
             if "role" in await _in_thread(check_metadata, request.body, "release"):
                 raise
         await _in_thread(self._store.releases.put, role, version, request.body)
+        self._listing_expires = float("-inf")
         membership, others = self._node.membership, {}
         if self._client.keys is not None and (request.identity is None or request.identity.role != "node"):
             others = {one.hostname: one.id for one in membership.members.values() if one.id in membership.responsive}
@@ -161,6 +164,13 @@ class DeliveryApi:
             "nodes": {host: str(errors.get(host, "ready")) for host in sorted({self._node.identity.hostname, *others})},
             "unreachable": sorted(host for host, error in errors.items() if isinstance(error, Unreachable)),
         }
+
+    def _list_releases(self, _request: Request) -> Response:
+        """Cached, because every follower requests it after every schedule."""
+        if time.monotonic() >= self._listing_expires:
+            self._listing = json.dumps(self._store.releases.versions()).encode()
+            self._listing_expires = time.monotonic() + LISTING_CACHED_S
+        return Response(body=self._listing, content_type="application/json")
 
     async def _get_release(self, request: Request) -> Response:
         text = await _in_thread(self._store.releases.text, request.parameters["role"], request.parameters["version"])

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import random
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -45,6 +46,7 @@ IMAGES_EVERY_S: Final = 5.0
 MAKE_EVERY_S: Final = 1.0  # a report, when nothing seems to have happened
 REPORT_EVERY_S: Final = 30.0
 BETWEEN_S: Final = 0.2
+RETRY_MAX_S: Final = 3.0
 SEND_WITHIN_S: Final = 3.0
 IMAGES_MAX: Final = 1_000  # of one sandbox; lithos_clean keeps far fewer
 PATH: Final = "/v1/node_report"
@@ -135,6 +137,11 @@ def measured_capacity() -> dict[str, float]:
     return {"cpu": float(os.cpu_count() or 1), "memory": float(pages * size)}
 
 
+def pause_after(failures: int) -> float:
+    """Seconds until the next report. Retries back off, or a large cluster would keep its leader overloaded."""
+    return random.uniform(BETWEEN_S, min(RETRY_MAX_S, BETWEEN_S * 2 ** min(failures, 10)))
+
+
 class Reporter:
     """Keeps the node's report current and sends it to the leader."""
 
@@ -166,6 +173,9 @@ class Reporter:
         self._sent_to: str | None = None
         self._dead_master: int | None = None  # its pid, at the previous check
         self._sent: bytes = b""
+        self._sent_schedule: str | None = None
+        self._failures = 0
+        self._retry: tuple[str | None, float] = None, 0.0  # the leader that failed, and when to try it again
 
     def machine(self, values: Mapping[str, Any]) -> tuple[dict[str, Any], str | None]:
         """Combine `machine/` with measured facts. Invalid parts are omitted and reported."""
@@ -224,7 +234,7 @@ class Reporter:
             if self.woken.is_set() or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
                 self.woken.clear()
                 made_at, report = now, self._report()
-                essence = msgspec.json.encode(msgspec.structs.replace(report, at=0))
+                essence = msgspec.json.encode(msgspec.structs.replace(report, at=0, schedule=None))
                 if self._reports.put(report, report.at):
                     self._wake_round("report")
             is_told = await self._tell_leader(report, essence)
@@ -328,13 +338,16 @@ class Reporter:
             self._sent_to = None
             return True
         due = leader != self._sent_to or essence != self._sent or now - self._sent_at >= REPORT_EVERY_S
-        if not due or now - self._sent_at < BETWEEN_S:
+        due |= report.schedule not in (None, self._sent_schedule)  # a download in progress is not worth a report
+        if not due or now - self._sent_at < BETWEEN_S or (leader == self._retry[0] and now < self._retry[1]):
             return not due
         self._sent_at = now
         body = msgspec.json.encode(msgspec.structs.replace(report, at=node.outside.wall_ms()))
         if not await self._send(leader, address, body):
+            self._failures = 1 + (self._failures if leader == self._retry[0] else 0)
+            self._retry = leader, time.monotonic() + pause_after(self._failures)
             return False
-        self._sent_to, self._sent = leader, essence
+        self._sent_to, self._sent, self._sent_schedule, self._failures = leader, essence, report.schedule, 0
         return True
 
     async def _send(self, leader: str, address: str, body: bytes) -> bool:

@@ -94,6 +94,7 @@ class Reports:
 
     def __init__(self) -> None:
         self.by_id: dict[str, dict[str, Any]] = {}
+        self.revision = 0  # counts changes other than that of `schedule`
         self.clock_offsets_ms: dict[str, int] = {}  # by id: how far the node's clock was ahead in its last report
 
     def accept(self, body: bytes, signer: str | None, now_ms: int) -> tuple[str, bool]:
@@ -122,7 +123,10 @@ class Reports:
         document: dict[str, Any] = msgspec.to_builtins(report)
         before = self.by_id.get(report.id)
         self.by_id[report.id] = document
-        return before is None or _essence(before) != _essence(document)
+        if before is not None and _essence(before) == _essence(document):
+            return bool(before["schedule"] != report.schedule)
+        self.revision += 1
+        return True
 
     def forget_others(self, own_id: str) -> None:
         """Drop other nodes' reports when the leadership ends."""
@@ -141,9 +145,9 @@ def _move_times(report: NodeReport, by_ms: int) -> None:
 
 
 def _essence(report: dict[str, Any]) -> Any:
-    """Without the times, which differ a little with the delay of each message."""
+    """Without `schedule`, and without the times, which differ a little with the delay of each message."""
     instances = report["instances"]
     states = instances and {name: {**one, "since": 0} for name, one in instances.items()}
     jobs = {name: one["status"] for name, one in report["jobs"].items()}
     roles = {name: {**one, "at": 0} for name, one in report["roles"].items()}
-    return {**report, "at": 0, "instances": states, "jobs": jobs, "roles": roles}
+    return {**report, "at": 0, "schedule": None, "instances": states, "jobs": jobs, "roles": roles}

@@ -18,10 +18,12 @@ from typing import Any, Final
 import msgspec
 
 from manor.verwalter.election.node import Node
+from manor.verwalter.event_loop import run_due_timers
 from manor.verwalter.metadata import Tree
 from manor.verwalter.schedule import (
     BadSchedule,
     Envelope,
+    Outcome,
     ancestors_of,
     canonical_of_decoded,
     differences,
@@ -46,11 +48,13 @@ log = logging.getLogger(__name__)
 TOGETHER_S: Final = 0.05  # triggers within this time share a round
 PAUSE: Final = 2.0  # times as long as the round took: so rounds take at most a third of the time
 BURST_S: Final = 2.0  # of pauses may be owed, so that a change in a quiet cluster never waits
+ACKNOWLEDGEMENT_S: Final = 0.003  # per node: about the time that the leader needs to serve it a schedule
 IDLE_S: Final = 30.0
 SAME_METRICS_S: Final = 2.0
 AFTER_FAILURE_S: Final = 1.0
 FIRST_ROUND_WAITS_S: Final = 1.0  # how long a new leader waits for reports of responsive nodes
 FIRST_SCHEDULE_WAITS_S: Final = 5.0  # likewise for the very first schedule, since instances are never rebalanced
+WAITS_PER_NODES: Final = 200  # larger clusters wait proportionally longer
 UNSTORED_S_MAX: Final = 60.0  # then another node may have a better disk
 LOAD_RETRY_S: Final = 10.0
 PURITY_EVERY: Final = 100
@@ -134,6 +138,7 @@ class Rounds:
         self._load_interrupted = asyncio.Event()
         self._loading = asyncio.Lock()
         self._purity_checked: Runner | None = None
+        self._reports_revision = 0
         self._states: dict[str, str] = {}  # of the nodes, as the last round may have seen them
 
     # Schedulers.
@@ -206,7 +211,8 @@ class Rounds:
     def begin(self, parents: tuple[Envelope, ...]) -> None:
         """This node leads, and rounds may be run."""
         now = time.monotonic()
-        first_at = now + (FIRST_ROUND_WAITS_S if parents else FIRST_SCHEDULE_WAITS_S)
+        wait_s = FIRST_ROUND_WAITS_S if parents else FIRST_SCHEDULE_WAITS_S
+        first_at = now + wait_s * max(1, len(self.node.membership.known) / WAITS_PER_NODES)
         self.leadership = Leadership(parents, RoundTimes({"leadership": now}), first_at)
         self._woken.set()
 
@@ -217,12 +223,18 @@ class Rounds:
         for domain in ("scheduler", "schedule_shape", "scheduler_impure", "metrics"):
             self.node.errors.set(domain, None)
 
-    def wake(self, reason: str) -> None:
+    def wake(self, reason: str, *, after_s: float = 0.0) -> None:
         """Something happened that a round should see."""
         if self.leadership is not None:
-            if reason not in self.leadership.times.reasons or self.leadership.number == 0:
+            at = time.monotonic() + TOGETHER_S + after_s
+            if at < self.leadership.times.reasons.get(reason, float("inf")) or self.leadership.number == 0:
                 self._woken.set()  # not for every report: each wake-up checks all nodes
-            self.leadership.times.wake(reason, time.monotonic() + TOGETHER_S)
+            self.leadership.times.wake(reason, at)
+
+    def wake_for_report(self, reason: str = "report") -> None:
+        """A report has changed. If it only acknowledges a schedule, wait for the other nodes to do the same."""
+        is_urgent, self._reports_revision = self._reports_revision != self.reports.revision, self.reports.revision
+        self.wake(reason, after_s=0.0 if is_urgent else ACKNOWLEDGEMENT_S * len(self.node.membership.known))
 
     def restore(self, envelope: Envelope) -> None:
         """Make a past schedule the only parent of the next round."""
@@ -274,7 +286,9 @@ class Rounds:
         due_at = leadership.times.next_at()
         if leadership.number == 0:
             answered = {id for id in self.node.heard if id in self.node.membership.responsive}
-            answered -= {id for id in answered if self.node.membership.silence_s(id, time.monotonic(), 0.0) > 1.0}
+            now = time.monotonic()
+            recent_s = 1.0 + now - self.node.leads_since  # a busy leader may not have read the latest replies
+            answered -= {id for id in answered if self.node.membership.silence_s(id, now, 0.0) > recent_s}
             if not answered <= self.reports.by_id.keys():
                 return max(due_at, leadership.first_at)
         return due_at
@@ -322,12 +336,13 @@ class Rounds:
             )
             round = msgspec.structs.replace(round, input=_input_text(document))
             result = await runner.run(round.input)
+            outcome, hash = await self._complete(result, document)
             took_s = time.monotonic() - began
             if self.leadership is not leadership or node.election.epoch != epoch:
                 log.warning("round.dropped epoch=%s", epoch)
                 leadership.times.ended(began, time.monotonic(), ok=False)
                 return
-            envelope, next_run = self._envelope(leadership, result, document, parents, now_ms)
+            envelope, next_run = self._envelope(leadership, outcome, hash, parents, now_ms), outcome.next_run
         except (SchedulerFailed, SchedulerLoadFailed, BadSchedule) as error:
             self._failed(leadership, error, began)
             await self._note(round, runner, began, error=str(error), log=getattr(error, "log", ""))
@@ -360,30 +375,30 @@ class Rounds:
             return in_order(transport.owned, leadership.late)
         return in_order(next(iter(leadership.parents), None), (*leadership.parents, *leadership.late))
 
-    def _envelope(
-        self,
-        leadership: Leadership,
-        result: Result,
-        document: dict[str, Any],
-        parents: tuple[Envelope, ...],
-        now_ms: int,
-    ) -> tuple[Envelope, int | None]:
-        """Return the schedule's envelope and the scheduler's requested wake-up time."""
-        node = self.node
+    async def _complete(self, result: Result, document: dict[str, Any]) -> tuple[Outcome, str]:
+        """Validate a result, add endpoints and the service map, and hash it. The leadership may end meanwhile."""
         outcome = parse_result(result.schedule)
-        node.errors.set("schedule_shape", "; ".join(outcome.misshapen[:5]) or None)
+        await run_due_timers()
         data = add_instances(outcome.data, document)
-        text = canonical_of_decoded(data)
-        limit = node.settings.scheduler.max_schedule
+        await run_due_timers()
+        text, limit = canonical_of_decoded(data), self.node.settings.scheduler.max_schedule
         if len(text) > limit:
             raise SchedulerFailed(f"scheduler exceeded its limit of {limit >> 20} MiB for a schedule")
+        hash, in_force = hashlib.sha256(text).hexdigest(), self.node.transport.owned
+        if in_force is not None and in_force.hash != hash:
+            data = share_unchanged(in_force.data, data)
+        await run_due_timers()
+        return msgspec.structs.replace(outcome, data=data), hash
+
+    def _envelope(
+        self, leadership: Leadership, outcome: Outcome, hash: str, parents: tuple[Envelope, ...], now_ms: int
+    ) -> Envelope:
+        node, data = self.node, outcome.data
+        node.errors.set("schedule_shape", "; ".join(outcome.misshapen[:5]) or None)
         if leadership.queries.keys() != data.get("query_metrics", {}).keys():
             self._woken.set()
         leadership.queries = data.get("query_metrics", {})
         in_force = () if node.transport.owned is None else (node.transport.owned,)  # after `restore` no parent
-        hash = hashlib.sha256(text).hexdigest()
-        if in_force and in_force[0].hash != hash:
-            data = share_unchanged(in_force[0].data, data)
         return Envelope(
             hash=hash,
             timestamp=now_ms,
@@ -392,7 +407,7 @@ class Rounds:
             ancestors=ancestors_of((*parents, *in_force)),
             changes=outcome.changes,
             data=data,
-        ), outcome.next_run
+        )
 
     def _failed(self, leadership: Leadership, error: Exception, began: float) -> None:
         node, now = self.node, time.monotonic()

@@ -1,0 +1,204 @@
+"""A real verwalter leader and cantal agent in clusters of 100 and 1,000 nodes, whose other nodes are simulated.
+
+There are 100 roles, each a service, and 20 instances per node. Every node reports all 100 images. The daemons have
+their default timers and systemd's default limit of 1,024 open files, in a network namespace of their own. The peer of
+each figure is the same figure with 100 nodes, so linear growth is a ratio of 10.
+
+A round is timed from a node's report of a crash to the announcement of the schedule, and distribution from there until
+the last node has it. `simulated_nodes.py` says what the simulation leaves out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import re
+import resource
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, TypeVar
+
+from benchmarks import children
+from benchmarks.measure import Row, Size, seconds
+from benchmarks.simulated_nodes import CLUSTER, LEADER, LEADER_ID, Fleet, SimulatedNode
+from manor.cli.remote import THIS_MACHINE
+from manor.http.client import Client, ClientError
+from manor.kernel import namespaces
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.trust.keys import ClusterKeys, generate_key
+from manor.verwalter.limits import NODES_MAX
+from manor.verwalter.settings import ElectionTimes
+
+T = TypeVar("T")
+
+INSTANCES_PER_NODE = 20
+RATIO_MAX = 12  # linear, with room for noise
+CANTAL = "cantal-agent --cluster-key-file {0}/cluster.key --cluster-name {1} --node-name leader"
+VERWALTER = "verwalter --key-file {0}/cluster.key --cluster {1} --name leader --hostname leader --log-dir {0}/log"
+HEARTBEAT_GAP = "longest gap between heartbeats", "s"
+
+
+def run(size: Size) -> Iterable[Row]:
+    sizes, roles, repeats = ((100, 1000), 100, 3) if size is Size.FULL else ((3, 6), 2, 1)
+    small, large = (measure_in_namespace(nodes, roles, repeats) for nodes in sizes)
+    for key, figure in large.items():
+        what, unit = f"{sizes[1]:,} nodes: {key[0]}", key[1]
+        if key == HEARTBEAT_GAP:  # after a longer one, followers would start an election
+            yield Row(what, figure, unit, at_most=ElectionTimes().message_timeout[0])
+        elif small.get(key):
+            yield Row(what, figure, unit, f"{sizes[0]} nodes", small[key], at_most=RATIO_MAX)
+        else:
+            yield Row(what, figure, unit)
+
+
+def measure_in_namespace(nodes: int, roles: int, repeats: int) -> dict[tuple[str, str], float]:
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    namespace = namespaces.new_network_namespace()
+    gc.disable()  # a collection would pause all simulated nodes at once
+    try:
+        with tempfile.TemporaryDirectory(prefix="manor-bench-") as name:
+            work = measure(Path(name), nodes, roles, repeats)
+            return namespaces.in_network_namespace(namespace, lambda: asyncio.run(work))
+    finally:
+        gc.enable()
+        os.close(namespace)
+
+
+async def measure(directory: Path, nodes: int, roles: int, repeats: int) -> dict[tuple[str, str], float]:
+    children.run(["ip", "link", "set", "lo", "up"])
+    images, wanted = {f"role{number}": f"web.{number}" for number in range(roles)}, nodes * INSTANCES_PER_NODE
+    write_config(directory, images, wanted // roles)
+    with Fleet(ClusterKeys.read(directory / "cluster.key"), images) as fleet:
+        cantal = start(fleet, directory, CANTAL)
+        followers = [await fleet.add(number) for number in range(1, nodes)]
+        await until(lambda: count_series() == nodes, "cantal reaches all nodes")
+        leader = start(fleet, directory, VERWALTER)
+        await until(lambda: all(node.envelope for node in followers), "all nodes have a schedule")
+        await settle(fleet)
+        changes = []
+        for node in followers[:repeats]:
+            changes.append(await crash_instance(fleet, node, leader.pid))
+        round_s, distribution_s, change_cpu_s = map(statistics.median, zip(*changes, strict=True))
+
+        def query() -> None:
+            assert count_series() == nodes
+
+        def status() -> None:
+            words = [children.ours("manor"), "status", "--cluster", THIS_MACHINE]
+            shown = subprocess.run(words, capture_output=True, text=True, timeout=children.PATIENCE_S)
+            ready = sum(map(int, re.findall(r"(?m)^role\d+ +v1 +(\d+)/", shown.stdout)))
+            assert (shown.stdout.count(" alive"), ready) == (nodes, wanted - repeats), shown
+
+        figures = {
+            ("scheduling round", "s"): round_s,
+            ("schedule distribution", "s"): distribution_s,
+            ("leader's CPU time per change", "s"): change_cpu_s,
+            ("cluster-wide query", "ms"): 1000 * await median_s(query, 5 * repeats),
+            ("manor status", "s"): await median_s(status, repeats),
+            ("leader's peak memory, without the scheduler", "MiB"): peak_mib(leader.pid),
+            ("cantal's peak memory", "MiB"): peak_mib(cantal.pid),
+            HEARTBEAT_GAP: max(later - earlier for earlier, later in pairwise(fleet.heartbeats)),
+            ("requests that nodes had to repeat", ""): fleet.failed_requests,
+        }
+        election = await asyncio.to_thread(get, VERWALTER_PORT, "/v1/election")
+        assert (election["state"], election["counts"]["became_leader"]) == ("Leader", 1), election
+        if nodes == NODES_MAX:
+            extra = await fleet.add(nodes)
+            await until(lambda: "at most 1,000 nodes" in extra.refusal, "one node too many is refused")
+        return figures
+
+
+def write_config(directory: Path, images: dict[str, str], instances: int) -> None:
+    role = {"template": "none/v1", "daemons": {"web": {"instances": instances, "listen": [80]}}}
+    files = {
+        "verwalter.yaml": {"lithos": {"master": f"{directory}/no-lithos/master.yaml"}},
+        "scheduler/v1/roles.yaml": {"schema": "1", "roles": dict.fromkeys(images, role)},
+        "templates/none/v1/none.render.yaml": {"templates": {}, "commands": []},
+        **{f"runtime/{name}/v1.yaml": {"daemons": {"web": {"image": image}}} for name, image in images.items()},
+    }
+    for name, document in files.items():
+        path = directory / "verwalter/etc" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(document))
+    (directory / "cluster.key").touch(0o600)
+    (directory / "cluster.key").write_text(generate_key())
+
+
+def start(fleet: Fleet, directory: Path, command: str) -> subprocess.Popen[bytes]:
+    program, *flags = (word.format(directory, CLUSTER) for word in command.split())
+    own = directory / program
+    (own / "etc").mkdir(parents=True, exist_ok=True)
+    flags += ["--config-dir", f"{own}/etc", "--storage-dir", f"{own}/var", "--host", LEADER]
+    flags += ["--override-machine-id", LEADER_ID]
+    words = ["prlimit", "--nofile=1024:", children.ours(program), *flags]
+    return fleet.enter_context(children.running(words, log=own / "output"))
+
+
+async def crash_instance(fleet: Fleet, node: SimulatedNode, leader_pid: int) -> tuple[float, float, float]:
+    """Return the seconds of the round, of the distribution, and of the leader's CPU until all is quiet again."""
+    name = next(iter(node.instances))
+    role = name.partition("/")[0]
+
+    def ready_as_seen_by(one: SimulatedNode) -> int:
+        assert one.envelope is not None
+        return one.envelope.data["network"]["services"][f"{role}/web"]["backends"][node.name].get("ready", 0)
+
+    before, cpu_before_s, began = ready_as_seen_by(node), cpu_s(leader_pid), time.time()
+    node.instances[name].state = "waiting"
+    node.report_due.set()
+    await until(lambda: all(ready_as_seen_by(one) < before for one in fleet.nodes.values()), "all know of the crash")
+    assert node.envelope is not None
+    announced_at = fleet.announced_at[node.envelope.hash]
+    distributed_at = max(one.adopted_at for one in fleet.nodes.values())
+    await settle(fleet)
+    return announced_at - began, distributed_at - announced_at, cpu_s(leader_pid) - cpu_before_s
+
+
+async def settle(fleet: Fleet) -> None:
+    """Wait until all nodes have reported the newest schedule, and no round has run for a while."""
+    rounds = None
+    async with asyncio.timeout(children.PATIENCE_S):
+        while True:
+            status = await asyncio.to_thread(get, VERWALTER_PORT, "/v1/status")
+            if status["scheduler"]["rounds"] == rounds:
+                return
+            is_reported = all(node.reported == status["schedule_id"] for node in fleet.nodes.values())
+            rounds = status["scheduler"]["rounds"] if is_reported else None
+            await asyncio.sleep(0.2 + is_reported * 4 * status["scheduler"]["last_ms"] / 1000)
+
+
+async def until(condition: Callable[[], T], what: str) -> T:
+    return await asyncio.to_thread(children.wait_until, condition, what, every_s=0.2)
+
+
+async def median_s(work: Callable[[], None], repeats: int) -> float:
+    return statistics.median([await asyncio.to_thread(seconds, work) for _ in range(repeats)])
+
+
+def get(port: int, path: str) -> Any:
+    client = Client(f"{LEADER}:{port}")
+    return client.decoded("GET", path, client.ask("GET", path))
+
+
+def count_series() -> int:
+    try:
+        return len(get(CANTAL_PORT, "/api/v1/query?query=node_load1")["data"]["result"])
+    except ClientError:  # it is starting
+        return 0
+
+
+def cpu_s(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def peak_mib(pid: int) -> float:
+    return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / 1024
