@@ -1,15 +1,31 @@
 """Inputs that once broke a property of the fuzz targets."""
 
+import random
+
 import cbor2
+import msgspec
 import pytest
 
+from manor.cantal.gossip.codec import Codec
+from manor.cantal.gossip.core import Gossip
+from manor.cantal.gossip.messages import Send
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
 from manor.compose.parser.interpolation import interpolate
 from manor.verwalter.election import messages
-from tests.fuzz import election, statsd
+from tests.fuzz import election, gossip, statsd
 from tests.fuzz.mutations import shared_references
 
 PING = messages.encode(messages.Packet("02", messages.Ping(1), "a\nforged", bytes(8), 1), None)
+
+
+def test_a_stored_gossip_member_whose_clock_was_set_back_can_decode_the_reply():
+    one, other = (Gossip(one, "c", now=0, wall_ms=gossip.WALL_MS, rng=random.Random(1)) for one in gossip.RECORDS[:2])
+    one.restore([msgspec.structs.replace(other.record, incarnation=gossip.WALL_MS + 1000)], [], 0)
+    (ping,), codec = other.join(one.record.addresses[0], 0), Codec(None)
+    for action in one.receive(ping.packet, other.record.addresses[0], 0):
+        if isinstance(action, Send):
+            other.receive(codec.decode(codec.encode(action.packet)), ping.target, 0)
+    assert other.record.incarnation > gossip.WALL_MS + 1000
 
 
 def test_election_packets_with_shared_references_are_not_decoded():

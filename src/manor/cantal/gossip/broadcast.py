@@ -67,7 +67,7 @@ class Broadcaster:
             seen = node.observations.get(receiver)
             behind = seen is not None and 0 < seen.incarnation < incarnation_of(rank)  # its clock was set back
             if rank & STATE_MASK > ALIVE or behind:
-                your_rank = rank
+                your_rank = rank if rank & STATE_MASK else rank | ALIVE  # "unconfirmed" is invalid on the wire
         return self.bare(body, updates=updates, records=records, your_rank=your_rank)
 
     def bare(
