@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import collections
+import itertools
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -48,25 +50,36 @@ def build_roles(
 
 
 def build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str] = ("_build",)) -> None:
-    """Build the images with vagga, which skips those that are up to date."""
+    """Build the images with vagga, which skips those that are up to date. Its cleanup continues in the background."""
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
         return
     last: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
-    with subprocess.Popen(
-        [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
+    is_built = threading.Event()
+    running = subprocess.Popen(
+        [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
-    ) as running:  # fmt: skip
+    )  # fmt: skip
+
+    def relay() -> None:
         assert running.stderr is not None
         for line in filter(None, map(str.strip, running.stderr)):
             last.append(line := _REPEATED_NAME.sub("", line))
             if "vagga: warning: " in line:  # it may be why the release will not start
                 display.say(line)
-            else:
+            elif not is_built.is_set():
                 display.node("build", line[:100] if sys.stdout.isatty() else line)
-        status = running.wait(BUILD_TIMEOUT_S)
-    if status:
+        running.stderr.close()
+        running.wait(BUILD_TIMEOUT_S)
+
+    (relaying := threading.Thread(target=relay)).start()  # Python waits for it at exit
+    assert running.stdout is not None
+    with running.stdout:
+        names = list(itertools.islice(running.stdout, len(containers)))  # one line for each finished image
+    if len(names) < len(containers):
+        relaying.join()
         raise DeployFailed("\n    ".join(["the build failed:", *last]))
+    is_built.set()
     display.node("build", "ready")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -74,8 +74,17 @@ def require(images: Images, names: Iterable[str], check: BuildPolicy) -> dict[st
     return found
 
 
-def build(images: Images, names: Sequence[str], how: BuildOptions | None = None) -> dict[str, Image]:
-    """Build containers and their dependencies, each once, in parallel where possible."""
+def build(
+    images: Images,
+    names: Sequence[str],
+    how: BuildOptions | None = None,
+    *,
+    on_ready: Callable[[Image], None] = lambda _: None,
+) -> dict[str, Image]:
+    """Build containers and their dependencies, each once, in parallel where possible.
+
+    `on_ready` gets each named image before old ones are deleted, which can take seconds.
+    """
     how, store, containers = how or BuildOptions(), images.store, images.project.containers
     store.create()
     remove_paths(images, store.leftovers())
@@ -98,6 +107,7 @@ def build(images: Images, names: Sequence[str], how: BuildOptions | None = None)
         store.point(image)
         if built.get(name) is not None and is_deployment(name):
             _warn_of_deployment(images, image)
+        on_ready(image)
     if replaced := [image for name, image in before.items() if image is not None and image != store.current(name)]:
         remove_images(images, replaced)
     if built:

@@ -97,8 +97,7 @@ def _build(session: Session, chosen: argparse.Namespace) -> int:
         jobs=chosen.jobs,
         shell=chosen.shell_on_failure,
     )
-    for image in build(images, chosen.names, how).values():
-        print(image.directory.name)
+    build(images, chosen.names, how, on_ready=lambda image: print(image.directory.name, flush=True))
     images.versions.files.save()
     return 0
 
