@@ -41,7 +41,7 @@ def run(size: Size) -> Iterable[Row]:
         write(range(mib))
         transfer.copy("db/data", str(source), str(target), final=False)
         write(range(0, mib, 100))
-        ours = seconds(lambda: transfer.copy("db/data", str(source), str(target), final=True))
+        ours = seconds(lambda: transfer.copy("db/data", str(source), str(target), final=True, in_place=True))
         cold_copy = ["sh", "-ec", 'rsync -a "$0" "$1"; sync -f "$1"', str(data), f"{directory}/cold"]
         theirs = seconds(lambda: subprocess.run(cold_copy, check=True))
     yield Row("final pass of a volume move", ours, "s", "rsync of the stopped volume", theirs, note=f"{mib} MiB")

@@ -2,6 +2,8 @@
 
 import itertools
 import os
+import random
+import shutil
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -60,7 +62,7 @@ class Nodes(Transfer):
         return {"data": self.play.round().outcome.data}
 
     def command(self, node, operation, key):
-        if operation not in ("state", "receive"):
+        if operation not in ("state", "receive", "staged-links"):
             self.step()
         return [
             sys.executable,
@@ -102,6 +104,25 @@ def test_a_move_keeps_owners_links_and_writes_that_changed_no_timestamp(tmp_path
     nodes.assert_serves_all_rows_on("n2")
     assert_odd_files(nodes.data("n2"))
     assert (nodes.data("n2") / "a file").read_text() == "new"
+
+
+@pytest.mark.parametrize("linked", [False, True])
+def test_the_final_pass_writes_in_place_unless_that_would_change_a_hard_link(tmp_path, linked):
+    nodes, old = Nodes(tmp_path), random.Random(1).randbytes(300_000)
+    source, new, inodes = nodes.data("n1"), old[:50_000] + bytes(100_000) + old[200_000:] + old[:9], []
+    (source / "a").write_bytes(old)
+    (os.link if linked else shutil.copy)(source / "a", source / "b")
+
+    def change(text):
+        if text.startswith("stopping"):
+            inodes.append((nodes.data("n2").parent / ".incoming/data/data/b").stat().st_ino)
+            (source / "b").unlink()
+            (source / "b").write_bytes(new)
+
+    nodes.say = change
+    nodes.move(KEY, "n2")
+    assert [(nodes.data("n2") / name).read_bytes() for name in "ab"] == [old, new]
+    assert ((nodes.data("n2") / "b").stat().st_ino in inodes) != linked
 
 
 @pytest.mark.slow

@@ -71,7 +71,7 @@ class Transfer:
     ) -> str:
         return run_on(node, self.command(node, operation, key), stdin=stdin, stdout=stdout)
 
-    def copy(self, key: str, source: str, target: str, *, final: bool) -> None:
+    def copy(self, key: str, source: str, target: str, *, final: bool, in_place: bool = False) -> None:
         """Connect rsync on the source to rsync on the target through this machine: nodes have no SSH keys."""
         pipe = subprocess.PIPE
         with tempfile.TemporaryFile() as errors:
@@ -79,7 +79,7 @@ class Transfer:
                 self.command(target, "receive", key), stdin=pipe, stdout=pipe, stderr=errors
             ) as receiver:
                 assert receiver.stdin is not None and receiver.stdout is not None
-                send = self.command(source, "send-final" if final else "send", key)
+                send = self.command(source, "send-in-place" if in_place else "send-final" if final else "send", key)
                 with subprocess.Popen(send, stdin=receiver.stdout, stdout=receiver.stdin, stderr=errors) as sender:
                     receiver.stdin.close()  # each must see the end of the other
                     receiver.stdout.close()
@@ -157,9 +157,10 @@ class Transfer:
             self.copy(one, source, target, final=False)
         if not sources:
             return
+        in_place = {one: self._can_update_in_place(one, source, target) for one, source in sources.items()}
         with self.stopped(list(sources), f"a move to {target}"):
             for one, source in sources.items():
-                self.copy(one, source, target, final=True)
+                self.copy(one, source, target, final=True, in_place=in_place[one])
         # After an error from here on the lock must expire by itself: by then the nodes have reported who has the data.
         for one, source in sources.items():
             self.on_node(source, "retire", one)
@@ -168,6 +169,13 @@ class Transfer:
             self.act("unlock_volume", one, node=target)
         for one, source in sources.items():
             self.on_node(source, "discard-retired", one)
+
+    def _can_update_in_place(self, key: str, source: str, target: str) -> bool:
+        try:
+            self.on_node(source, "staged-links", key)  # fails on a node that is too old to send in place
+            return self.on_node(target, "staged-links", key) == "none"
+        except ManorError:
+            return False
 
     def _must_copy(self, key: str, source: str, target: str) -> bool:
         here = self.on_node(source, "state", key)

@@ -70,16 +70,23 @@ class Volume:
         self.require_unused()
         _run(*_TAR, "--sparse", "--use-compress-program=gzip -1", "-C", self.path, "-cf", "-", ".")
 
-    def send(self, *, final: bool) -> None:
+    def staged_links(self) -> str:
+        """`none` if no staged file has a second name, which an update in place would change too."""
+        find = ["find", str(self.hidden(".incoming")), "-type", "f", "-links", "+1", "-print", "-quit"]
+        done = subprocess.run(find, capture_output=True)
+        return "some" if done.stdout or done.returncode else "none"
+
+    def send(self, *, final: bool, in_place: bool = False) -> None:
         """Run rsync against the `receive` at the other end of standard input and output.
 
-        The final pass compares checksums: a write through mmap need not change a file's time.
+        The final pass compares checksums: a write through mmap need not change a file's time. With `in_place`,
+        the receiver writes only the changed blocks of a file instead of a new copy.
         """
         if final:
             self.require_unused()
         _run(
             "sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >&2', "sh", *_RSYNC, *(["--checksum"] if final else []),
-            "--blocking-io", f"--rsh={_RELAY}", f"{self.path}/", "peer::volume/",
+            *(["--inplace"] if in_place else []), "--blocking-io", f"--rsh={_RELAY}", f"{self.path}/", "peer::volume/",
             tolerated=() if final else _RSYNC_FILES_CHANGED,
         )  # fmt: skip
 
@@ -172,6 +179,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         "archive": Volume.archive,
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),
+        "send-in-place": lambda volume: volume.send(final=True, in_place=True),
+        "staged-links": Volume.staged_links,
         "receive": lambda volume: volume.receive(options.id),
         "extract": lambda volume: volume.extract(options.id, gzip=False),
         "extract-gzip": lambda volume: volume.extract(options.id, gzip=True),
