@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, free_port, own_network_namespace, running
+from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, free_port, own_network_namespace, running, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -141,3 +141,14 @@ def test_the_service_manager_hears_of_it(tmp_path: Path, monkeypatch: pytest.Mon
             while said == b"WATCHDOG=1":
                 said = listener.recv(100)
             assert said == b"STOPPING=1"
+
+
+def test_a_cluster_answers_queries_without_loading_aiohttp(tmp_path: Path) -> None:
+    first = Agent(tmp_path, 1, "--cluster-name", "c")
+    second = Agent(tmp_path, 2, "--cluster-name", "c", "--join", first.address)
+    with running(first, second):
+        wait_until(lambda: len(first.get("/api/v1/query?query=up")["data"]["result"]) == 2)
+        first.get("/api/v1/alerts")
+        for agent in (first, second):
+            libraries = Path(f"/proc/{agent.process.pid}/maps").read_text()
+            assert "/numpy/" in libraries and "/aiohttp/" not in libraries

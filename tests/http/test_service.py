@@ -1,7 +1,9 @@
 """Real servers on loopback, with an HTTP client and with raw sockets for malformed requests."""
 
 import asyncio
+import gzip
 import json
+import re
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
@@ -16,15 +18,27 @@ from manor.http import pipeline as answer
 from manor.http.api_style import FORGIVING, STRICT
 from manor.http.connections import ConnectionLimiter
 from manor.http.errors import HttpProblem
+from manor.http.h11_server import Server
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.http.service import AuditRecord, Running, Service, start
+from manor.http.service import AuditRecord, Service, start
 from manor.http.static_files import single_page_application
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import RequestVerifier, sign
 from manor.trust.tokens import TokenEntry, Tokens, make_token
 
 KEYS = ClusterKeys.parse("07" * 32, "k").purpose("node-report")
+
+
+@pytest.fixture(autouse=True, params=["aiohttp", "h11"])
+def each_server(request, monkeypatch):
+    """Run every test against both servers."""
+
+    async def start_h11(*arguments):
+        return Server(*arguments)
+
+    if request.param == "h11":
+        monkeypatch.setitem(globals(), "start", start_h11)
 
 
 @asynccontextmanager
@@ -524,7 +538,7 @@ def test_closing_lets_a_request_in_progress_end() -> None:
     made.get("/v1/waits", waits)
 
     async def story() -> None:
-        running: Running = await start(made, "127.0.0.1", 0)
+        running = await start(made, "127.0.0.1", 0)
         async with aiohttp.ClientSession(f"http://127.0.0.1:{running.port}") as http:
             asking = asyncio.create_task(http.get("/v1/waits"))
             await begun.wait()
@@ -553,7 +567,12 @@ def test_an_address_in_use_is_an_error_of_the_caller() -> None:
         (b"\x16\x03\x01\x02\x00\r\n\r\n", "HTTPS traffic on an HTTP port"),
         (b"GET / HTTP/9.9\r\n\r\n", "Bad status line"),
         (b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"a" * 9000 + b"\r\n\r\n", "more than 8192 bytes"),
-        (b"GET / HTTP/1.1\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\n", "Duplicate Content-Length"),
+        (b"GET / HTTP/1.1\r\nContent-Length: 5\r\nContent-Length: 6\r\n\r\n", "Content-Length"),
+        (
+            b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n",
+            "Content-Length",
+        ),
+        (b"GET /" + b"a" * 9000 + b" HTTP/1.1\r\nHost: localhost\r\n\r\n", "more than 819"),
     ],
 )
 def test_what_is_no_http_is_answered_in_one_line_and_not_logged(
@@ -583,3 +602,96 @@ def test_who_has_an_answer_already_gets_304() -> None:
             assert (again.status, await again.read()) == (304, b"")
 
     run(story, service())
+
+
+def exchange(made: Service, *steps: bytes) -> bytes:
+    """Send each step, wait for a header block between steps, and return all that arrives until the server closes."""
+
+    async def story() -> bytes:
+        running = await start(made, "127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
+        received = b""
+        for step in steps:
+            writer.write(step)
+            received += await (reader.read() if step is steps[-1] else reader.readuntil(b"\r\n\r\n"))
+        writer.close()
+        await running.close()
+        return received
+
+    return asyncio.run(asyncio.wait_for(story(), 120))
+
+
+POST = b"POST /v1/action HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+LAST = b"GET /v1/file/last HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+
+
+def test_pipelined_requests_are_answered_in_order() -> None:
+    requests = [
+        b"GET /v1/file/first HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"HEAD /v1/file/hidden HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        POST + b"Content-Length: 1\r\n\r\n1\r\n",
+        POST + b"Transfer-Encoding: chunked\r\n\r\n1\r\n2\r\n1\r\n3\r\n0\r\n\r\n",
+        LAST,
+    ]
+    assert re.findall(rb'":(.*?)}', exchange(service(), b"".join(requests))) == [b'"first"', b"1", b"23", b'"last"']
+
+
+def test_an_unread_body_is_never_taken_for_a_request() -> None:
+    inner = LAST.replace(b"last", b"smuggled")
+    outer = b"GET /v1/file/outer HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(inner)
+    received = exchange(service(), outer + inner + LAST)
+    assert b"outer" in received and b"smuggled" not in received
+
+
+def test_a_client_that_expects_100_continue_gets_it() -> None:
+    received = exchange(service(), POST + b"Expect: 100-continue\r\nContent-Length: 1\r\n\r\n", b"7" + LAST)
+    assert received.startswith(b"HTTP/1.1 100 ") and b'{"got":7}' in received
+
+
+def test_http_1_0_is_answered_and_closed() -> None:
+    assert exchange(service(), b"GET /v1/file/a HTTP/1.0\r\nHost: localhost\r\n\r\n").endswith(b'{"name":"a"}')
+
+
+def test_a_stalled_body_is_408() -> None:
+    received = exchange(service(body_within_s=0.05), POST + b"Content-Length: 2\r\n\r\n1", b"2" + LAST)
+    assert received.startswith(b"HTTP/1.1 408 ")
+
+
+def test_bodies_larger_than_the_socket_buffers_arrive_whole() -> None:
+    made, body = service(body_bytes_max=16 << 20), bytes(range(251)) * 40_000
+    made.add(Route("PUT", "/v1/echo", lambda request: Response(body=request.body), json_body=False))
+    head = b"PUT /v1/echo HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n%bContent-Length: %d\r\n\r\n"
+    for header, sent in ((b"", body), (b"Content-Encoding: gzip\r\n", gzip.compress(body, 1))):
+        assert exchange(made, head % (header, len(sent)) + sent).endswith(b"\r\n\r\n" + body)
+    assert exchange(made, head % (b"", 2 * len(body)) + 2 * body).startswith(b"HTTP/1.1 413 ")
+
+
+def test_static_files_have_a_type_validators_and_ranges(tmp_path: Path) -> None:
+    (tmp_path / "app.css").write_text("0123456789")
+    made = service()
+    made.pages(single_page_application(tmp_path))
+
+    async def story(http: aiohttp.ClientSession) -> None:
+        async with http.get("/app.css") as first:
+            assert first.content_type == "text/css"
+        for headers, status, text in [
+            ({"If-None-Match": first.headers["ETag"]}, 304, ""),
+            ({"If-Modified-Since": first.headers["Last-Modified"]}, 304, ""),
+            ({"If-None-Match": '"old"', "If-Modified-Since": first.headers["Last-Modified"]}, 200, "0123456789"),
+            ({"If-Match": '"old"'}, 412, ""),
+            ({"Range": "bytes=-2"}, 206, "89"),
+            ({"Range": "bytes=0-0"}, 206, "0"),
+            ({"Range": "bytes=7-99"}, 206, "789"),
+            ({"Range": "bytes=7-", "If-Range": "Thu, 01 Jan 2015 00:00:00 GMT"}, 200, "0123456789"),
+        ]:
+            async with http.get("/app.css", headers=headers) as answer:
+                assert (answer.status, await answer.text()) == (status, text), headers
+
+    run(story, made)
+
+
+def test_the_query_string_is_decoded() -> None:
+    made = service()
+    made.get("/v1/echo", lambda request: [request.query, request.query_lists["a"]])
+    received = exchange(made, LAST.replace(b"file/last", b"echo?a=1+2&&b&%61=%2B=&c=%C3%A4"))
+    assert json.loads(received.partition(b"\r\n\r\n")[2]) == [{"a": "1 2", "b": "", "c": "ä"}, ["1 2", "+="]]

@@ -26,6 +26,7 @@ from manor.cantal.fanout.messages import TargetStatus
 from manor.cantal.fanout.node import Worker, metadata
 from manor.cantal.gossip.transport import open_socket
 from manor.cantal.integrations.runner import Integrations
+from manor.cantal.integrations.statsd import StatsdConfig
 from manor.cantal.machine_id import read_machine_id
 from manor.cantal.membership import Membership
 from manor.cantal.prometheus_api import PrometheusApi
@@ -34,7 +35,8 @@ from manor.cantal.sources.app_metrics import Limits
 from manor.cantal.store.series import labels_of
 from manor.config.errors import ManorError
 from manor.http.api_style import FORGIVING
-from manor.http.service import Running, Service, start
+from manor.http.h11_server import Server
+from manor.http.service import Service
 from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.trust.keys import ClusterKeys, PurposeKeys
@@ -76,6 +78,8 @@ class AgentProcess:
         self._directory = agent_config.read_directory(options.config_dir, keep_history_ms=options.keep_history)
         self._begun_with = self._directory.agent
         self._tell_problems()
+        if not all(isinstance(config, StatsdConfig) for config in self._directory.exchange.values()):
+            footprint.preload_http_client()
         self._keys = ClusterKeys.read(options.cluster_key_file) if options.cluster_key_file is not None else None
         self._tokens = Tokens.read(options.api_token_file) if options.api_token_file is not None else None
         series = self._directory.agent.series
@@ -96,7 +100,7 @@ class AgentProcess:
         self._membership: Membership | None = None
         self._alerting: Alerting | None = None
         self._down: list[str] = []  # peers; a copy that the scan thread can read
-        self._running: list[Running] = []
+        self._running: list[Server] = []
         self._tasks: list[asyncio.Task[Any]] = []
         self._end: asyncio.Future[int]
 
@@ -281,7 +285,7 @@ class AgentProcess:
             main = host is options.host
             while True:
                 try:
-                    await self._bind_one(host, gossip=main and options.cluster_name is not None)
+                    self._bind_one(host, gossip=main and options.cluster_name is not None)
                     break
                 except OSError as error:
                     where = addresses.join(str(host), options.port)
@@ -293,10 +297,10 @@ class AgentProcess:
                         raise CannotStart(f"cannot bind {where}: {reason}") from error
                 await asyncio.sleep(BIND_AGAIN_S)
 
-    async def _bind_one(self, host: addresses.IpAddress, *, gossip: bool) -> None:
+    def _bind_one(self, host: addresses.IpAddress, *, gossip: bool) -> None:
         sock = open_socket(host, self._options.port) if gossip else None
         try:
-            self._running.append(await start(self._service, str(host), self._options.port))
+            self._running.append(Server(self._service, str(host), self._options.port))
         except OSError:
             if sock is not None:
                 sock.close()

@@ -7,24 +7,34 @@ import importlib
 import os
 from typing import Final
 
-_IMPORT_ENVIRONMENT: Final = {
+_NUMPY_ENVIRONMENT: Final = {
     "OPENBLAS_NUM_THREADS": "1",  # otherwise one idle thread per CPU
     "NUMPY_MADVISE_HUGEPAGE": "0",  # huge pages make the unused part of a chunk resident
-    "SSL_CERT_FILE": os.devnull,  # aiohttp parses the CA bundle twice on import; `Credentials.ssl` loads it on demand
 }
 _M_ARENA_MAX: Final = -8
 _LIBC = ctypes.CDLL(None)
 
 
 def prepare() -> None:
-    """Call before numpy or aiohttp is imported, and before any thread starts."""
+    """Call before numpy is imported, and before any thread starts."""
     if hasattr(_LIBC, "mallopt"):
         _LIBC.mallopt(_M_ARENA_MAX, 1)  # the GIL serialises allocation anyway
-    saved = {name: os.environ[name] for name in _IMPORT_ENVIRONMENT if name in os.environ}
-    os.environ.update(_IMPORT_ENVIRONMENT)
-    for module in ("numpy", "aiohttp"):
-        importlib.import_module(module)
-    for name in _IMPORT_ENVIRONMENT:
+    _import_with("numpy", _NUMPY_ENVIRONMENT)
+
+
+def preload_http_client() -> None:
+    """Import aiohttp without its two copies of the CA bundle; `Credentials.ssl` loads one on demand.
+
+    Call before any thread starts.
+    """
+    _import_with("aiohttp", {"SSL_CERT_FILE": os.devnull})
+
+
+def _import_with(module: str, environment: dict[str, str]) -> None:
+    saved = {name: os.environ[name] for name in environment if name in os.environ}
+    os.environ.update(environment)
+    importlib.import_module(module)
+    for name in environment:
         del os.environ[name]
     os.environ.update(saved)
 

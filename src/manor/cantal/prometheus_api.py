@@ -7,7 +7,6 @@ gossip.
 from __future__ import annotations
 
 import asyncio
-import gzip
 import logging
 import re
 from collections import defaultdict
@@ -32,14 +31,13 @@ from manor.cantal.promql.syntax import BadQuery, Expression, Selector, kind, par
 from manor.cantal.store.series import Metadata
 from manor.config.units import parse_duration
 from manor.http.errors import HttpProblem
-from manor.http.message import Request, Response
+from manor.http.message import Request, Response, parse_query
 from manor.http.routes import Route
 from manor.http.service import Service
 
 log = logging.getLogger(__name__)
 
 STEPS_MAX: Final = 11_000
-COMPRESS_ABOVE_BYTES: Final = 1024
 INLINE_VALUES_MAX: Final = 8000  # about a millisecond of encoding, not worth a thread switch
 CACHED_QUERY_CHARACTERS_MAX: Final = 1000
 FOR_EVER_MS: Final = 1 << 52
@@ -292,16 +290,14 @@ def add_routes(service: Service, paths: Mapping[str, Handler]) -> None:
 
 
 def _answering(handler: Handler) -> Callable[[Request], Awaitable[Response]]:
-    """Wrap a handler with parameter parsing, error responses and gzip."""
+    """Wrap a handler with parameter parsing and error responses."""
 
     async def handle(request: Request) -> Response:
         status = 200
         try:
-            arguments: dict[str, list[str]] = defaultdict(list)
-            form = request.body.decode("utf-8", "surrogateescape") if request.method == "POST" else ""
-            for text in (request.query_string, form):
-                for name, value in parse_qsl(text, keep_blank_values=True):
-                    arguments[name].append(value)
+            arguments = request.query_lists
+            if request.method == "POST":
+                arguments = parse_query(f"{request.query_string}&{request.body.decode('utf-8', 'surrogateescape')}")
             body = await handler(arguments, request.parameters)
         except ApiError as error:
             status, body = error.status, failure(error.kind, error.text)
@@ -314,11 +310,7 @@ def _answering(handler: Handler) -> Callable[[Request], Awaitable[Response]]:
         except Exception:
             log.exception("http.bug path=%s", request.path)
             status, body = 500, failure("internal", "internal error; see the agent's log")
-        headers = {}
-        if len(body) > COMPRESS_ABOVE_BYTES and "gzip" in request.headers.get("Accept-Encoding", ""):
-            body = await asyncio.to_thread(gzip.compress, body, 1)
-            headers["Content-Encoding"] = "gzip"
-        return Response(body=body, status=status, content_type="application/json", headers=headers)
+        return Response(body=body, status=status, content_type="application/json")
 
     return handle
 

@@ -13,7 +13,7 @@ from typing import Final
 from manor.http.limits import CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, HEADERS_WITHIN_S
 
 _BUSY_BODY: Final = b'{"error":"too many connections; try again in 5 s"}'
-_BUSY: Final = (
+BUSY_RESPONSE: Final = (
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nRetry-After: 5\r\n"
     b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(_BUSY_BODY), _BUSY_BODY)
 )
@@ -34,26 +34,38 @@ class ConnectionLimiter:
         self.headers_within_s = headers_within_s
         self.refused = 0
         self.by_address: Counter[str] = Counter()
+        self._open = 0
         self._by_transport: dict[asyncio.BaseTransport, LimitedConnection] = {}
 
     def factory(self, inner: Callable[[], asyncio.Protocol]) -> Callable[[], asyncio.Protocol]:
         """Wrap a protocol factory with these limits."""
         return lambda: LimitedConnection(self, inner())
 
-    def enter(self, connection: LimitedConnection, transport: asyncio.Transport, address: str) -> bool:
+    def admit(self, address: str) -> bool:
         """Count a new connection, or return False if a limit is reached."""
-        if len(self._by_transport) >= self.connections_max or self.by_address[address] >= self.per_address_max:
+        count = self.by_address.get(address, 0)
+        if self._open >= self.connections_max or count >= self.per_address_max:
             self.refused += 1
             return False
-        self._by_transport[transport] = connection
-        self.by_address[address] += 1
+        self._open += 1
+        self.by_address[address] = count + 1
         return True
 
-    def leave(self, transport: asyncio.Transport, address: str) -> None:
-        del self._by_transport[transport]
+    def release(self, address: str) -> None:
+        self._open -= 1
         self.by_address[address] -= 1
         if not self.by_address[address]:
             del self.by_address[address]
+
+    def enter(self, connection: LimitedConnection, transport: asyncio.Transport, address: str) -> bool:
+        """Like `admit`, and track the connection's header timeout."""
+        if admitted := self.admit(address):
+            self._by_transport[transport] = connection
+        return admitted
+
+    def leave(self, transport: asyncio.Transport, address: str) -> None:
+        del self._by_transport[transport]
+        self.release(address)
 
     def request_begins(self, transport: asyncio.BaseTransport | None) -> None:
         """Stop the header timeout."""
@@ -84,7 +96,7 @@ class LimitedConnection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         self._address = str(peer[0]) if isinstance(peer, tuple) else "local"
         if not self._gate.enter(self, transport, self._address):
-            transport.write(_BUSY)
+            transport.write(BUSY_RESPONSE)
             transport.close()
             return
         self._transport = transport

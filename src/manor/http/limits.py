@@ -18,6 +18,7 @@ BODY_WITHIN_S: Final = 30.0
 ANSWER_WITHIN_S: Final = 120.0  # per 64 MiB of response
 ANSWER_STEP_BYTES: Final = 64 * MIB
 IDLE_S: Final = 600.0  # keep-alive: agents reuse their connections to each other
+LINGER_S: Final = 10.0  # how long the rest of a refused request is discarded before closing
 CLOSE_WITHIN_S: Final = 5.0  # how long closing waits for requests in progress
 
 COMPRESS_ABOVE_BYTES: Final = 1 * KIB

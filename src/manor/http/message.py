@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote_plus
 
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
@@ -27,6 +28,7 @@ class Request:
     remote: str  # the client's IP address
     identity: Identity | None  # None only on public routes
     query_string: str = ""  # as sent
+    query_lists: Mapping[str, Sequence[str]] = field(default_factory=dict)  # like `query`, with all values of a name
 
     def json(self) -> Any:
         """The body as plain data.
@@ -74,6 +76,18 @@ class AuditRecord:
     identity: Identity | None
     body: bytes  # empty if it was refused before its body was read
     status: int
+
+
+def parse_query(text: str) -> dict[str, list[str]]:
+    """Decode a query string or form. Equals `parse_qs` with blank values kept, but skips what needs no decoding."""
+    found: dict[str, list[str]] = {}
+    for pair in text.split("&"):
+        name, _, value = pair.partition("=")
+        if "%" in pair or "+" in pair:
+            name, value = unquote_plus(name), unquote_plus(value)
+        if pair:
+            found.setdefault(name, []).append(value)
+    return found
 
 
 def _no_constant(name: str) -> Any:

@@ -81,6 +81,8 @@ class RouteTable:
         return found
 
     def _find(self, path: str, format_: Format) -> RouteMatch | None:
+        if "%" not in path and path in self._literal:
+            return RouteMatch(self._literal[path], path, {}, format_)
         components = _decoded(path)
         if components is None:
             return None

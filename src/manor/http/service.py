@@ -1,4 +1,4 @@
-"""The HTTP server of both agents.
+"""The HTTP service of both agents.
 
     service = Service(name="cantal", version=VERSION, tokens=None, open_to_loopback=True, manners=FORGIVING)
     service.get("/status", lambda request: state.status())                 # plain data, or a message.Response
@@ -19,33 +19,24 @@ A handler returns its response or raises `HttpProblem`; any other exception is a
 from __future__ import annotations
 
 import asyncio
-import html
-import logging
 import ssl
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Any, Final
-
-from aiohttp import web
+from typing import TYPE_CHECKING
 
 from manor.http import limits
 from manor.http.api_style import STRICT, ApiStyle
 from manor.http.auth import Authenticator
 from manor.http.connections import ConnectionLimiter
-from manor.http.errors import HttpProblem
-from manor.http.formats import Format, encode
 from manor.http.message import AuditRecord
-from manor.http.pipeline import RequestPipeline, send
 from manor.http.routes import Handler, Route, RouteTable
-from manor.http.static_files import CONTENT_SECURITY_POLICY, FindPage
+from manor.http.static_files import FindPage
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import Tokens
 
+if TYPE_CHECKING:
+    from aiohttp import web
+
 __all__ = ["AuditRecord", "Running", "Service", "start"]
-
-log = logging.getLogger(__name__)
-
-MALFORMED_CHARACTERS_MAX: Final = 100
 
 
 class Service:
@@ -83,7 +74,7 @@ class Service:
         self.manners = manners
         self.routes = RouteTable()
         self.find_page: FindPage | None = None
-        self._audit = audit
+        self.audit = audit
 
     @property
     def tokens(self) -> Tokens | None:
@@ -125,74 +116,15 @@ class Service:
         self.find_page = find
 
     def application(self) -> web.Application:
-        application = web.Application()
-        application.router.add_route("*", "/{path:.*}", self._serve)
-        return application
+        from manor.http import aiohttp_server
 
-    async def _serve(self, request: web.Request) -> web.StreamResponse:
-        self.gate.request_begins(request.transport)
-        try:
-            answer = RequestPipeline(self, request)
-            try:
-                response = await answer.make()
-            except HttpProblem as problem:
-                response = self._problem(request, problem)
-            except Exception:
-                log.exception("http.bug method=%s path=%s", request.method, request.path)
-                response = self._problem(request, HttpProblem(500, "internal error; see the server's log"))
-            if self._audit is not None and answer.changes:
-                self._audit(answer.asked(response.status))
-            if answer.body_is_broken:
-                response.force_close()
-            await send(request, response)
-            if answer.body_is_broken:
-                request.protocol.force_close()  # or aiohttp would parse the rest of the body as a request
-            return response
-        finally:
-            self.gate.request_ends(request.transport)
+        return aiohttp_server.application(self)
 
     def malformed(self, message: str) -> web.Response:
         """The response to unparsable HTTP, which closes the connection."""
-        problem = HttpProblem(400, f"malformed HTTP request: {message}")
-        body = encode(self.manners.document(problem), Format.JSON)
-        response = web.Response(body=body, status=400, headers=self.own_headers, content_type="application/json")
-        response.force_close()
-        return response
+        from manor.http import aiohttp_server
 
-    def _problem(self, request: web.BaseRequest, problem: HttpProblem) -> web.StreamResponse:
-        accept = request.headers.get("Accept", "")
-        headers = self.own_headers | {"Cache-Control": "no-store"} | problem.headers
-        if not self.manners.says_ok and "text/html" in accept and "application/json" not in accept:
-            headers["Content-Security-Policy"] = CONTENT_SECURITY_POLICY
-            text = f"<!doctype html>\n<title>{problem.status}</title>\n<p>{html.escape(problem.text)}</p>\n"
-            return web.Response(
-                text=text, status=problem.status, headers=headers, content_type="text/html", charset="utf-8"
-            )
-        body = encode(self.manners.document(problem), Format.JSON)
-        return web.Response(body=body, status=problem.status, headers=headers, content_type="application/json")
-
-
-class _Connection(web.RequestHandler):
-    """aiohttp's connection handler, with JSON errors and quiet logging for malformed requests."""
-
-    __slots__ = ("_service",)
-
-    def __init__(self, service: Service, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self._service = service
-
-    def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
-    ) -> web.StreamResponse:
-        if status != 400 or request.writer.output_size > 0:
-            return super().handle_error(request, status, exc, message)
-        first_line = (message or str(exc)).partition("\n")[0].rstrip(":")
-        log.debug("http.malformed remote=%s reason=%s", request.remote, first_line)
-        return self._service.malformed(first_line[:MALFORMED_CHARACTERS_MAX])
+        return aiohttp_server.malformed(self, message)
 
 
 class Running:
@@ -210,27 +142,11 @@ class Running:
 
 
 async def start(service: Service, host: str, port: int, *, tls: ssl.SSLContext | None = None) -> Running:
-    """Listen. Port 0 takes a free one, which `Running.port` then names.
+    """Listen with aiohttp. Port 0 takes a free one, which `Running.port` then names.
 
     Raises:
         OSError: the address cannot be listened on.
     """
-    runner = web.AppRunner(service.application(), access_log=None, shutdown_timeout=limits.CLOSE_WITHIN_S)
-    await runner.setup()
-    assert runner.server is not None
-    loop = asyncio.get_running_loop()
-    connect = partial(
-        _Connection,
-        service,
-        runner.server,
-        loop=loop,
-        access_log=None,
-        keepalive_timeout=limits.IDLE_S,
-        max_field_size=limits.HEADER_FIELD_BYTES_MAX,
-    )
-    try:
-        server = await loop.create_server(service.gate.factory(connect), host, port, ssl=tls)
-    except OSError:
-        await runner.cleanup()
-        raise
-    return Running(runner, server)
+    from manor.http import aiohttp_server  # deferred: cantal runs without aiohttp
+
+    return Running(*await aiohttp_server.listen(service, host, port, tls))

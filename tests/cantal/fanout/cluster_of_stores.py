@@ -17,7 +17,8 @@ from manor.cantal.promql.arrays import Floats, Labels
 from manor.cantal.store.series import Columns, SeriesTable
 from manor.cantal.store.store import Store
 from manor.http.api_style import FORGIVING
-from manor.http.service import Running, Service, start
+from manor.http.h11_server import Server
+from manor.http.service import Service
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import RequestVerifier
 
@@ -42,7 +43,7 @@ class Node:
     name: str
     store: Store
     cluster: Cluster
-    running: Running
+    running: Server
     members: list[Member] = field(default_factory=list)
     asked: list[str] = field(default_factory=list)  # who came with a question, by the port
 
@@ -84,6 +85,6 @@ async def _start(name: str, store: Store, key: str | None, stack: contextlib.Asy
     collector = Collector(CollectorOptions(node_name=name))
     own = AgentApi(collector, cluster, membership=lambda: None, keys=lambda: keys, status=status, processes=dict)
     own.mount(service)
-    running = await start(service, "127.0.0.1", 0)
+    running = Server(service, "127.0.0.1", 0)
     stack.push_async_callback(running.close)
     return Node(name, store, cluster, running, members)

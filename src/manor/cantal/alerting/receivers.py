@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import importlib
 import sys
 import time
 from collections import Counter
@@ -11,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-import aiohttp
 import msgspec
 
 from manor import VERSION
@@ -102,20 +102,27 @@ async def send(receiver: Receiver, notification: Notification) -> None:
             await (_send_by_apprise if receiver.apprise else _post_json)(receiver, notification)
     except TimeoutError:
         raise DeliveryFailed(f"no response within {timeout_s:g} s") from None
-    except (aiohttp.ClientError, OSError, ValueError) as error:  # many of their messages quote the URL
-        is_safe = isinstance(error, aiohttp.ClientConnectorError | FileNotFoundError | PermissionError)
+    except (OSError, ValueError) as error:  # many of their messages quote the URL
+        is_safe = isinstance(error, FileNotFoundError | PermissionError)
         raise DeliveryFailed(str(error) if is_safe else type(error).__name__) from None
 
 
 async def _post_json(receiver: Receiver, notification: Notification) -> None:
+    await asyncio.to_thread(importlib.import_module, "aiohttp")  # only the agent that sends pays its memory
+    import aiohttp
+
     body = msgspec.json.encode(notification.for_webhook() if receiver.webhook else notification.for_alertmanager())
     headers = {"Content-Type": "application/json", "User-Agent": f"cantal/{VERSION}"}
-    async with (
-        aiohttp.ClientSession() as session,
-        await post(session, receiver.url, body, headers, receiver) as response,
-    ):
-        if response.status >= 300:
-            raise DeliveryFailed(f"status {response.status} {response.reason}")
+    try:
+        async with (
+            aiohttp.ClientSession() as session,
+            await post(session, receiver.url, body, headers, receiver) as response,
+        ):
+            if response.status >= 300:
+                raise DeliveryFailed(f"status {response.status} {response.reason}")
+    except aiohttp.ClientError as error:
+        is_safe = isinstance(error, aiohttp.ClientConnectorError)
+        raise DeliveryFailed(str(error) if is_safe else type(error).__name__) from None
 
 
 async def _send_by_apprise(receiver: Receiver, notification: Notification) -> None:

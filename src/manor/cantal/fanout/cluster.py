@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-import aiohttp
 import msgspec
 
 from manor.cantal.compression import CorruptData
@@ -38,6 +37,7 @@ from manor.cantal.fanout.messages import (
     table_of,
     unpack_response,
 )
+from manor.cantal.fanout.peer_client import PeerClient
 from manor.cantal.fanout.split import MergedResults, NoLocalData, Part, Plan, may_match, merge
 from manor.cantal.promql.arrays import Labels, Samples
 from manor.cantal.promql.diagnostics import Annotations, QueryFailed, QueryTimeout
@@ -115,11 +115,15 @@ class Cluster:
         self._keys = keys
         self._processes = processes
         self._silent_until: dict[str, float] = {}
-        self._session: aiohttp.ClientSession | None = None
+        self._client = PeerClient(
+            requests_max=DIRECT_MAX,
+            connect_within_s=CONNECT_WITHIN_S,
+            idle_s=IDLE_S,
+            response_bytes_max=ANSWER_BYTES_MAX,
+        )
 
     async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
+        self._client.close()
 
     @property
     def size(self) -> int:
@@ -296,15 +300,10 @@ class Cluster:
             nonce = bytes.fromhex(headers["Authorization"].split(":")[1])
         reason, result = "", "failed"
         try:
-            async with (
-                asyncio.timeout(seconds),
-                self._connections().post(
-                    f"http://{member.address}{PATH}", data=body, headers=headers, allow_redirects=False
-                ) as response,  # following redirects would let a peer make us connect anywhere
-            ):
-                content = await _read(response.content)
-                if response.status != 200:
-                    raise CorruptData(f"status {response.status}: {content[:200].decode(errors='replace')}")
+            async with asyncio.timeout(seconds):
+                status, content = await self._client.post(member.address, PATH, headers, body)
+            if status != 200:
+                raise CorruptData(f"status {status}: {content[:200].decode(errors='replace')}")
             plain = content if keys is None else keys.open(nonce, content)
             answer = await asyncio.to_thread(lambda: unpack_response(decode_response(plain), question))
             if answer.answer.error is not None and answer.answer.error[0] != "execution":
@@ -315,21 +314,14 @@ class Cluster:
             reason, result = f"no answer in {seconds:.2g} s", "timeout"
             if seconds >= FAIR_S:
                 self._silent_until[member.id] = loop.time() + LEFT_OUT_S
-        except (aiohttp.ClientError, OSError) as error:
-            reason = f"unreachable: {getattr(error, 'strerror', None) or type(error).__name__}"
+        except OSError as error:
+            reason = f"unreachable: {error.strerror or type(error).__name__}"
             self._silent_until[member.id] = loop.time() + CONNECT_WITHIN_S
         except (CorruptData, BadSeal) as error:
             reason = str(error)
         self.counts[result] += 1
         _log.info("asking.missing node=%s reason=%s", member.name, reason)
         return Missing(member.id, member.name, member.state, reason)
-
-    def _connections(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            connector = aiohttp.TCPConnector(limit=DIRECT_MAX, keepalive_timeout=IDLE_S)
-            times = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_WITHIN_S)
-            self._session = aiohttp.ClientSession(connector=connector, timeout=times, auto_decompress=False)
-        return self._session
 
     # -- requests from other nodes -------------------------------------------------------------------------------------
 
@@ -408,13 +400,3 @@ def missing_nodes_warning(missing: Sequence[Missing], members: int) -> str:
     named = ", ".join(f"{one.name} ({one.reason})" for one in missing[:NAMED_MAX])
     more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
     return f"missing {len(missing)} of {members} nodes: {named}{more}"
-
-
-async def _read(content: aiohttp.StreamReader) -> bytes:
-    pieces, size = [], 0
-    async for piece in content.iter_any():
-        size += len(piece)
-        if size > ANSWER_BYTES_MAX:
-            raise CorruptData(f"an answer of more than {ANSWER_BYTES_MAX} bytes")
-        pieces.append(piece)
-    return b"".join(pieces)

@@ -8,10 +8,9 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import urljoin, urlsplit
 
-import aiohttp
 import msgspec
 import numpy as np
 
@@ -19,6 +18,9 @@ from manor.cantal.promql.arrays import Floats, Labels
 from manor.cantal.sources.readers import NO_COLUMNS, SeriesWriter, Tick
 from manor.cantal.store.series import Columns, Metadata
 from manor.config.units import Check
+
+if TYPE_CHECKING:
+    import aiohttp
 
 OUR_LABELS: Final = frozenset({"instance", "target", "container", "sandbox", "process", "instance_name"})
 REDIRECTS_MAX: Final = 10
@@ -75,6 +77,8 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     def headers(self) -> dict[str, str]:
         if self.basic_auth is not None:
+            import aiohttp
+
             password = _secret(self.basic_auth.password_file)
             return {"Authorization": aiohttp.BasicAuth(self.basic_auth.username, password, "utf-8").encode()}
         if self.bearer_token_file is not None:
@@ -100,6 +104,8 @@ async def post(
     session: aiohttp.ClientSession, url: str, body: bytes, headers: Mapping[str, str], credentials: Credentials
 ) -> aiohttp.ClientResponse:
     """POST a body, following only 307 and 308: other redirects would turn it into a GET that delivers nothing."""
+    import aiohttp
+
     headers = {**headers, **credentials.headers()}
     for _ in range(REDIRECTS_MAX):
         response = await session.post(url, data=body, headers=headers, ssl=credentials.ssl(url), allow_redirects=False)

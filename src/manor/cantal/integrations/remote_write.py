@@ -12,10 +12,8 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from email.utils import mktime_tz, parsedate_tz
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
-import aiohttp
 import msgspec
 import numpy as np
 
@@ -25,6 +23,9 @@ from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import BadQuery, Selector, parse
 from manor.cantal.store.store import Store
 from manor.config.units import Check, Duration, Range
+
+if TYPE_CHECKING:
+    import aiohttp
 
 SAMPLES_PER_REQUEST: Final = 5000
 ANSWER_WITHIN_S: Final = 30.0
@@ -111,6 +112,8 @@ class RemoteWrite:
 
     async def _send(self, session: aiohttp.ClientSession, samples: Sequence[Sample]) -> None:
         """Send a batch, retrying until it is accepted or permanently rejected."""
+        import aiohttp
+
         config, wait_s = self._config, AGAIN_S[0]
         body = snappy(write_request(samples, config.external_labels))
         access = Credentials(basic_auth=config.basic_auth, bearer_token_file=config.bearer_token_file, tls=config.tls)
@@ -153,6 +156,8 @@ class RemoteWrite:
 
 def retry_after_s(header: str, now: float) -> float:
     """Return the delay that a Retry-After header asks for, as seconds or as an HTTP date; 0 if it is invalid."""
+    from email.utils import mktime_tz, parsedate_tz
+
     try:
         date = parsedate_tz(header)
         seconds = mktime_tz(date) - now if date else int(header)

@@ -7,9 +7,7 @@ import contextlib
 import logging
 from collections.abc import Coroutine, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
-
-import aiohttp
+from typing import TYPE_CHECKING, Any, Final
 
 from manor.cantal.fanout.messages import TargetStatus
 from manor.cantal.integrations.integration import Inbox
@@ -20,6 +18,9 @@ from manor.cantal.promql.arrays import Labels
 from manor.cantal.sources.readers import Tick
 from manor.cantal.store.series import labels_of
 from manor.cantal.store.store import Store
+
+if TYPE_CHECKING:
+    import aiohttp
 
 KINDS: Final[Mapping[str, type[Any]]] = {
     ".scrape.yaml": ScrapeConfig,
@@ -77,6 +78,8 @@ class Integrations:
         if isinstance(part, Statsd):
             return part.run(self._interval_ms / 1000)
         if self._session is None:
+            import aiohttp
+
             self._session = aiohttp.ClientSession()
         return part.run(self._session)
 

@@ -8,10 +8,9 @@ import math
 import time
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import urljoin, urlsplit
 
-import aiohttp
 import msgspec
 
 from manor.cantal import exposition
@@ -21,6 +20,9 @@ from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import BadQuery, compile_regex
 from manor.cantal.store.series import Metadata, labels_of
 from manor.config.units import Check, Duration, Length, Range
+
+if TYPE_CHECKING:
+    import aiohttp
 
 BYTES_MAX: Final = 16 << 20
 REDIRECTS_MAX: Final = 3
@@ -105,6 +107,8 @@ class Target:
 
     async def fetch(self, session: aiohttp.ClientSession) -> None:
         """Scrape once and submit the samples and `up` for the next tick."""
+        import aiohttp
+
         began, count, read_at = time.monotonic(), 0, int(time.time() * 1000)
         try:
             async with asyncio.timeout(self._config.timeout):
