@@ -1,16 +1,18 @@
 """Query latency over an hour of data, compared with a Prometheus that holds the same samples.
 
 1,000 counters have a sample every two seconds. Prometheus is backfilled with `promtool`, and the agent loads its
-storage directory. Both are queried over HTTP, alternately.
+storage directory. Both are queried over HTTP, alternately. The last rows never repeat a request, like a graph
+that is refreshed: each window ends one second earlier than the previous one.
 """
 
 from __future__ import annotations
 
+import itertools
 import tempfile
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -30,6 +32,10 @@ QUESTIONS = {
     "sum(x_total), 360 steps": ("sum(x_total)", 10),
     "sum(rate(x_total[1m])), 360 steps": ("sum(rate(x_total[1m]))", 10),
     "max_over_time(x_total[1m]), 360 steps, 1,000 series": ("max_over_time(x_total[1m])", 10),
+}
+MOVING = {
+    "one series, moving window": ('x_total{n="8"}', 2),
+    "its rate, moving window": ('rate(x_total{n="8"}[1m])', 2),
 }
 
 
@@ -73,6 +79,15 @@ def run(size: Size) -> Iterable[Row]:
                     yield Row(what, 1000 * ours_s, "ms", "prometheus", 1000 * theirs_s)
                     ours_ms, theirs_ms = (1000 * (cpu_s(pid) - was) / (repeats + 1) for pid, was in before.items())
                     yield Row("  the server's CPU time for it", ours_ms, "ms", "prometheus", theirs_ms)
+                for what, (query, step) in MOVING.items():
+                    timings = (moving_timings(port, query, times, step).__next__ for port in ports)
+                    ours_s, theirs_s = in_turn(runs * 30, *timings)
+                    yield Row(what, 1000 * ours_s, "ms", "prometheus", 1000 * theirs_s)
+
+
+def moving_timings(port: int, query: str, times: list[int], step: int) -> Iterator[float]:
+    for shift_ms in itertools.count(0, 1000):
+        yield seconds(partial(ask, port, query, [times[len(times) // 12] - shift_ms, times[-1] - shift_ms], step))
 
 
 def store_history(directory: Path, values: np.ndarray[tuple[int, int], np.dtype[np.float64]], times: list[int]) -> None:

@@ -365,7 +365,9 @@ def _length(arguments: Arguments, name: str) -> int:
 
 
 def parse_limit(arguments: Arguments, name: str = "limit") -> int | None:
-    text = arguments.get(name, ("0",))[0]
+    if name not in arguments:
+        return None
+    text = arguments[name][0]
     if re.fullmatch("[0-9]{1,18}", text) is None:
         raise ApiError(f'invalid parameter "{name}": limit must be non-negative')
     return int(text) or None

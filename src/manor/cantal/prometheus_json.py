@@ -4,21 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from functools import lru_cache
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 import numpy as np
 
 from manor.cantal.exposition import format_float
 from manor.cantal.fanout.cluster import ClusterResult, missing_nodes_warning
-from manor.cantal.promql.arrays import Floats, Mask, Times, Vector
+from manor.cantal.json_points import encode_numbers, encode_points
+from manor.cantal.promql.arrays import Floats, Mask, Times, Vector, all_set
 from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.engine import QueryResult, Steps
 
 SERIES_MAX: Final = 50_000
 VALUES_MAX: Final = 5_000_000
-_ENCODER = msgspec.json.Encoder()
 
 
 def failure(type_: str, text: str) -> bytes:
@@ -84,47 +83,17 @@ def _check_size(series: int, values: int) -> None:
 
 
 def _points(times: Times, values: Floats, present: Mask | None) -> Iterable[bytes]:
-    """Yield each series as `[[time,"value"],[time,"value"]]`, or as empty bytes if it has no points.
-
-    The values are encoded as one JSON array, whose commas are then replaced. That avoids a string per value.
-    """
-    for row, numbers in enumerate(values):
-        stamps = times
-        if present is not None and not present[row].all():
+    """Yield each series as `[[time,"value"],[time,"value"]]`, or as empty bytes if it has no points."""
+    for row in range(len(values)):
+        stamps, numbers = times, values[row]
+        if present is not None and not all_set(present[row]):
             stamps, numbers = times[present[row]], numbers[present[row]]
-        if len(stamps):
-            template = _ENCODER.encode(_encodable(numbers))[1:-1].replace(b",", b"%b")
-            yield (b"%b" + template + b'"]]') % _value_prefixes(stamps.tobytes())
-        else:
-            yield b""
-
-
-@lru_cache(2)  # the series of a result, and the panels of a dashboard, share their times
-def _value_prefixes(times: bytes) -> tuple[bytes, ...]:
-    """Return the text before each value: `[[time,"` for the first, then `"],[time,"`."""
-    seconds = _ENCODER.encode(_encodable(np.frombuffer(times, np.int64) / 1000))[1:-1]
-    return tuple((b'[[%b,"' % seconds.replace(b",", b',"\n"],[')).split(b"\n"))
-
-
-def _encodable(values: Floats) -> list[Any]:
-    """Convert values to objects whose JSON encoding equals `format_float`."""
-    with np.errstate(invalid="ignore"):
-        integers, sizes = values.astype(np.int64), np.abs(values)
-        small = sizes < 1e15
-        whole = small & (integers.astype(np.float64).view(np.int64) == values.view(np.int64))  # by bits: not -0.0
-        if whole.all():
-            return cast("list[Any]", integers.tolist())
-        objects = values.astype(object)
-        objects[whole] = integers[whole]
-        found: list[Any] = objects.tolist()
-        for index in np.flatnonzero(~whole & ~(small & (sizes >= 1e-4))).tolist():
-            found[index] = msgspec.Raw(format_float(found[index]))
-    return found
+        yield encode_points(stamps, numbers) if len(stamps) else b""
 
 
 def format_floats(values: Floats) -> list[str]:
     """Apply `format_float` to an array."""
-    return _ENCODER.encode(_encodable(values)).decode()[1:-1].split(",") if values.size else []
+    return [text.decode() for text in encode_numbers(values)]
 
 
 def rfc3339(seconds: float | None) -> str:

@@ -22,7 +22,7 @@ from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import Matcher, Matching, parse
 from manor.cantal.store.directory import StorageDirectory, StorageUnusable
 from manor.cantal.store.series import REFUSED, Columns, SeriesTable, labels_of
-from manor.cantal.store.store import Store
+from manor.cantal.store.store import BlockCache, Store
 
 INTERVAL = 2000
 FIRST = 1_700_000_000_000
@@ -294,3 +294,35 @@ def test_reading_a_few_series_equals_reading_all():
         )
         some, full = view.read(few, ticks), view.read(ids, ticks)
         assert np.array_equal(some.values * some.present, (full.values * full.present)[few])
+
+
+@pytest.mark.parametrize("jitter", [0, 300])
+def test_a_range_of_one_series_has_the_latest_sample_at_each_step(jitter: int) -> None:
+    rng, store, columns = np.random.default_rng(5), new_store(), Columns([labels_of("x")])
+    times: list[int] = []
+    assert not len(store.table.matching(parse("x").matchers))  # must not be remembered
+    for tick in range(250):
+        times.append(FIRST + tick * INTERVAL + jitter * int(rng.integers(-1, 2)))
+        store.append(times[-1], columns.ids(store.table), np.array([float(tick)]))
+        if tick % 70 == 0:
+            store.seal_full()
+        for step, lookback in ((2000, 5000), (6000, 5000), (2000, 1000), (500, 5000), (3000, 1500)):
+            steps = Steps(*sorted((FIRST + 500 * rng.integers(-8, 4 * tick + 20, 2)).tolist()), step)
+            found = Evaluation(store.view(lookback), steps, subquery_step_ms=INTERVAL).answer(parse("x")).value
+            latest = np.searchsorted(times, steps.times(), "right") - 1
+            present = (latest >= 0) & (steps.times() - np.take(times, latest) < lookback)
+            assert found.present.any(axis=0).tolist() == present.tolist()
+            assert found.values[found.present].tolist() == latest[present].tolist()
+
+
+def test_the_cache_frees_blocks_that_are_no_longer_read() -> None:
+    store, cache, columns = new_store(), BlockCache(), Columns([labels_of("x")])
+    for tick in range(121):
+        store.append(FIRST + tick * INTERVAL, columns.ids(store.table), np.ones(1))
+    store.seal_full()
+    unused, used = store.contents().sealed
+    blocks = cache.read(unused, 0), cache.read(used, 0)
+    for _ in range(2):
+        cache.drop_unused()
+        assert cache.read(used, 0) is blocks[1]
+    assert cache.read(unused, 0) is not blocks[0]

@@ -74,6 +74,11 @@ def empty(steps: int) -> Vector:
     return Vector([], np.zeros((0, steps)), np.zeros((0, steps), bool), np.zeros(0, bool))
 
 
+def all_set(mask: Mask) -> bool:
+    """Return `mask.all()`, without the fixed cost of a numpy reduction, which dominates small queries."""
+    return 0 not in mask.tobytes()
+
+
 def of_rows(vector: Vector, rows: Places | Mask) -> Vector:
     """Return a vector with only these rows."""
     places = np.flatnonzero(rows) if rows.dtype == np.bool_ else rows

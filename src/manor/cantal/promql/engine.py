@@ -45,7 +45,7 @@ from manor.cantal.promql.syntax import (
     kind,
     resolve_at_modifiers,
 )
-from manor.cantal.promql.windows import KEEP_NAME, OVER_RANGE, Result, Windows, newest_values
+from manor.cantal.promql.windows import KEEP_NAME, OVER_RANGE, Result, Windows, latest_samples
 
 Value: TypeAlias = Vector | Floats | str  # Floats: a scalar at each step
 
@@ -139,7 +139,7 @@ class Evaluation:
             case Text():
                 return expression.value
             case Selector():
-                return self._instant(expression, times)[0]
+                return self._instant(expression, times)
             case Negation(inner):
                 value = self.value(inner, times)
                 if isinstance(value, Vector):
@@ -179,21 +179,20 @@ class Evaluation:
         """Apply `@` and `offset` to the evaluation timestamps."""
         if expression.at is not None:
             times = np.full(len(times), expression.at, np.int64)
-        return times - expression.offset_ms
+        return times - expression.offset_ms if expression.offset_ms else times
 
-    def _instant(self, selector: Selector, times: Times) -> tuple[Vector, Times]:
-        """The newest values, and when they were measured."""
+    def _instant(self, selector: Selector, times: Times, *, timestamps: bool = False) -> Vector:
+        """Return the newest values, or with `timestamps` when they were measured, in seconds."""
         moments = self._moments(selector, times)
-        selection = self._source.select(selector.matchers, LOOK_BACK, int(moments[0]), int(moments[-1]))
+        selection = self._source.select(selector.matchers, LOOK_BACK, moments.item(0), moments.item(-1))
         shape = (len(selection.labels), len(times))
         _check_size(shape)
-        values, present, measured = np.empty(shape), np.zeros(shape, bool), np.zeros(shape, np.int64)
+        values, present = np.empty(shape), np.zeros(shape, bool)
         for rows, samples in selection.blocks():
             self._check()
-            (values[rows], present[rows]), measured[rows] = newest_values(samples, moments, selection.patience[rows])
-        vector = Vector(selection.labels, values, present, np.zeros(shape[0], bool))
-        some = present.any(axis=1)
-        return functions.present_rows(vector), measured if some.all() else measured[some]
+            result, measured = latest_samples(samples, moments, selection.patience[rows])
+            values[rows], present[rows] = measured / 1000 if timestamps else result.values, result.present
+        return functions.present_rows(Vector(selection.labels, values, present, np.zeros(shape[0], bool)))
 
     def _over_range(self, call: Call, times: Times) -> Vector:
         """Evaluate a function that takes a range vector."""
@@ -311,8 +310,8 @@ class Evaluation:
     def _call_timestamp(self, call: Call, times: Times) -> Value:
         argument = call.arguments[0]
         if isinstance(argument, Selector):
-            vector, measured = self._instant(argument, times)
-            return _changed(vector, measured / 1000)
+            vector = self._instant(argument, times, timestamps=True)
+            return _changed(vector, vector.values)
         vector = self._vector(argument, times)
         return _changed(vector, np.broadcast_to(times / 1000, vector.values.shape))
 
@@ -377,7 +376,7 @@ LOOK_BACK: Final = None  # use each series' lookback delta
 
 def drop_metric_names(vector: Vector) -> Vector:
     """Apply delayed name removal and merge series that become identical. Raises QueryFailed."""
-    if vector.unnamed.any():
+    if any(vector.unnamed.tolist()):
         name = frozenset({NAME})
         labels = [
             without(one, name) if drop else one

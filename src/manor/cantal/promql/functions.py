@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from manor.cantal.promql.arrays import Floats, Labels, Mask, Vector, name_of, of_rows, without
+from manor.cantal.promql.arrays import Floats, Labels, Mask, Vector, all_set, name_of, of_rows, without
 from manor.cantal.promql.diagnostics import Annotations, QueryFailed
 from manor.cantal.promql.syntax import NAME, Matcher, Matching, compile_regex
 
@@ -238,5 +238,7 @@ def _upto(value: Floats, uppers: Floats, counts: Floats) -> Floats:
 
 def present_rows(vector: Vector) -> Vector:
     """Without series that have no value at any step."""
+    if vector.present.size and all_set(vector.present[:, -1]):
+        return vector
     some: Mask = np.asarray(vector.present.any(axis=1))
     return vector if some.all() else of_rows(vector, some)

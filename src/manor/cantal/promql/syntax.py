@@ -257,7 +257,8 @@ def children(expression: Expression) -> tuple[Expression, ...]:
 
 def resolve_at_modifiers(expression: Expression, start: int, end: int) -> Expression:
     """Replace `@ start()` and `@ end()` with timestamps in ms."""
-
+    if isinstance(expression, Selector) and expression.at is None:
+        return expression
     if isinstance(expression, Selector | Subquery) and isinstance(expression.at, At):
         expression = msgspec.structs.replace(expression, at=start if expression.at is At.START else end)
     return map_children(expression, partial(resolve_at_modifiers, start=start, end=end))

@@ -21,6 +21,7 @@ from manor.cantal.promql.arrays import (
     Places,
     Samples,
     Times,
+    all_set,
     quantile,
     reduced,
     total,
@@ -54,14 +55,14 @@ class Windows:
     def __init__(self, samples: Samples, starts: Times, ends: Times, asked: Times) -> None:
         self.times = samples.times
         self.values = samples.values
-        stale = samples.values.view(np.uint64) == STALE_BITS
+        live = samples.values.view(np.int64) != STALE_BITS
         self.present = samples.present
-        if stale.any():
-            self.present = ~stale if self.present is None else self.present & ~stale
+        if not all_set(live):
+            self.present = live if self.present is None else self.present & live
         self.starts, self.ends = starts, ends
         self.asked = asked  # evaluation timestamps, before `offset` and `@`
-        self.lo: Places = np.searchsorted(self.times, starts, side="right")
-        self.hi: Places = np.maximum(np.searchsorted(self.times, ends, side="right"), self.lo)
+        self.lo: Places = self.times.searchsorted(starts, "right")
+        self.hi: Places = np.maximum(self.times.searchsorted(ends, "right"), self.lo)
 
     # Places of samples, shape (series or 1, steps); where a window has none they mean nothing.
 
@@ -107,7 +108,7 @@ class Windows:
         """Seconds after the first tick: small numbers keep their digits."""
         if not len(self.times):
             return np.zeros(places.shape)
-        found: Floats = (self.times[np.clip(places, 0, len(self.times) - 1)] - self.times[0]) / 1000
+        found: Floats = (self.times.take(places, mode="clip") - self.times.item(0)) / 1000
         return found
 
     def seconds(self, moments: Times) -> Floats:
@@ -127,7 +128,10 @@ class Windows:
     def result(self, values: Floats, least: int = 1) -> Result:
         """Return the values, present where the window has at least `least` samples."""
         shape = (len(self.values), len(self.lo))
-        return Result(np.broadcast_to(values, shape), np.broadcast_to(self.count >= least, shape))
+        present = self.count >= least
+        if values.shape == present.shape == shape:
+            return Result(values, present)
+        return Result(np.broadcast_to(values, shape), np.broadcast_to(present, shape))
 
     def running(self, happened: Mask) -> NDArray[np.float64]:
         """Count events in each window. `happened` compares each tick with the previous one."""
@@ -156,6 +160,8 @@ def _taken(array: NDArray[Scalar], places: Places) -> NDArray[Scalar]:
     width = array.shape[1]
     if not width:
         return np.zeros((len(array), places.shape[1]), array.dtype)
+    if len(array) == len(places) == 1:
+        return np.asarray(array[0].take(places, mode="clip"))
     places = np.minimum(np.maximum(places, 0), width - 1)  # np.clip has a large fixed cost
     if len(places) != 1:
         return np.asarray(np.take_along_axis(array, places, axis=1))
@@ -181,8 +187,9 @@ def _growth(windows: Windows, *, counter: bool, per_second: bool) -> Result:
     average = sampled / np.maximum(count - 1, 1)
     to_start = first_s - windows.seconds(windows.starts)
     to_end = windows.seconds(windows.ends) - last_s
-    to_start = np.where(to_start >= average * 1.1, average / 2, to_start)
-    to_end = np.where(to_end >= average * 1.1, average / 2, to_end)
+    threshold, half = average * 1.1, average * 0.5
+    to_start = np.where(to_start >= threshold, half, to_start)
+    to_end = np.where(to_end >= threshold, half, to_end)
     if counter:  # it was not below zero before the window either
         to_zero = np.where((growth > 0) & (began >= 0), sampled * (began / growth), np.inf)
         to_start = np.minimum(to_start, to_zero)
@@ -196,9 +203,9 @@ def _lost_by_resets(windows: Windows) -> Floats | float:
     """Return the counter reset correction for each window."""
     filled = windows.filled
     fell = filled[:, 1:] < filled[:, :-1]
-    rows = np.flatnonzero(fell.any(axis=1))
-    if not len(rows):
+    if not np.count_nonzero(fell):
         return 0.0
+    rows = np.flatnonzero(fell.any(axis=1))
     lost = np.zeros((len(rows), filled.shape[1]))
     lost[:, 1:] = np.where(fell[rows], filled[rows, :-1], 0.0)
     found = np.zeros((len(filled), len(windows.lo)))
@@ -326,11 +333,21 @@ def newest_values(samples: Samples, moments: Times, patience: Times) -> tuple[Re
 
     A sample is absent if it is a stale marker or older than the lookback delta (`patience`).
     """
-    place = np.searchsorted(samples.times, moments, side="right") - 1
+    result, measured = latest_samples(samples, moments, patience)
+    return result, np.broadcast_to(measured, result.values.shape)
+
+
+def latest_samples(samples: Samples, moments: Times, patience: Times) -> tuple[Result, Times]:
+    """Like `newest_values`, but the timestamps may be one row that all series share."""
+    if samples.present is None and (steady := _steady_ticks(samples.times, moments)) is not None:
+        values, measured = samples.values[:, steady], samples.times[steady]
+        if moments.item(0) - measured.item(0) < min(patience.tolist(), default=0):
+            return Result(values, values.view(np.int64) != STALE_BITS), measured
+    place = samples.times.searchsorted(moments, "right") - 1
     if samples.present is None and len(samples.times):  # dense: all series use the same tick
         values, measured = samples.values.take(place, axis=1), samples.times.take(place)
-        present = (place >= 0) & (moments - measured < patience[:, None]) & (values.view(np.uint64) != STALE_BITS)
-        return Result(values, present), np.broadcast_to(measured, values.shape)
+        present = (place >= 0) & (moments - measured < patience[:, None]) & (values.view(np.int64) != STALE_BITS)
+        return Result(values, present), measured
     if samples.present is None:
         places = place[None]
     else:
@@ -344,4 +361,17 @@ def newest_values(samples: Samples, moments: Times, patience: Times) -> tuple[Re
     measured = samples.times[np.maximum(places, 0)]
     fresh = (places >= 0) & (moments - measured < patience[:, None])
     present = fresh & (np.ascontiguousarray(values).view(np.uint64) != STALE_BITS)
-    return Result(values, present), np.broadcast_to(measured, values.shape)
+    return Result(values, present), measured
+
+
+def _steady_ticks(times: Times, moments: Times) -> slice | None:
+    """Return the latest tick of each moment as a slice, if the steps are a multiple of an even scan interval."""
+    if len(times) < 2 or len(moments) < 2:
+        return None
+    interval = times.item(1) - times.item(0)
+    first, age = divmod(moments.item(0) - times.item(0), interval)
+    stride, rest = divmod(moments.item(1) - moments.item(0), interval)
+    if first < 0 or stride <= 0 or rest or (times[1:] - interval).tobytes() != times[:-1].tobytes():
+        return None
+    ticks = slice(first, first + stride * len(moments), stride)
+    return ticks if (moments - age).tobytes() == times[ticks].tobytes() else None

@@ -6,6 +6,8 @@ resizing them.
 
 from __future__ import annotations
 
+import contextlib
+import mmap
 from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -45,6 +47,10 @@ class OpenRows:
         """Copy these ticks of the wanted series (ascending ids) into matrices of series x ticks."""
         if not len(wanted):
             return
+        if len(wanted) == 1:
+            for column in (self.ids == wanted.item()).nonzero()[0].tolist():
+                values[0], present[0] = self.values[ticks, column], self.present[ticks, column]
+            return
         at = np.minimum(wanted.searchsorted(self.ids), len(wanted) - 1)
         here = (wanted[at] == self.ids).nonzero()[0]
         there = at[here]
@@ -65,8 +71,8 @@ class OpenChunk:
         self._width = 0
         self._ids: Ids = np.zeros(columns, np.int32)
         self._column_of: Ids = np.full(columns, -1, np.int32)  # id -> column
-        self._values: Floats = np.zeros((CHUNK_TICKS, columns))
-        self._present: Mask = np.zeros((CHUNK_TICKS, columns), bool)
+        self._values: Floats = _mapped(columns, np.dtype(np.float64))
+        self._present: Mask = _mapped(columns, np.dtype(np.bool_))
 
     @property
     def is_full(self) -> bool:
@@ -187,8 +193,15 @@ def seal(rows: OpenRows, number: int) -> SealedChunk:
     return SealedChunk(rows.times.copy(), rows.ids[order].copy(), tuple(blocks), number)
 
 
+def _mapped(columns: int, dtype: np.dtype[Scalar]) -> NDArray[Scalar]:
+    """Return zeros for a chunk, outside the heap: pages take memory only once written, and are freed with the chunk."""
+    pages = mmap.mmap(-1, max(1, CHUNK_TICKS * columns * dtype.itemsize), mmap.MAP_PRIVATE)
+    with contextlib.suppress(OSError):  # a kernel without transparent huge pages
+        pages.madvise(mmap.MADV_NOHUGEPAGE)
+    return np.ndarray((CHUNK_TICKS, columns), dtype, pages)
+
+
 def _widened(array: NDArray[Scalar], capacity: int, rows: int) -> NDArray[Scalar]:
-    """Rows that are not in use are not touched, so they take no memory yet."""
-    grown = np.zeros((len(array), capacity), array.dtype)
+    grown = _mapped(capacity, array.dtype)
     grown[:rows, : array.shape[1]] = array[:rows]
     return grown

@@ -24,6 +24,7 @@ NO_IDS: Final[Ids] = np.zeros(0, np.int32)
 REFUSED: Final = -1  # returned when the series limit is reached
 RESTING_ROUNDS: Final = 3  # expiry rounds, two minutes each, before an id is reused
 REMEMBERED_MATCHERS_MAX: Final = 256  # more than a busy dashboard has
+REMEMBERED_IDS_MAX: Final = 256  # of one selector
 
 
 def distinct(ids: NDArray[Any]) -> Ids:
@@ -75,6 +76,7 @@ class SeriesTable:
         self._resting: deque[list[int]] = deque()
         self._having: dict[str, dict[str, _Postings]] = defaultdict(dict)  # the inverted index: label -> value -> ids
         self._remembered: dict[Matcher, tuple[tuple[int, int], Mask]] = {}
+        self._selections: dict[tuple[Matcher, ...], tuple[tuple[int, int], Ids]] = {}
         self._grown = 0  # total number of series ever added
 
     def __len__(self) -> int:
@@ -146,10 +148,22 @@ class SeriesTable:
 
     def periods(self, ids: Ids) -> NDArray[np.int32]:
         """The sample interval of each series, in ticks."""
-        return self._period[ids]
+        return self._period.take(ids)
 
     def matching(self, matchers: Sequence[Matcher]) -> Ids:
-        """The ids of all series that match, ascending."""
+        """The ids of all series that match, ascending. Short lists are cached until the set of series changes."""
+        key, state = tuple(matchers), (self.generation, self._grown)
+        known = self._selections.get(key)
+        if known is not None and known[0] == state:
+            return known[1].copy()
+        ids = self._intersect(matchers)
+        if len(ids) <= REMEMBERED_IDS_MAX:
+            if len(self._selections) >= REMEMBERED_MATCHERS_MAX:
+                self._selections.clear()
+            self._selections[key] = state, ids.copy()
+        return ids
+
+    def _intersect(self, matchers: Sequence[Matcher]) -> Ids:
         found: Mask | None = None
         for matcher in matchers:
             mask = self._mask(matcher)

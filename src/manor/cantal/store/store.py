@@ -8,15 +8,17 @@ A `View` is a query's consistent snapshot, and implements the PromQL engine's `S
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from threading import Lock
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from manor.cantal.promql.arrays import Floats, Labels, Mask, Samples, Times
+from manor.cantal.promql.arrays import Floats, Labels, Mask, Samples, Times, all_set
 from manor.cantal.promql.diagnostics import QueryFailed
 from manor.cantal.promql.syntax import Matcher
 from manor.cantal.store.chunk import Block, OpenChunk, OpenRows, SealedChunk, seal
@@ -39,6 +41,18 @@ class Contents(NamedTuple):
     unsealed: OpenRows
 
 
+class _Snapshot(NamedTuple):
+    chunks: Sequence[SealedChunk | OpenRows]
+    times: Times
+    hidden: int
+    starts: list[int]
+
+
+def _starts(chunks: Sequence[SealedChunk | OpenRows]) -> list[int]:
+    """Return the first tick of each chunk, followed by the number of all ticks."""
+    return list(accumulate((len(chunk.times) for chunk in chunks), initial=0))
+
+
 class BlockCache:
     """Recently unpacked blocks of sealed chunks, shared by all views of a store."""
 
@@ -46,7 +60,15 @@ class BlockCache:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._blocks: OrderedDict[tuple[int, ...], Block] = OrderedDict()
+        self._unused: set[tuple[int, ...]] = set()
         self._lock = Lock()
+
+    def drop_unused(self) -> None:
+        """Free the blocks that were not read since the previous call."""
+        with self._lock:
+            for place in self._unused & self._blocks.keys():
+                self._bytes -= _size(self._blocks.pop(place))
+            self._unused = set(self._blocks)
 
     def read(self, chunk: SealedChunk, block: int) -> Block:
         return self._get((chunk.number, block), lambda: chunk.unpack_block(block))
@@ -56,13 +78,16 @@ class BlockCache:
 
         def gather() -> Block:
             parts = [chunk.read_one(series, self.read) for chunk in chunks]
-            present = [np.ones(len(values), bool) if there is None else there for values, there in parts]
-            return np.concatenate([values for values, _ in parts]), np.concatenate(present)
+            joined = np.concatenate([values for values, _ in parts])
+            if all(there is None for _, there in parts):
+                return joined, None
+            return joined, np.concatenate([np.ones(len(one), bool) if there is None else there for one, there in parts])
 
         return self._get((chunks[0].number, chunks[-1].number, series), gather)
 
     def _get(self, place: tuple[int, ...], load: Callable[[], Block]) -> Block:
         with self._lock:
+            self._unused.discard(place)
             if place in self._blocks:
                 self._blocks.move_to_end(place)
                 return self._blocks[place]
@@ -91,7 +116,7 @@ class Store:
         self._lock = Lock()  # held for moments: exchanging chunks, taking a view
         self._chunks: tuple[SealedChunk | OpenRows, ...] = ()  # all but the open one, oldest first
         self._open = OpenChunk()
-        self._times: Times | None = None  # of all chunks, cached between writes
+        self._snapshot: _Snapshot | None = None  # cached between writes
         self._cache = BlockCache()
         self._next_number = 1
 
@@ -105,7 +130,7 @@ class Store:
                 self._chunks = (*self._chunks, self._open.reading())
                 self._open = self._open.next()
             self._open.append(time, ids, values)
-            self._times = None
+            self._snapshot = None
             self._drop_before(time - self.keep_history_ms)
 
     def shift(self, by_ms: int) -> None:
@@ -113,7 +138,7 @@ class Store:
         with self._lock:
             self._chunks = tuple(chunk.shifted(by_ms) for chunk in self._chunks)
             self._open.shift(by_ms)
-            self._times = None
+            self._snapshot = None
             self.moved_ms += by_ms
 
     def restore(self, chunks: Iterable[SealedChunk]) -> None:
@@ -121,7 +146,7 @@ class Store:
         with self._lock:
             assert not self._chunks
             self._chunks = tuple(chunks)
-            self._times = None
+            self._snapshot = None
             self._next_number = 1 + max(
                 (chunk.number for chunk in self._chunks if isinstance(chunk, SealedChunk)), default=0
             )
@@ -144,6 +169,8 @@ class Store:
                 if moved is not chunk:  # the clock was stepped meanwhile
                     packed = packed.shifted(int(moved.times[0] - chunk.times[0]))
                 self._chunks = tuple(packed if c is moved else c for c in self._chunks)
+                self._snapshot = None
+            self._cache.drop_unused()
             sealed += 1
         return sealed
 
@@ -176,12 +203,13 @@ class Store:
     def view(self, patience_ms: int | None = None) -> View:
         """Take a snapshot. `patience_ms` overrides the per-series lookback delta."""
         with self._lock:
-            chunks: tuple[SealedChunk | OpenRows, ...] = (*self._chunks, self._open.reading())
-            if self._times is None:
-                self._times = np.concatenate([chunk.times for chunk in chunks])
-            times = self._times
-        hidden = int(times.searchsorted(times[-1] - self.keep_history_ms)) if len(times) else 0
-        return View(times, self.table, chunks, hidden, self._cache, self.interval_ms, patience_ms)
+            if self._snapshot is None:
+                chunks: Sequence[SealedChunk | OpenRows] = (*self._chunks, self._open.reading())
+                times = np.concatenate([chunk.times for chunk in chunks])
+                hidden = int(times.searchsorted(times[-1] - self.keep_history_ms)) if len(times) else 0
+                self._snapshot = _Snapshot(chunks, times, hidden, _starts(chunks))
+            chunks, times, hidden, starts = self._snapshot
+        return View(times, self.table, chunks, hidden, self._cache, self.interval_ms, patience_ms, starts)
 
     def stored_bytes(self) -> int:
         """Of sealed chunks."""
@@ -206,7 +234,9 @@ class View:
         cache: BlockCache,
         interval_ms: int,
         patience_ms: int | None,
+        starts: list[int] | None = None,
     ) -> None:
+        self._starts = starts or _starts(chunks)
         self.times = times[hidden:]
         self.table = table
         self._all_times = times
@@ -223,8 +253,8 @@ class View:
         if self._patience_ms is not None:
             patience = np.full(len(ids), self._patience_ms, np.int64)
         else:  # one more: older than 5 periods is too old, not just as old
-            patience = self.table.periods(ids).astype(np.int64) * self._interval_ms * PERIODS_UNTIL_STALE + 1
-        back = int(patience.max(initial=0)) if back_ms is None else back_ms
+            patience = self.table.periods(ids).astype(np.int64) * (self._interval_ms * PERIODS_UNTIL_STALE) + 1
+        back = max(patience.tolist(), default=0) if back_ms is None else back_ms
         ticks = self._ticks(first - back, last)
         if len(ids) > PRUNED_ABOVE_SERIES:  # skip series that ended earlier, such as those of dead processes
             stored = self._stored_in(chunk for chunk, _ in self._overlapping(ticks))[ids]
@@ -249,17 +279,22 @@ class View:
         return ids[found[ids]]
 
     def _ticks(self, after: int, until: int) -> slice:
-        begin = max(int(self._all_times.searchsorted(after, "right")), self._hidden)
-        return slice(begin, max(begin, int(self._all_times.searchsorted(until, "right"))))
+        times = self._all_times.data
+        begin = bisect_right(times, after, self._hidden)
+        return slice(begin, bisect_right(times, until, begin))
 
     def _overlapping(self, ticks: slice) -> Iterator[tuple[SealedChunk | OpenRows, slice]]:
         """Yield the chunks that hold these ticks, each with its part of them."""
-        start, stop = ticks.start, ticks.stop
-        for chunk in self._chunks if start < stop else ():
-            size = len(chunk.times)
-            if start < size and stop > 0:
-                yield chunk, slice(start if start > 0 else 0, stop if stop < size else size)
-            start, stop = start - size, stop - size
+        for index in self._chunk_range(ticks):
+            start, stop = self._starts[index : index + 2]
+            yield self._chunks[index], slice(max(ticks.start, start) - start, min(ticks.stop, stop) - start)
+
+    def _chunk_range(self, ticks: slice) -> range:
+        if ticks.start >= ticks.stop:
+            return range(0)
+        return range(
+            bisect_right(self._starts, ticks.start) - 1, bisect_left(self._starts, ticks.stop, hi=len(self._chunks))
+        )
 
     def _stored_in(self, chunks: Iterable[SealedChunk | OpenRows]) -> Mask:
         stored = np.zeros(self.table.capacity, bool)
@@ -278,20 +313,20 @@ class View:
         shape = (len(ids), ticks.stop - ticks.start)
         values: Floats = np.zeros(shape)
         present: Mask = np.zeros(shape, bool)
-        overlapping, start = list(self._overlapping(ticks)), 0
-        sealed = [chunk for chunk, _ in overlapping if isinstance(chunk, SealedChunk)]  # always the oldest ones
-        if len(ids) <= READ_SINGLY_MAX and len(sealed) > 1:
-            wanted = slice(overlapping[0][1].start, overlapping[0][1].start + shape[1])
+        indexes, start = self._chunk_range(ticks), 0
+        sealed = [one for one in self._chunks[indexes.start : indexes.stop] if isinstance(one, SealedChunk)]
+        if len(ids) <= READ_SINGLY_MAX and len(sealed) > 1:  # sealed chunks are always the oldest
+            skipped = ticks.start - self._starts[indexes.start]
+            start = min(ticks.stop, self._starts[indexes.start + len(sealed)]) - ticks.start
+            wanted = slice(skipped, skipped + start)
             for row, series in enumerate(ids.tolist()):
                 history, there = self._cache.history(sealed, series)
-                start = len(history[wanted])
                 values[row, :start], present[row, :start] = history[wanted], True if there is None else there[wanted]
-            del overlapping[: len(sealed)]
-        for chunk, part in overlapping if len(ids) else ():
+        for chunk, part in self._overlapping(slice(ticks.start + start, ticks.stop)) if len(ids) else ():
             end = start + part.stop - part.start
             self._read_chunk(chunk, ids, part, values[:, start:end], present[:, start:end])
             start = end
-        return Samples(self._all_times[ticks], values, None if present.all() else present)
+        return Samples(self._all_times[ticks], values, None if all_set(present) else present)
 
 
 @dataclass(frozen=True, slots=True)
