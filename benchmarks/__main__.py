@@ -20,6 +20,7 @@ BENCHMARKS = (
     "lithos_scale",
     "lithos_logs",
     "cantal_scan",
+    "cantal_memory",
     "cantal_history",
     "cantal_queries",
     "cantal_alerts",

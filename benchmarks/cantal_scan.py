@@ -13,7 +13,7 @@ import struct
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -105,14 +105,17 @@ class Agent:
 
     def __init__(self, pid: int, port: int) -> None:
         self.pid = pid  # outside
-        self._port = port
+        self.port = port
 
     @classmethod
     @contextlib.contextmanager
-    def running(cls, directory: Path, interval_s: float, numbers: list[Path], sleepers: int) -> Iterator[Agent]:
-        (directory / "config").mkdir(parents=True)
+    def running(
+        cls, directory: Path, interval_s: float, numbers: list[Path], sleepers: int, command: Sequence[str] = ()
+    ) -> Iterator[Agent]:
+        (directory / "config").mkdir(parents=True, exist_ok=True)
         [port] = free_ports(1)
-        words = [children.ours("cantal-agent"), "--port", str(port), "--interval", str(round(interval_s * 1000))]
+        words = list(command) or [children.ours("cantal-agent")]
+        words += ["--port", str(port), "--interval", str(round(interval_s * 1000))]
         words += ["--config-dir", str(directory / "config"), "--override-machine-id", f"{port:032x}"]
         lines = ["mount -t tmpfs none /sys/fs/cgroup"]  # or it would see the containers of all others
         lines += [f"PROMETHEUS_MULTIPROC_DIR={one} {BUSYBOX} sleep 1000 &" for one in numbers]
@@ -133,7 +136,7 @@ class Agent:
         return Path(f"/proc/{self.pid}/root/proc")
 
     def status(self) -> dict[str, Any]:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/v1/status", timeout=10) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/v1/status", timeout=10) as answer:
             found: dict[str, Any] = json.load(answer)
             return found
 

@@ -12,6 +12,7 @@ import resource
 import socket
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -72,6 +73,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         prog="cantal-agent",
         description="Collect this machine's metrics, store recent history and serve PromQL for the whole cluster.",
         add_help=False,
+        formatter_class=partial(argparse.HelpFormatter, width=100),  # finding the width would load bz2 and lzma
         allow_abbrev=False,
     )
     add = parser.add_argument

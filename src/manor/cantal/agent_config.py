@@ -20,7 +20,6 @@ from manor.cantal.promql.syntax import BadQuery, compile_regex
 from manor.cantal.store.store import SERIES_MAX
 from manor.config.dialect import CANTAL
 from manor.config.errors import ConfigError, visible
-from manor.config.loader import load_file
 from manor.config.units import Check, Duration, Length, Range
 
 log = logging.getLogger(__name__)
@@ -102,6 +101,8 @@ def read_directory(
     problems: list[str] = []
     alerts, rules, warnings = None, dict[str, RuleFile](), list[str]()
     for file in _files(path):
+        from manor.config.loader import load_file  # deferred: the YAML parser takes 1 MiB
+
         kind = next((type_ for ending, type_ in KINDS.items() if file.name.endswith(ending)), None)
         try:
             if file.name == "agent.yaml":

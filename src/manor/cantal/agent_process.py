@@ -24,11 +24,9 @@ from manor.cantal.collector import Collector, CollectorOptions, Sample
 from manor.cantal.fanout.cluster import Cluster, Identity, Member
 from manor.cantal.fanout.messages import TargetStatus
 from manor.cantal.fanout.node import Worker, metadata
-from manor.cantal.gossip.transport import open_socket
 from manor.cantal.integrations.runner import Integrations
 from manor.cantal.integrations.statsd import StatsdConfig
 from manor.cantal.machine_id import read_machine_id
-from manor.cantal.membership import Membership
 from manor.cantal.prometheus_api import PrometheusApi
 from manor.cantal.prometheus_status import StatusApi
 from manor.cantal.sources.app_metrics import Limits
@@ -45,6 +43,7 @@ from manor.trust.tokens import TOKENS_FILE, Tokens
 
 if TYPE_CHECKING:
     from manor.cantal.alerting.service import Alerting
+    from manor.cantal.membership import Membership
 
 log = logging.getLogger(__name__)
 
@@ -298,7 +297,11 @@ class AgentProcess:
                 await asyncio.sleep(BIND_AGAIN_S)
 
     def _bind_one(self, host: addresses.IpAddress, *, gossip: bool) -> None:
-        sock = open_socket(host, self._options.port) if gossip else None
+        sock = None
+        if gossip:
+            from manor.cantal.gossip.transport import open_socket
+
+            sock = open_socket(host, self._options.port)
         try:
             self._running.append(Server(self._service, str(host), self._options.port))
         except OSError:
@@ -309,6 +312,8 @@ class AgentProcess:
             self._membership = self._make_membership(sock)
 
     def _make_membership(self, sock: socket.socket) -> Membership:
+        from manor.cantal.membership import Membership  # deferred: a standalone agent needs no gossip
+
         options = self._options
         return Membership(
             sock,

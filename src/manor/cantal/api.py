@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -17,7 +17,6 @@ from manor.cantal.collector import Collector
 from manor.cantal.compression import CorruptData
 from manor.cantal.fanout.cluster import Cluster
 from manor.cantal.fanout.messages import CONTENT_TYPE, PATH, QUESTION_BYTES_MAX, NodeRequest, decode_request, encode
-from manor.cantal.membership import Membership, NoSuchMember
 from manor.cantal.promql.diagnostics import QueryTimeout
 from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
 from manor.cantal.promql.syntax import BadQuery, Matcher, Matching, Selector, parse
@@ -26,6 +25,9 @@ from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.http.service import Service
 from manor.trust.keys import PurposeKeys
+
+if TYPE_CHECKING:
+    from manor.cantal.membership import Membership
 
 WAIT_MS_MAX: Final = 30_000
 PROCESSES_WITHIN_S: Final = 5.0
@@ -114,6 +116,8 @@ class AgentApi:
         try:
             membership.remove(member)
         except ValueError as error:
+            from manor.cantal.membership import NoSuchMember
+
             raise HttpProblem(404 if isinstance(error, NoSuchMember) else 409, str(error)) from error
         return {"ok": True}
 

@@ -28,12 +28,6 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from nacl.bindings import (
-    crypto_aead_xchacha20poly1305_ietf_decrypt,
-    crypto_aead_xchacha20poly1305_ietf_encrypt,
-)
-from nacl.exceptions import CryptoError
-
 from manor.config.errors import Position
 from manor.trust.errors import BadSeal, KeyFileError
 from manor.trust.private_file import read_private_file
@@ -68,6 +62,8 @@ class PurposeKeys:
 
     def seal(self, header: bytes, plain: bytes) -> bytes:
         """Encrypt; returns key number, nonce and ciphertext. `header` is authenticated but not encrypted."""
+        from nacl.bindings import crypto_aead_xchacha20poly1305_ietf_encrypt  # deferred: most programs never encrypt
+
         key = self.keys[0]
         nonce = secrets.token_bytes(NONCE_BYTES)
         return (
@@ -82,6 +78,9 @@ class PurposeKeys:
         """
         if len(sealed) < SEAL_OVERHEAD:
             raise BadSeal(f"sealed packet of {len(sealed)} bytes; the minimum is {SEAL_OVERHEAD}")
+        from nacl.bindings import crypto_aead_xchacha20poly1305_ietf_decrypt
+        from nacl.exceptions import CryptoError
+
         nonce, ciphertext = sealed[1 : 1 + NONCE_BYTES], sealed[1 + NONCE_BYTES :]
         candidates = [key for key in self.keys if key.number == sealed[0]]
         for key in candidates:  # two keys may have one number, once in 256 pairs

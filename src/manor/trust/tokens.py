@@ -21,7 +21,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from manor.config.dialect import VERWALTER
-from manor.config.loader import ConfigError, load
+from manor.config.errors import ConfigError
 from manor.config.units import Pattern
 from manor.trust.errors import TokensFileError
 from manor.trust.private_file import read_private_file
@@ -93,6 +93,8 @@ class Tokens:
     @classmethod
     def read(cls, path: Path = TOKENS_FILE) -> Tokens:
         """Raises TokensFileError if the file is missing, readable by others or invalid."""
+        from manor.config.loader import load  # deferred: the YAML parser takes 1 MiB
+
         content = read_private_file(path, bytes_max=TOKENS_FILE_BYTES_MAX, refused=TokensFileError)
         try:
             return cls(load(content, str(path), tuple[TokenEntry, ...], VERWALTER).value)

@@ -12,7 +12,6 @@ import msgspec
 
 from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, Subquery, children, kind, parse
 from manor.config.dialect import CANTAL
-from manor.config.loader import load_file
 from manor.config.units import Check, Parse, Pattern, Range, format_duration
 
 DEFAULT_INTERVAL_S: Final = 15.0
@@ -111,6 +110,8 @@ class RuleFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def load_rules(path: Path, keep_history_ms: int) -> tuple[RuleFile, list[str]]:
     """Return a file's rules, and warnings for those that need more history than is kept. Raises ConfigError."""
+    from manor.config.loader import load_file
+
     document, warnings = load_file(path, RuleFile, CANTAL), []
     for group_index, group in enumerate(document.value.groups):
         for index, rule in enumerate(group.rules):
@@ -126,6 +127,8 @@ def load_rules(path: Path, keep_history_ms: int) -> tuple[RuleFile, list[str]]:
 
 @cache
 def builtin_groups() -> tuple[RuleGroup, ...]:
+    from manor.config.loader import load_file
+
     return load_file(Path(__file__).with_name("builtin_rules.yaml"), RuleFile, CANTAL).value.groups
 
 

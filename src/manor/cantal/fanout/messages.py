@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-import cbor2
 import msgspec
 import numpy as np
 
@@ -119,6 +118,8 @@ class DecodedResponse:
 
 
 def encode(message: msgspec.Struct) -> bytes:
+    import cbor2  # deferred: a standalone agent sends no messages
+
     plain = cbor2.dumps(msgspec.to_builtins(message, builtin_types=(bytes,)), canonical=True)
     return deflate(plain) if len(plain) > PACKED_ABOVE_BYTES else plain
 
@@ -134,6 +135,8 @@ def decode_response(data: bytes) -> NodeResponse:
 
 
 def _decoded(data: bytes, most: int, kind: type[T]) -> T:
+    import cbor2
+
     plain = inflate(data, most) if data.startswith(ZSTD_MAGIC) else data
     try:
         return msgspec.convert(cbor2.loads(plain), kind)

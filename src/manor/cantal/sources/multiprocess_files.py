@@ -17,6 +17,7 @@ from __future__ import annotations
 import json
 import re
 import struct
+from array import array
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -181,7 +182,8 @@ class Merged:
         self.meanings: dict[str, Metadata] = {}
         self.labels: list[Labels] = []
         self._admit = admit
-        self._places: dict[Mode, dict[Labels, int]] = defaultdict(dict)
+        self._members: dict[Mode, array[int]] = defaultdict(lambda: array("i"))  # places
+        self._places: dict[Mode, dict[Labels, int]] = {}  # an index of them, built in ticks that find new entries
         self._buckets: dict[Labels, list[tuple[float, int]]] = defaultdict(list)  # by labels without `le`
         self._counts: list[tuple[list[int], int]] = []  # buckets in their order, place of the count
         self._base = _Totals(0)
@@ -225,9 +227,12 @@ class Merged:
             return -1
         family = key.sample if kind.type == "counter" else key.metric
         self.meanings.setdefault(family, Metadata(kind.type, key.help))
+        if mode not in self._places:
+            self._places[mode] = {self.labels[place]: place for place in self._members[mode]}
         place = self._places[mode].get(labels)
         if place is None:
             place = self._places[mode][labels] = self._new(labels)
+            self._members[mode].append(place)
             if mode is Mode.BUCKET:
                 self._add_bucket(key, labels, place)
         return place
@@ -263,6 +268,7 @@ class Merged:
 
     def total(self, files: list[Entries]) -> tuple[Floats, Mask]:
         """The value of each series, and which have one."""
+        self._places.clear()
         self._base.grow(len(self.labels))
         totals = self._base.copy()
         for entries in files:
