@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import stat
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -72,3 +74,14 @@ def test_directories_of_a_lower_layer_are_removed_too(tmp_path: Path) -> None:
         assert os.listdir(view) == []
     finally:
         mounts.unmount(view)
+
+
+def test_a_crash_during_a_durable_write_leaves_no_file(tmp_path):
+    script = """
+import os, pathlib
+from manor.kernel.files import write_whole
+os.fsync = lambda _: os._exit(9)
+write_whole(pathlib.Path("state"), b"new", durable=True)
+"""
+    assert subprocess.run([sys.executable, "-c", script], cwd=tmp_path).returncode == 9
+    assert list(tmp_path.iterdir()) == []

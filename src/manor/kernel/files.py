@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 UNFINISHED: Final = ".tmp."  # name prefix of temporary files
+DISK_FAILURES: Final = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 
 
 def write_whole(
@@ -23,7 +24,9 @@ def write_whole(
     """
     beside = path.with_name(f"{UNFINISHED}{path.name}.{os.urandom(4).hex()}")
     try:
-        fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        unnamed = _open_unnamed(path.parent) if durable else None  # a crash during the slow fsync leaves nothing
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        fd = os.open(beside, flags, 0o600) if unnamed is None else unnamed
         try:
             write_all(fd, content)
             if owner is not None:
@@ -31,6 +34,8 @@ def write_whole(
             os.fchmod(fd, mode)  # whatever the umask is
             if durable:
                 os.fsync(fd)
+            if unnamed is not None:  # `src_dir_fd` only selects linkat(2), which can follow the link
+                os.link(f"/proc/self/fd/{fd}", beside, src_dir_fd=fd)
         finally:
             os.close(fd)
         os.rename(beside, path)
@@ -40,6 +45,13 @@ def write_whole(
         raise
     if durable:
         sync_directory(path.parent)
+
+
+def _open_unnamed(directory: Path) -> int | None:
+    with contextlib.suppress(OSError):  # not every filesystem supports it
+        os.stat("/proc/self/fd")
+        return os.open(directory, os.O_WRONLY | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
+    return None
 
 
 def read_whole(path: str | Path) -> bytes:
