@@ -18,6 +18,9 @@ from typing import Any
 import pytest
 
 from manor.kernel import mounts
+from manor.lithos.formats.state import RecordStore
+from manor.lithos.instance.start import is_alive
+from manor.lithos.process_config import Places, read_master
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, free_port, shell, wait_until
 
 PATH = {"PATH": "/bin"}
@@ -213,3 +216,28 @@ def test_a_master_leaves_the_commands_of_others_alone(machine: Machine) -> None:
     running.terminate()
     assert running.wait(PATIENCE_S) == 143
     assert machine.groups() == []
+
+
+@pytest.mark.parametrize("ends_meanwhile", [False, True])
+def test_a_job_is_resumed_after_its_lithos_cmd_was_killed(machine, ends_meanwhile):
+    commands(machine, long=shell("trap 'exit 7' TERM; echo up; while :; do busybox sleep 0.05; done", environ=PATH))
+    words = [BIN / "lithos_cmd", "--master", machine.config]
+    records = RecordStore(Places.of(read_master(machine.config).value, machine.config).records)
+
+    def owned_by(process):
+        return [one for one in records.read_all()[0] if one.owner_pid == process.pid and one.state == "running"]
+
+    with subprocess.Popen([*words, "--job=nightly.1", "shop", "long"]) as first:
+        wait_until(lambda: machine.said("up") and owned_by(first))
+        first.kill()
+    (record,) = owned_by(first)
+    if ends_meanwhile:
+        os.kill(record.main_pid, signal.SIGTERM)
+        wait_until(lambda: not is_alive(record.init_pid, record.init_start_time))
+    second = subprocess.Popen([*words, "--resume=nightly.1"])
+    if not ends_meanwhile:
+        wait_until(lambda: owned_by(second))
+        second.terminate()
+    assert second.wait(PATIENCE_S) == 7
+    assert (machine.said("up"), machine.groups()) == (1, [])
+    assert subprocess.run([*words, "--resume=nightly.1"]).returncode == 125

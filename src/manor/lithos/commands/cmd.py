@@ -8,13 +8,14 @@ import contextlib
 import dataclasses
 import os
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
 from manor.container import terminal
-from manor.container.launch import LaunchFailed
+from manor.container.launch import Container, LaunchFailed
 from manor.kernel import process
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
@@ -23,21 +24,37 @@ from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_pr
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import entry_of_instance
-from manor.lithos.formats.state import Ending, Life, Record, RecordStore
+from manor.lithos.formats.state import Ending, Life, Record, RecordStore, read_life
 from manor.lithos.instance.container_exec import MAIN_ENVIRON, run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
-from manor.lithos.instance.start import Request, Started, find_main_process, is_alive, remove, start, with_oom_cause
+from manor.lithos.instance.start import (
+    Request,
+    Started,
+    find_main_process,
+    is_alive,
+    kill_leftovers,
+    remove,
+    start,
+    with_oom_cause,
+)
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.file_watcher import FileWatcher
-from manor.lithos.process_config import ConfigError, read_container
+from manor.lithos.process_config import ConfigError, SandboxConfig, read_container, sandbox_of
 from manor.lithos.validation.machine_config import ConfiguredSandbox, locate_finding, read_configured
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Instance
 
 PROGRAM = "lithos_cmd"
+OWNER_POLL_S = 0.2
+
+
+class ResultLost(Fatal):
+    """`--resume` cannot tell how the job ended."""
+
+    exit_status = 125
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -49,7 +66,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made = parser(PROGRAM, "Run a Command of a sandbox in a new container and wait for it.")
     made.usage = (
         "lithos_cmd [OPTION...] SANDBOX NAME [ARGUMENT...]\n"
-        "       lithos_cmd [--master FILE] --in SANDBOX/PROCESS.N PROGRAM [ARGUMENT...]"
+        "       lithos_cmd [--master FILE] --in SANDBOX/PROCESS.N PROGRAM [ARGUMENT...]\n"
+        "       lithos_cmd [--master FILE] --resume ID"
     )
     made.add_argument(
         "--master",
@@ -61,6 +79,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made.add_argument("--in", dest="inside", metavar="INSTANCE", help="run a program inside this running container")
     made.add_argument("--tee", action="store_true", help="print the command's output as well as logging it")
     made.add_argument("--batch", action="store_true", help="ignore `interactive: true`: no stdin, output to the log")
+    made.add_argument("--job", metavar="ID", help="name this run, for --resume")
+    made.add_argument("--resume", metavar="ID", help="start nothing, but wait for a run whose lithos_cmd was killed")
     add_log_options(made)
     made.add_argument(
         "words",
@@ -69,7 +89,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         help="the sandbox, its command, and arguments to append",
     )
     options = made.parse_args(argv)
-    if len(options.words) < (1 if options.inside else 2):
+    if options.resume is None and len(options.words) < (1 if options.inside else 2):
         made.error("a program is missing" if options.inside else "SANDBOX and NAME are missing")
     return options
 
@@ -79,6 +99,9 @@ def run(options: argparse.Namespace) -> int:
     config, places = read_master_config(options.master)
     if options.inside is not None:
         return _exec_in_instance(places, options.inside, options.words)
+    if options.resume is not None:
+        open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
+        return _resume(options.resume, prepare(config, places))
     sandbox, name, *arguments = options.words
     instance = _instance(_configured(places, sandbox), name)
     host = prepare(config, places)
@@ -94,7 +117,7 @@ def run(options: argparse.Namespace) -> int:
     hold_signals()
     interactive = instance.container.interactive and not options.batch
     shared = terminal.SharedTerminal() if interactive and terminal.is_ours() else None
-    record = _record(instance, host, interactive=interactive)
+    record = msgspec.structs.replace(_record(instance, host, interactive=interactive), job=options.job)
     request = Request(
         instance=instance,
         record=record,
@@ -109,15 +132,50 @@ def run(options: argparse.Namespace) -> int:
         log.warning('Started "%s" (pid %s)', instance.name, started.record.main_pid or started.record.init_pid)
         if not interactive and not options.tee and sys.stderr.isatty():  # a hint for people only
             print(f"{name} writes to {record.output}", file=sys.stderr, flush=True)
-        return _wait(instance, started, shared, host)
+        return _wait(instance.limits, started, shared, host)
     except (StartRefused, LaunchFailed) as error:
         log.error('Cannot start "%s": %s', instance.name, error)
         raise Fatal(f"cannot start {instance.name}: {error}") from error
     finally:
-        try:
-            remove(record, host, retired=True)
-        except OSError as error:  # keep the exit status; the next master retries
-            log.error("Cannot remove what %s has left: %s: %s", record.id, error.filename, error.strerror)
+        _remove(record, host)
+
+
+def _remove(record: Record, host: Host) -> None:
+    try:
+        remove(record, host, retired=True)
+    except OSError as error:  # keep the exit status; the next master retries
+        log.error("Cannot remove what %s has left: %s: %s", record.id, error.filename, error.strerror)
+
+
+def _resume(job: str, host: Host) -> int:
+    """Take over the container of a job, and return its status. Nothing of the job runs afterwards."""
+    store = RecordStore(host.places.records)
+    while True:
+        record = next((one for one in store.read_all()[0] if (one.job, one.boot_id) == (job, process.boot_id())), None)
+        if record is None:
+            raise ResultLost(f"job {job} is not running, and its result is not known")
+        if not is_alive(record.owner_pid, record.owner_start_time):
+            break
+        time.sleep(OWNER_POLL_S)
+    hold_signals()
+    record = msgspec.structs.replace(record, owner_pid=os.getpid(), owner_start_time=process.start_time(os.getpid()))
+    try:
+        if record.init_pid is None:
+            raise ResultLost(f"job {job} was interrupted while it started")
+        with contextlib.suppress(ProcessLookupError):
+            container = Container(record.init_pid, os.pidfd_open(record.init_pid), -1)
+            if is_alive(record.init_pid, record.init_start_time):
+                limits = None
+                with contextlib.suppress(ConfigError):  # they only say when to rotate its log
+                    limits = sandbox_of(host.places, InstanceName.parse(record.name).sandbox).value
+                return _wait(limits, Started(record, container, ()), None, host)
+        life = read_life(host.places.files_of(record.id) / "life")
+        if life is None or life.ending is None:
+            raise ResultLost(f"job {job} has ended, and its result is not known")
+        return _report(record, life.ending, host)
+    finally:
+        kill_leftovers(record, host)
+        _remove(record, host)
 
 
 def _configured(places: Places, sandbox: str) -> ConfiguredSandbox:
@@ -171,8 +229,8 @@ def _record(instance: Instance, host: Host, *, interactive: bool) -> Record:
     )
 
 
-def _wait(instance: Instance, started: Started, shared: terminal.SharedTerminal | None, host: Host) -> int:
-    record, name = msgspec.structs.replace(started.record, state="running"), str(instance.name)
+def _wait(limits: SandboxConfig | None, started: Started, shared: terminal.SharedTerminal | None, host: Host) -> int:
+    record, name = msgspec.structs.replace(started.record, state="running"), started.record.name
     RecordStore(host.places.records).write(record)
 
     def late() -> None:
@@ -183,12 +241,18 @@ def _wait(instance: Instance, started: Started, shared: terminal.SharedTerminal 
     async def follow() -> Ending:
         tasks: set[asyncio.Future[None]] = set()
         files = FileWatcher(host.layout, lambda _, work: tasks.add(asyncio.ensure_future(work)))
-        files.begin(record, instance.limits, life, lambda: None)
+        if limits is not None:
+            files.begin(record, limits, life, lambda: None)
         ending = await wait_in_foreground(started.container, life, record.kill_timeout, shared, late)
         files.close()
         return ending
 
-    ending = asyncio.run(follow())
+    return _report(record, asyncio.run(follow()), host)
+
+
+def _report(record: Record, ending: Ending, host: Host) -> int:
+    """Log how the command ended, and return the exit status."""
+    name = record.name
     ending = with_oom_cause(Life(1, 1, ending, process.boottime()), record, host).ending or ending
     if ending.out_of_memory:
         print(f"{PROGRAM}: {name} {ending}", file=sys.stderr)

@@ -50,6 +50,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["starting", "running", "stopping", "ended"]
     owner_pid: int | None = None
     owner_start_time: int | None = None
+    job: str | None = None  # of `lithos_cmd --job`
     init_pid: int | None = None
     init_start_time: int | None = None
     main_pid: int | None = None
