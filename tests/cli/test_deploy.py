@@ -253,3 +253,29 @@ def test_a_crash_loop_is_not_a_finished_deployment():
     loop = Problem(kind="crash_loop", severity="critical", role="site", since=0, message="site: web crashes", remedy="")
     role = {"version": "v1", "ready": 2, "wanted": 2}
     assert deploy.progress(role, "v1", [loop]) == deploy.Progress("2 of 2 ready; web crashes", 100, done=False)
+
+
+def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatch, capsys):
+    states = [{"version": old, "update": {"from": old, "to": new}} for old, new in [("v1", "v2"), ("v2", "v3")]]
+    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
+    assert deploy.follow_all(None, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert "an update to v3 has started since" in capsys.readouterr().out
+
+
+def test_an_update_is_followed_in_the_majority_of_a_partition(monkeypatch):
+    lost = Problem(kind="no_leader", severity="critical", since=0, message="no leader", remedy="")
+
+    def get(agent, path, *_into):
+        is_cut_off = agent.through == "a"
+        return {
+            "/v1/status": {"leader": None if is_cut_off else {"hostname": "b"}},
+            "/v1/problems": Problems(at=0, problems=[lost] if is_cut_off else []),
+            "/v1/roles": {"site": {"version": "v1" if is_cut_off else "v2", "ready": 1, "wanted": 1}},
+        }[path]
+
+    monkeypatch.setattr(Client, "get", get)
+    monkeypatch.setattr(deploy, "FIRST_RELEASE_WITHIN_S", 0.0)
+    hosts = tuple(clusters.Host(login=name, name=name, address="") for name in "ab")
+    cluster = Cluster("c", Path("/nonexistent"), ClusterFile(hosts=hosts))
+    assert deploy.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, LinesDisplay(), follow=True) == 0

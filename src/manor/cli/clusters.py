@@ -35,6 +35,7 @@ SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
 LED_AGAIN_WITHIN_S: Final = 60.0
 ASK_AGAIN_S: Final = 0.5
 QUICK_S: Final = 5.0  # timeout of the first attempt, so that a dead node causes little delay
+LEADERLESS_MAX: Final = 3
 BACK_WITHIN_S: Final = 60.0
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")  # valid for both daemons, and safe as a directory name
 
@@ -143,20 +144,31 @@ class Cluster:
         )
 
     def any_agent(self, port: int = VERWALTER_PORT) -> Client:
-        """Return a client for the first node that responds, trying all with a short timeout first."""
+        """Return a client for the first node that responds, trying all with a short timeout first.
+
+        A verwalter without a leader may be in the minority of a network partition, so a few others are tried too.
+        """
         failures: list[str] = []
+        leaderless: list[Client] = []
         for is_quick in (True, False) if len(self.file.hosts) > 1 else (False,):
             failures.clear()
             for host in self.file.hosts:
                 client = self.agent(host, port)
                 try:
-                    (replace(client, answer_within_s=QUICK_S) if is_quick else client).get("/v1/health")
+                    path = "/v1/status" if is_quick and port == VERWALTER_PORT else "/v1/health"
+                    status = (replace(client, answer_within_s=QUICK_S) if is_quick else client).get(path)
+                    if isinstance(status, dict) and status.get("leader", "") is None:
+                        leaderless.append(client)
+                        if len(leaderless) < LEADERLESS_MAX:
+                            continue
                 except NoConnection as error:
                     failures.append(f"{host.login}: {error}")
                     continue
                 except ClientError:
                     pass  # any response means that the node is up
                 return client
+            if leaderless:
+                return leaderless[0]
         raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
 
     def another_agent(self) -> Client:

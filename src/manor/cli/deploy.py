@@ -23,11 +23,13 @@ from manor.cli.cached_reads import CachedReads
 from manor.cli.clusters import DEFAULT, Cluster, act
 from manor.cli.logs import NODES_AT_ONCE, read_output
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
+from manor.cli.publish_release import publish_release
 from manor.cli.published_routes import check_routes, site_urls
 from manor.cli.push import open_upload_channel
 from manor.cli.release import DeployFailed, Release, declare_role, release_of
 from manor.cli.release_diff import describe_changes, undelivered_images
 from manor.config.errors import ManorError
+from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, open_display
 from manor.delivery.push import Options, encode_release, push
 from manor.delivery.retry import retrying
@@ -41,6 +43,7 @@ POLL_S: Final = 0.25
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 SEEN_POLL_S: Final = 0.1
 FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
+LEADER_WITHIN_S: Final = 180.0
 ROLLBACK_WITHIN_S: Final = 180.0
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 LAST_LINES: Final = 10
@@ -185,8 +188,9 @@ def _roll_out(
         return 0
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
+        check_role_version(one.name, version)
         one.version = version
-    deliver_all(cluster, agent, changed, present, display)
+    deliver_all(cluster, agent, changed, present, display, renumber=not options.version)
     for one in changed:
         begin(agent, one, display)
     status = follow_all(
@@ -209,7 +213,7 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
     if not current:
         return True
     try:
-        agent.send("PUT", f"/v1/delivery/runtime/{release.name}/{current}", encode_release(release.metadata))
+        agent.send("PUT", f"/v1/delivery/runtime/{release.name}/{current}?compare=1", encode_release(release.metadata))
     except Refused as error:
         if error.status == 409:
             return True
@@ -228,20 +232,23 @@ def next_version(present: Mapping[str, Any], now: datetime) -> str:
 
 
 def deliver_all(
-    cluster: Cluster, agent: Client, releases: Sequence[Release], present: Mapping[str, Any], display: Display
+    cluster: Cluster,
+    agent: Client,
+    releases: Sequence[Release],
+    present: Mapping[str, Any],
+    display: Display,
+    *,
+    renumber: bool = False,
 ) -> None:
     """Releases of roles linked by `with` arrive in quick succession, the one with the migrations first."""
     graph = {one.name: (present.get(one.name) or {}).get("with") or () for one in releases}
-    if not any(graph.values()):
-        for one in releases:
-            deliver(cluster, one, display)
-        return
-    order = list(graphlib.TopologicalSorter(graph).static_order())
-    for one in releases:
-        deliver(cluster, one, display, publish=False)
-    for one in sorted(releases, key=lambda one: order.index(one.name)):
-        deliver(cluster, one, display)
-    for one in releases:
+    order, are_linked = list(graphlib.TopologicalSorter(graph).static_order()), any(graph.values())
+    for group in [releases] if are_linked else [[one] for one in releases]:
+        for one in group:
+            deliver(cluster, one, display, publish=False)
+        for one in sorted(group, key=lambda one: order.index(one.name)):
+            publish_release(agent, one, display, renumber=renumber and not are_linked)
+    for one in releases if are_linked else ():
         seen_release(agent, one)
 
 
@@ -276,6 +283,10 @@ def begin(agent: Client, release: Release, display: Display) -> None:
             start_update(agent, release.name, release.version, display)
         except DeployFailed as error:
             refusal = error
+        except ClientError as error:  # the leader may have started it nonetheless
+            if getattr(error, "status", 504) != 504 or time.monotonic() > deadline:
+                raise
+            time.sleep(POLL_S)
         else:
             return
         if was_rolling_back:
@@ -341,12 +352,23 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         return 0
     left = dict(targets)
     progressed_at, stages, explained = time.monotonic(), set(), set()
+    begun: set[str] = set()
+    led_at = progressed_at
     while left:
         try:
             roles, problems = agent.get("/v1/roles"), fetch_problems(agent).problems
         except NoConnection:
             agent = cluster.another_agent()  # others go on with the update
             continue
+        if lost := next((one for one in problems if one.kind == Kind.NO_LEADER or one.subject == "leader"), None):
+            if time.monotonic() - led_at > LEADER_WITHIN_S:
+                raise DeployFailed(f"{lost.message}; the update continues afterwards, run this command to follow it")
+            for name in left:
+                display.node(name, "waits for a leader")
+            time.sleep(POLL_S)
+            agent = cluster.another_agent()
+            continue
+        led_at = time.monotonic()
         for name, version in list(left.items()):
             role = roles.get(name) or {}
             if (stage := (name, role.get("version"), role.get("ready"), role.get("waits_for"))) not in stages:
@@ -354,6 +376,10 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
                 progressed_at = time.monotonic()
             own_problems = [one for one in problems if one.role == name]
             state = progress(role, version, own_problems)
+            if _destination(role) == version:
+                begun.add(name)
+            elif name in begun and state.failure is None:
+                state = _overtaken(role, version) or state
             display.node(name, state.text, state.percent)
             if state.failure is not None:
                 raise DeployFailed(f"{name}: {state.failure}{last_log_lines(agent, name, roles[name], version)}")
@@ -374,6 +400,19 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         time.sleep(POLL_S)
     display.done({"roles": dict(targets)})
     return 0
+
+
+def _destination(role: Mapping[str, Any]) -> str | None:
+    return update_target(role) or role.get("version")
+
+
+def _overtaken(role: Mapping[str, Any], version: str) -> Progress | None:
+    """The result for a version that was rolling out at the previous poll, if somebody has started another since."""
+    if role.get("version") == version:
+        return Progress(f"{version}; an update to {_destination(role)} has started since", 100, done=True)
+    if role.get("rollback_to") == version:
+        return Progress("replaced", failure=f"{version} was replaced by {role.get('version')}")
+    return None
 
 
 def _is_retrying(role: Mapping[str, Any], problems: Sequence[Problem]) -> bool:

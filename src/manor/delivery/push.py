@@ -312,20 +312,24 @@ class _Push:
         """Send the release to all nodes, and return those that refused it. Unreachable ones fetch it later."""
         role, version = self.options.role, self.options.version
         path = f"/v1/delivery/runtime/{quote(str(role))}/{quote(str(version))}"
-        response = self._request(self.agent, "PUT", path, release)
-        errors = {host: text for host, text in response["nodes"].items() if text != "ready"}
-        self.display.say(f"{role}/{version}: published to {len(response['nodes']) - len(errors)} nodes")
-        for host in response.get("unreachable", ()):
-            del errors[host]
-            report_down(self.display, host)
-        for host, text in errors.items():
-            self.display.say(f"{host}: {text}")
-        return list(errors)
+        return report_publication(f"{role}/{version}", self._request(self.agent, "PUT", path, release), self.display)
 
     def _request(self, agent: Client, method: str, path: str, body: Any = None) -> Any:
         """Committing a huge image can outlast the client's timeout; the retry then waits for that commit."""
         with _delivery_errors():
             return retrying(lambda: agent.send(method, path, body), extra_s=len(self.manifest.entries) * S_PER_FILE)
+
+
+def report_publication(release: str, response: Mapping[str, Any], display: Display) -> list[str]:
+    """Show which nodes have a release, and return those that refused it."""
+    errors = {host: text for host, text in response["nodes"].items() if text != "ready"}
+    display.say(f"{release}: published to {len(response['nodes']) - len(errors)} nodes")
+    for host in response.get("unreachable", ()):
+        del errors[host]
+        report_down(display, host)
+    for host, text in errors.items():
+        display.say(f"{host}: {text}")
+    return list(errors)
 
 
 def _needs_rsync(agent: Client, way: rsync.RsyncTransport) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,18 +29,21 @@ class Releases:
 
     def __init__(self, runtime_dir: Path) -> None:
         self._directory = runtime_dir
+        self._writing = threading.Lock()
 
     def put(self, role: str, version: str, text: bytes) -> None:
         """Store a release; idempotent for equal data in any formatting. Raises NameTaken, ConfigError, BadUsage."""
-        check_role_version(role, version)
-        path = self._directory / role / f"{version}.yaml"
-        document = check_metadata(text, f"{role}/{version}.yaml")
-        if path.exists():
-            if check_metadata(path.read_bytes(), str(path)) == document:
-                return
+        with self._writing:
+            if not self.holds(role, version, text):
+                (self._directory / role).mkdir(parents=True, exist_ok=True)
+                write_whole(self._directory / role / f"{version}.yaml", text, durable=True)
+
+    def holds(self, role: str, version: str, text: bytes) -> bool:
+        """Whether this very release is stored. Raises as `put` does."""
+        stored, document = self.text(role, version), check_metadata(text, f"{role}/{version}.yaml")
+        if stored is not None and check_metadata(stored, f"{self._directory}/{role}/{version}.yaml") != document:
             raise NameTaken(f"{role}/{version} exists with other metadata; versions are never replaced, make a new one")
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, text, durable=True)
+        return stored is not None
 
     def text(self, role: str, version: str) -> bytes | None:
         check_role_version(role, version)

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import aiohttp
 
-from manor.delivery.errors import Busy, DeliveryError, Unreachable
+from manor.delivery.errors import Busy, DeliveryError, NameTaken, Unreachable
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -53,6 +53,6 @@ class PeerClient:
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 text = str(json.loads(content)["error"])
                 kind = Busy if response.status == 429 else UnknownRoute if text == "no such path" else DeliveryError
-                raise kind(text)
+                raise NameTaken(text) if response.status == 409 else kind(text)
             raise DeliveryError(f"{address}: HTTP status {response.status}")
         return content

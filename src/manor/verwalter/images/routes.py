@@ -30,6 +30,7 @@ from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.verwalter.api.actions import require_role_allowed
 from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.downloads import DownloadSlots, read_objects
 from manor.verwalter.images.fetch import Fetcher
@@ -147,20 +148,33 @@ class DeliveryApi:
         return image_status(self._node, self._reports, request.parameters["sandbox"], request.parameters["name"])
 
     async def _put_release(self, request: Request) -> Any:
-        """Store a release and, unless a node sent it, pass it on. Unreachable nodes catch up later."""
+        """Store a release and, unless a node sent it, pass it on. Unreachable nodes catch up later.
+
+        `?compare=1` stores nothing. With `?majority=1`, this node stores it last, and only if a majority then has it:
+        two deployers cannot both get the same version name, even in a network partition.
+        """
         role, version = request.parameters["role"], request.parameters["version"]
         try:
             require_role_allowed(role, request)
         except HttpProblem:  # a release that declares its role can start without any action
             if "role" in await _in_thread(check_metadata, request.body, "release"):
                 raise
-        await _in_thread(self._store.releases.put, role, version, request.body)
-        self._listing_expires = float("-inf")
+        releases, needs_majority = self._store.releases, "majority" in request.query and self._client.keys is not None
+        if "compare" in request.query:
+            if not await _in_thread(releases.holds, role, version, request.body):
+                raise HttpProblem(409, "this node does not have the release")
+            return {"ok": True}
+        await _in_thread(releases.holds if needs_majority else releases.put, role, version, request.body)
         membership, others = self._node.membership, {}
         if self._client.keys is not None and (request.identity is None or request.identity.role != "node"):
             others = {one.hostname: one.id for one in membership.members.values() if one.id in membership.responsive}
         errors = await self._broadcast(others, "PUT", f"runtime/{role}/{version}", request.body)
+        if needs_majority:
+            self._require_majority(1 + len(others) - len(errors), errors)
+            await _in_thread(releases.put, role, version, request.body)
+        self._listing_expires = float("-inf")
         return {
+            **({"majority": True} if needs_majority else {}),
             "nodes": {host: str(errors.get(host, "ready")) for host in sorted({self._node.identity.hostname, *others})},
             "unreachable": sorted(host for host, error in errors.items() if isinstance(error, Unreachable)),
         }
@@ -171,6 +185,13 @@ class DeliveryApi:
             self._listing = json.dumps(self._store.releases.versions()).encode()
             self._listing_expires = time.monotonic() + LISTING_CACHED_S
         return Response(body=self._listing, content_type="application/json")
+
+    def _require_majority(self, holders: int, errors: Mapping[str, DeliveryError]) -> None:
+        if taken := next((error for error in errors.values() if isinstance(error, NameTaken)), None):
+            raise HttpProblem(409, str(taken))
+        total = 1 + len(self._node.membership.known)
+        if holders < needed_votes(total) and not self._node.settings.allow_minority_cluster:
+            raise HttpProblem(503, f"only {holders} of {total} nodes can store the release; see `manor status`")
 
     async def _get_release(self, request: Request) -> Response:
         text = await _in_thread(self._store.releases.text, request.parameters["role"], request.parameters["version"])

@@ -1,0 +1,34 @@
+"""Publish a release under a version name that no concurrent deployment has taken."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+from urllib.parse import quote
+
+from manor.cli.release import DeployFailed, Release
+from manor.delivery.errors import NameTaken
+from manor.delivery.progress import Display
+from manor.delivery.push import encode_release, report_publication
+from manor.delivery.retry import retrying
+from manor.http.client import Client, Refused
+
+NAMES_MAX: Final = 20
+
+
+def publish_release(agent: Client, release: Release, display: Display, *, renumber: bool) -> None:
+    """With `renumber`, a `vDATE.N` that is taken becomes the next one. Raises NameTaken, DeployFailed, ClientError."""
+    for names_left in reversed(range(NAMES_MAX if renumber else 1)):
+        path = f"/v1/delivery/runtime/{quote(release.name)}/{quote(release.version)}?majority=1"
+        try:
+            response = retrying(partial(agent.send, "PUT", path, encode_release(release.metadata)))
+            break
+        except Refused as error:
+            if error.status != 409:
+                raise
+            if not names_left:
+                raise NameTaken(str(error)) from error
+        date, _, number = release.version.rpartition(".")
+        release.version = f"{date}.{int(number) + 1}"
+    if report_publication(f"{release.name}/{release.version}", response, display) and not response.get("majority"):
+        raise DeployFailed(f"{release.name}: {release.version} was not delivered everywhere")
