@@ -39,6 +39,15 @@ apt-get install -y -q --no-install-recommends --allow-downgrades -o DPkg::Lock::
 }
 cd / && rm -rf /var/cache/manor-setup
 """
+# After a power loss or a full disk during an installation, apt refuses to work until dpkg has finished it.
+REPAIR: Final = """
+export DEBIAN_FRONTEND=noninteractive MANOR_CONFIGURED_LATER=1
+case "$(dpkg-query -W -f '${Status}' manor 2>/dev/null)" in
+*reinstreq* | *half-* | *unpacked)
+    dpkg --force-confold --force-confmiss -i /var/cache/manor-setup/manor.deb >/dev/null 2>&1 || true ;;
+esac
+[ -z "$(ls /var/lib/dpkg/updates)" ] || dpkg --force-confold --configure -a >/dev/null 2>&1 || true
+"""
 # Prints dpkg's status file if apt cannot install "$@" (default: manor). Short timeouts: the node may be offline.
 REACHES: Final = """
 cd /var/cache/manor-setup
@@ -121,7 +130,7 @@ def install(remote: Remote, name: str, package: Package, display: Display) -> No
     display.node(name, "copying the package")
     remote.run(CLEAR + RECEIVE, "manor.deb", data=package.path.read_bytes())
     display.node(name, "installing")
-    status = remote.run(REACHES)
+    status = remote.run(REPAIR + REACHES, timeout_s=INSTALL_TIMEOUT_S)
     if status.strip():
         if not package.fits(*local_target()):
             raise RemoteFailed(

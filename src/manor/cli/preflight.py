@@ -31,7 +31,7 @@ echo "name=$(hostname)"
 [ -s /etc/machine-id ] || systemd-machine-id-setup >/dev/null 2>&1 || true
 echo "machine_id=$(cat /etc/machine-id)"
 echo "package=$(dpkg-query -W -f '${db:Status-Status} ${Version}' manor 2>/dev/null | sed -n 's/^installed //p')"
-echo "half_installed=$(dpkg-query -W -f '${db:Status-Status}' manor 2>/dev/null | grep -c ^half || true)"
+echo "half_installed=$(dpkg-query -W -f '${db:Status-Status}' manor 2>/dev/null | grep -cE '^half|^unp|^trig' || true)"
 echo "key=$(sha256sum /etc/manor/cluster.key 2>/dev/null | cut -c1-8)"
 if [ -n "$1" ]; then
     address="$(ip -o -4 address show dev "$1" | awk '{ sub("/.*", "", $4); print $4; exit }')"
