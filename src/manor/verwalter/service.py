@@ -23,6 +23,7 @@ from manor.config.errors import ConfigError, ManorError
 from manor.http.connections import ConnectionLimiter
 from manor.http.service import AuditRecord, Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
+from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
@@ -35,6 +36,7 @@ from manor.verwalter.certificates.replica import Replica
 from manor.verwalter.certificates.service import CertificateService
 from manor.verwalter.daemon_metrics import DaemonMetrics
 from manor.verwalter.decision_log import DecisionLog
+from manor.verwalter.durability import ScheduleSyncer, are_writable
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
@@ -125,6 +127,7 @@ class Daemon:
             self.service_map.want(envelope)
             self.ingress.want(envelope)
             self.certificates.domains = served_domains(envelope.data)
+        self.syncer.want(envelope)
         self.deployer.want(envelope)
         self.delivered.want(envelope)
         self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
@@ -193,6 +196,7 @@ class Daemon:
             wake_round=self.rounds.wake_for_report,
         )
         self.delivered.reporter = self.reporter
+        self.syncer = ScheduleSyncer(self.storage, self.reporter.schedule_stored)
         self.counted = DaemonMetrics()
         self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
         self.network.on_change.append(self.reporter.woken.set)
@@ -292,6 +296,7 @@ class Daemon:
         yield "rounds", self.rounds.run()
         yield "scheduler retry", self.rounds.retry_loads()
         yield "metrics", self.rounds.ask_metrics()
+        yield "syncer", self.syncer.run()
         yield "deployer", self.deployer.run()
         yield "ingress", self.ingress.run()
         yield "service map", self.service_map.run()
@@ -316,6 +321,7 @@ class Daemon:
         logs, clean_at = self.options.settings.logs, 0.0
         while True:
             self.counted.look(self.node, self.errors)
+            await self._check_disk()
             if self.network.now() >= clean_at:
                 clean_at = self.network.now() + CLEAN_UP_EVERY_S
                 try:
@@ -323,6 +329,15 @@ class Daemon:
                 except OSError as error:
                     log.warning("clean_up.failed reason=%s", error)
             await asyncio.sleep(COUNT_EVERY_S)
+
+    async def _check_disk(self) -> None:
+        """Recover from a full disk now: the next write to a log may be days away."""
+        if not any(os.strerror(code) in self.errors.document().get("disk", "") for code in DISK_FAILURES):
+            return
+        if await asyncio.to_thread(are_writable, (self.options.storage_dir, self.options.log_dir)):
+            for source in ("audit", "history", "jobs"):
+                self.errors.set("disk", None, source)
+            self.deployer.disk_recovered()
 
     async def _stop(self, running: Iterable[asyncio.Task[None]]) -> None:
         for task in running:

@@ -7,6 +7,7 @@ used; other files are treated as missing, with a warning.
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -16,7 +17,7 @@ import msgspec
 import zstandard
 
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
+from manor.kernel.files import UNFINISHED, write_whole
 from manor.verwalter.schedule import BadSchedule, Envelope, decode, encode
 
 STATE_BYTES_MAX: Final = 16 * 1024 * 1024  # election.json of 10,000 members has 1 MiB, deployed.json less
@@ -74,6 +75,7 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True):
     last_line: str = ""
     started: int = 0
     ended: int | None = None
+    deadline: int | None = None  # of a container, which outlives the daemon
 
 
 class Storage:
@@ -85,12 +87,16 @@ class Storage:
         self._kept = directory / "schedules"
 
     def prepare(self) -> None:
-        """Make the directories. Raises StorageError."""
+        """Make the directories, and remove what a killed daemon was writing. Raises StorageError."""
         try:
             for name in ("schedules", "history", "used-images", "delivery"):
                 (self.directory / name).mkdir(mode=0o755, parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"{error.filename or self.directory}: {error.strerror}") from error
+        with contextlib.suppress(OSError):  # the disk may be read-only
+            for name in (".", "schedules", "history", "used-images"):
+                for path in (self.directory / name).glob(f"{UNFINISHED}*"):
+                    path.unlink()
 
     def read_election(self) -> tuple[ElectionState, str | None]:
         """The state, or an empty one with the reason."""
@@ -131,13 +137,25 @@ class Storage:
             return self._newest_kept(), f"{error}; put aside as {aside.name}"
 
     def write_schedule(self, envelope: Envelope) -> None:
-        """Store a schedule as the last stable one and in the history. No fsync: the hash detects torn writes."""
+        """Store a schedule as the last stable one and in the history. See also `sync_schedule`."""
         text = encode(envelope)
         self._write("schedule.json", text)
-        name = f"schedules/{envelope.timestamp:013d}-{envelope.hash}.zst"
+        name = f"schedules/{_kept_name(envelope)}"
         self._write(name, zstandard.compress(text, 1))
         for path in _superfluous(sorted(self._kept.glob("*.zst"), reverse=True)):
             path.unlink(missing_ok=True)
+
+    def sync_schedule(self, envelope: Envelope) -> None:
+        """Make a written schedule survive a power loss. Blocks for as long as the disk needs. Raises OSError."""
+        kept = self._kept / _kept_name(envelope)
+        if not kept.exists():  # deleted, or pruned at once because the clock was set back
+            write_whole(kept, zstandard.compress(encode(envelope), 1), mode=0o600)
+        for path in (kept, self.directory / "schedule.json", self._kept, self.directory):
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
 
     def kept(self) -> list[tuple[str, int]]:
         """Hash and timestamp of the schedules kept, newest first."""
@@ -178,6 +196,10 @@ class Storage:
             return absent, None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             return absent, f"{path}: {error}; treated as absent"
+
+
+def _kept_name(envelope: Envelope) -> str:
+    return f"{envelope.timestamp:013d}-{envelope.hash}.zst"
 
 
 def _superfluous(newest_first: Iterable[Path]) -> list[Path]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -390,3 +391,18 @@ def test_the_escape_for_a_literal_reference(machine):
     machine.commands(copy(machine))
     machine.render(daemons={"web": {"variables": {"x": "@{@}{db/main} me@@{db/main}"}}})
     assert machine.files == {"a": "@{db/main} me@127.0.0.1"}
+
+
+def test_the_resident_renderer_cleans_up_and_exits_quietly_after_its_daemon_was_killed(tmp_path):
+    gone = subprocess.Popen(["true"])
+    gone.wait()
+    abandoned, in_use = (tmp_path / f"verwalter-render.{pid}.x" for pid in (gone.pid, os.getpid()))
+    abandoned.mkdir()
+    in_use.mkdir()
+    daemon, renderer = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with renderer:
+        renderer.send(b"a response that is never read")
+        daemon.close()
+        words = [sys.executable, "-m", "manor.verwalter.render.renderer", "--resident"]
+        done = subprocess.run(words, stdin=renderer, env=os.environ | {"TMPDIR": str(tmp_path)}, capture_output=True)
+    assert (done.returncode, done.stderr, list(tmp_path.iterdir())) == (0, b"", [in_use])

@@ -14,11 +14,13 @@ from manor.http.message import Request, Response
 from manor.http.service import Service
 from manor.trust.tokens import PERMISSIONS, Identity
 from manor.verwalter.api.forwarding import not_leader
+from manor.verwalter.durability import wait_for_majority
 from manor.verwalter.election.node import Node
 from manor.verwalter.limits import NODES_MAX, TOO_MANY_NODES
 from manor.verwalter.models import ActionQueued, Caller, Ok, Restored
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.logs import DeploymentLogs
+from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.actions import Answer, Ending, TooManyActions
 from manor.verwalter.scheduler.reports import BadReport
 from manor.verwalter.scheduler.rounds import Rounds
@@ -61,6 +63,10 @@ class ActionHandlers:
                 answer = await known
         except TimeoutError:
             raise HttpProblem(504, f"no round has succeeded yet; action {id} stays queued") from None
+        is_applied = answer.ending is not Ending.LOST and found_at(answer.value, "ok") is not False
+        if is_applied and not await wait_for_majority(self._node, self._rounds.reports):
+            text = "no majority of the nodes has stored the action, so it may not last; check its effect"
+            raise HttpProblem(504, text, code="unconfirmed")
         match answer.ending:
             case Ending.ANSWERED:
                 return answer.value

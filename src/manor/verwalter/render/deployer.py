@@ -53,6 +53,7 @@ ID_LENGTH: Final = 24
 JOBS_KEPT: Final = 1_000
 JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,200}")  # it becomes part of a file's name
 RESTART_AFTER_S: Final = 1.0  # of a renderer that died
+RESULT_LOST: Final = 125  # exit status of `lithos_cmd --resume`
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -129,7 +130,7 @@ class Renderer:
     def _receive(self) -> None:
         channel = self._channel
         assert channel is not None
-        with contextlib.suppress(BlockingIOError):
+        with contextlib.suppress(BlockingIOError, ConnectionResetError):  # after a reset, the next read is the end
             while message := channel.recv(1 << 16):
                 done = msgspec.json.decode(message, type=RenderResult)
                 waiting = self._waiting.pop(done.number, None)
@@ -169,7 +170,7 @@ class Deployer:
         self._wake = asyncio.Event()
         self._boot = BOOT_ID.read_text().strip() if BOOT_ID.exists() else ""
         for id, job in self.jobs.items():
-            if job.status == "running":  # the daemon ended meanwhile
+            if job.status == "running" and job.deadline is None:  # it ended with the previous daemon
                 self.jobs[id] = msgspec.structs.replace(job, status="unknown", ended=_now_ms())
 
     # Requests from the daemon and from operators.
@@ -191,6 +192,11 @@ class Deployer:
         """Templates or facts may have changed."""
         self._templates.clear()
         self._wake.set()
+
+    def disk_recovered(self) -> None:
+        """Repeat what may have failed for want of a disk, without waiting for the retry delay."""
+        self._write()
+        self.force(self.failed)
 
     def forget_orphan(self, role: str) -> bool:
         """Forget a role that an operator has cleaned up."""
@@ -228,6 +234,7 @@ class Deployer:
 
     async def run(self) -> None:
         """Until cancelled; then the work in progress is waited for."""
+        self._resume_jobs()
         try:
             while True:
                 await self._wait()
@@ -427,24 +434,33 @@ class Deployer:
                 role in self._busy or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
             ):
                 continue
-            self.jobs[id] = JobRun(started=_now_ms())
+            self.jobs[id] = JobRun(started=_now_ms(), deadline=None if "backup" in job else int(job.get("deadline", 0)))
             try:
                 self._storage.write_jobs(self.jobs)
             except StorageError as error:
                 self._errors.set("disk", str(error), "jobs")
                 del self.jobs[id]
                 continue
-            seconds = max(1.0, (job.get("deadline", 0) - _now_ms()) / 1000)
-            order = RenderRequest(
-                kind="job",
-                config_dir=str(self._options.config_dir),
-                lithos_master=self._options.settings.lithos.master,
-                timeout_s=seconds,
-                sandbox=sandbox,
-                command=command,
-                args=tuple(job.get("args", ())),
-            )
+            args = tuple(job.get("args", ()))
+            order = self._job_request(id, job.get("deadline", 0), sandbox=sandbox, command=command, args=args)
             self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, sandbox, order, job.get("backup")))
+
+    def _resume_jobs(self) -> None:
+        """Follow the containers that a killed daemon left running, so that their next run waits for them."""
+        for id, job in self.jobs.items():
+            if job.status == "running" and not self._options.dry_run:
+                order = self._job_request(id, job.deadline or 0, resume=True)
+                self._busy[f"job {id}"] = asyncio.create_task(self._run_job(id, "", order, None))
+
+    def _job_request(self, id: str, deadline_ms: int, **fields: Any) -> RenderRequest:
+        return RenderRequest(
+            kind="job",
+            config_dir=str(self._options.config_dir),
+            lithos_master=self._options.settings.lithos.master,
+            timeout_s=max(1.0, (deadline_ms - _now_ms()) / 1000),
+            job=id,
+            **fields,
+        )
 
     async def _run_job(self, id: str, sandbox: str, order: RenderRequest, backup: object) -> None:
         last_line = ""
@@ -459,6 +475,8 @@ class Deployer:
                         last_line = done.error or self.logs.last_line(name)
             status = "done" if done.status == 0 else "failed"
             exit_status: int | None = done.status
+            if order.resume and done.status == RESULT_LOST:
+                status, exit_status = "unknown", None
         except OSError as error:
             status, exit_status, last_line = "failed", None, str(error)
         finally:

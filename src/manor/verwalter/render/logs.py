@@ -20,6 +20,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+from manor.kernel.files import DISK_FAILURES
+
 DOCUMENT_READ_MAX: Final = 65_536
 DOCUMENT_BYTES_MAX: Final = 4096
 TAIL_BYTES: Final = 4096
@@ -43,14 +45,20 @@ class DeploymentLogs:
         """Yield a descriptor for a new log and its relative name. The file is deleted if it stays empty."""
         name = f"roles/{role}/{datetime.now(UTC):%Y%m%dT%H%M%S}-{deployment}.log"
         path = self.directory / name
-        path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC  # an error quotes its end
-        descriptor = os.open(path, flags, 0o640)
+        try:
+            path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            descriptor = os.open(path, flags, 0o640)
+        except OSError as error:
+            if error.errno not in DISK_FAILURES:
+                raise
+            descriptor = os.memfd_create("log", os.MFD_CLOEXEC)  # the work matters more than its log
         try:
             yield descriptor, name
         finally:
             if os.fstat(descriptor).st_size == 0:
-                path.unlink(missing_ok=True)
+                with contextlib.suppress(OSError):
+                    path.unlink()
             os.close(descriptor)
 
     def last_line(self, name: str) -> str:

@@ -167,6 +167,7 @@ class Reporter:
         self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
         self._status: lithos.MasterStatus | None = None
         self._status_stamp: tuple[int, int, int] | None = None
+        self._stored: str | None = None
         self._sandboxes: dict[str, Sandbox] = {}
         self._images_at = float("-inf")
         self._sent_at = float("-inf")
@@ -184,6 +185,11 @@ class Reporter:
         if problem is not None:
             facts = {key: value for key, value in facts.items() if key not in ("labels", "capacity")}
         return {**facts, "capacity": measured_capacity() | facts.get("capacity", {})}, problem
+
+    def schedule_stored(self, hash: str) -> None:
+        """Signal that this schedule would survive a power loss."""
+        self._stored = hash
+        self.woken.set()
 
     def look_at_images_soon(self) -> None:
         """Signal that an image may have arrived."""
@@ -249,7 +255,7 @@ class Reporter:
             version=VERSION,
             state_format=STATE_FORMAT,
             at=node.outside.wall_ms(),
-            schedule=None if stable is None else stable.hash,
+            schedule=None if stable is None else self._stored,
             roles={
                 name: RoleReport(ok=role.ok, deployment=role.deployment, at=role.at, error=role.error)
                 for name, role in sorted(deployer.deployed.items())

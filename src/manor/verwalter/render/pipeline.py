@@ -7,6 +7,7 @@ Errors in variables, templates, render files or limits are found before the firs
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import pwd
@@ -21,6 +22,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, Position
 from manor.config.loader import load_file
+from manor.kernel.files import remove_tree
 from manor.verwalter.render.commands import AnyCommand, Task, UnknownName, expand, signature
 from manor.verwalter.render.errors import BadInput, BadTemplate, BadTemplateName, CommandFailed
 from manor.verwalter.render.limits import Limits
@@ -28,6 +30,7 @@ from manor.verwalter.render.protocol import REMOVE_SUFFIX, RENDER_SUFFIX, ROLE_N
 from manor.verwalter.render.templates import SUFFIX, ScheduleLookups, Templates, template_files
 
 SECRET_SUFFIX: Final = f".secret{SUFFIX}"
+PRIVATE_PREFIX: Final = "verwalter-render."  # then the pid
 OWN_NAMES: Final = ("role", "node", "deployment_id", "template_dir")
 
 
@@ -66,6 +69,14 @@ class _Ready:
     shown: str
 
 
+def remove_abandoned_directories() -> None:
+    """Remove the rendered files of processes that were killed. They may hold secrets."""
+    for path in Path(tempfile.gettempdir()).glob(f"{PRIVATE_PREFIX}*.*"):
+        if not Path("/proc", path.name.split(".")[1]).exists():
+            with contextlib.suppress(OSError):  # it is another user's
+                remove_tree(path)
+
+
 def check_names(variables: Mapping[str, Any]) -> None:
     """Raises BadInput, BadTemplateName."""
     role = variables.get("role")
@@ -85,7 +96,7 @@ def render_role(work: Work) -> str:
     if not work.template_dir.is_dir():
         raise BadTemplate(f"{work.template_dir}: no such template directory")
     templates = Templates(work.template_dir, work.root)
-    with tempfile.TemporaryDirectory(prefix="verwalter-render.") as private:
+    with tempfile.TemporaryDirectory(prefix=f"{PRIVATE_PREFIX}{os.getpid()}.") as private:
         ready = list(_prepared(work, templates, Path(private)))
         texts = "".join(f"{one.path.read_text()}\0{one.shown}\0" for one in ready)
         found = hashlib.sha256(texts.encode(errors="replace")).hexdigest()

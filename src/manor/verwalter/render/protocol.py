@@ -40,6 +40,8 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     sandbox: str = ""
     command: str = ""
     args: tuple[str, ...] = ()
+    job: str = ""  # its id
+    resume: bool = False  # an earlier daemon started it
     # backup, of `sandbox`; it is written in place of the log
     backup: BackupJob | None = None
 

@@ -30,7 +30,7 @@ from manor import VERSION
 from manor.config.errors import ManorError
 from manor.verwalter.render.errors import BadInput
 from manor.verwalter.render.limits import by_sudo, read_limits, trusted_config_dir
-from manor.verwalter.render.pipeline import Work, check_names, render_role
+from manor.verwalter.render.pipeline import Work, check_names, remove_abandoned_directories, render_role
 from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_template
 from manor.verwalter.render.templates import ScheduleLookups
 from manor.verwalter.schedule import BackupJob
@@ -137,6 +137,7 @@ def serve(channel: socket.socket) -> int:
     """Until the daemon closes its end, and the work in progress is done."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd signals the whole group; the daemon decides
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    remove_abandoned_directories()
     waiting = select.poll()
     waiting.register(channel, select.POLLIN)
     running: dict[int, tuple[int, int, float, int]] = {}  # pidfd -> request, pid, deadline, next signal
@@ -152,7 +153,10 @@ def serve(channel: socket.socket) -> int:
                     how = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "a bug"
                     _answer(channel, RenderResult(number=number, status=1, error=f"ended by {how}"))
                 continue
-            message, descriptors, _, _ = socket.recv_fds(channel, MESSAGE_BYTES_MAX, 2)
+            try:
+                message, descriptors, _, _ = socket.recv_fds(channel, MESSAGE_BYTES_MAX, 2)
+            except ConnectionResetError:  # the daemon died with a response unread
+                message = b""
             if not message:
                 waiting.unregister(channel)
                 is_open = False
@@ -277,13 +281,16 @@ def _run_lithos(order: RenderRequest) -> int:
     """The exit status of `lithos_cmd` or `lithos_clean`. Names that could be options are none."""
     master = [] if by_sudo() else [order.lithos_master]  # its config says what containers may do
     words = ["lithos_clean", *(f"--config={path}" for path in master), "--delete-unused", "--verbose"]
-    if order.kind == "job":
+    if order.resume:
+        words = ["lithos_cmd", *(f"--master={path}" for path in master), f"--resume={order.job}"]
+    elif order.kind == "job":
         for name in (order.sandbox, order.command):
             if NAME.fullmatch(name) is None:
                 raise BadInput(f"`{name}` is not a name of a sandbox or command")
         words = [
             "lithos_cmd",
             "--batch",
+            f"--job={order.job}",
             *(f"--master={path}" for path in master),
             order.sandbox,
             order.command,
@@ -300,7 +307,7 @@ def _run_lithos(order: RenderRequest) -> int:
 
 
 def _answer(channel: socket.socket, done: RenderResult) -> None:
-    with contextlib.suppress(BrokenPipeError):  # the daemon died; its successor checks the state itself
+    with contextlib.suppress(ConnectionError):  # the daemon died; its successor checks the state itself
         channel.send(msgspec.json.encode(done))
 
 

@@ -1,4 +1,9 @@
-"""One-shot jobs: migrations, cron jobs, and commands that operators run."""
+"""One-shot jobs: migrations, cron jobs, and commands that operators run.
+
+A run is released to its node only once a majority has stored it, so the next leader does not repeat it elsewhere. A
+node that seems dead may only be partitioned. Its run is therefore kept as abandoned, and holds up the next one, until
+the node reports its end, the node is forgotten, or the timeout has passed.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,8 @@ from manor.verwalter.scheduler.roles.state import Cron, Run
 from manor.verwalter.scheduler.roles.volumes import locate
 
 ENDED: Final = ("done", "failed", "unknown")
+DEADLINE_GRACE_MS: Final = 60_000  # for the kill timeout and for clock skew
+CONFIRM_EVERY_MS: Final = 500
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -45,7 +52,7 @@ def start(
         able = [node for node in able if node.host == location.host]
     if not able:
         return None
-    chosen = min(able, key=lambda node: (_running(node), tie_value(this.name, id, node.host)))
+    chosen = min(able, key=lambda node: (_is_failing(node, this), _running(node), tie_value(this.name, id, node.host)))
     run = Run(
         command=command,
         host=chosen.host,
@@ -53,10 +60,42 @@ def start(
         deadline_ts=this.now + int(declared.timeout * 1000),
         args=list(args or declared.args),
         slot=slot,
+        stored_by=[] if this.awaits_majority else None,
     )
+    if this.awaits_majority:
+        this.wake(this.now + CONFIRM_EVERY_MS)
     this.state.runs = {**this.state.runs, id: run}
     this.say(f"run {command} on {chosen.host}")
     return id
+
+
+def confirm(this: RoleRound) -> None:
+    """Release the runs that a majority has stored."""
+    for id, run in this.state.runs.items():
+        if run.stored_by is not None:
+            stored_by = sorted({*run.stored_by, *this.up_to_date})
+            is_held = this.awaits_majority and 2 * len(stored_by) <= this.members
+            this.state.runs[id] = msgspec.structs.replace(run, stored_by=stored_by if is_held else None)
+            if is_held:
+                this.wake(this.now + CONFIRM_EVERY_MS)
+
+
+def unfinished_run(this: RoleRound, command: str) -> str | None:
+    """Describe a run of the command that may still be going on, if there is one."""
+    for id, run in this.state.runs.items():
+        if run.command == command and _may_be_running(this, id, run):
+            advice = f" (if that node is gone for good: `verwalter-ctl node {run.host} forget`)"
+            return f"the end of an earlier {command} on {run.host}{advice if run.abandoned else ''}"
+    return None
+
+
+def _may_be_running(this: RoleRound, id: str, run: Run) -> bool:
+    node = this.nodes.get(run.host)
+    if node is None or this.now > run.deadline_ts + DEADLINE_GRACE_MS:
+        return False
+    if id in node.jobs:
+        return node.jobs[id]["status"] not in ENDED
+    return not (run.abandoned and run.host in this.up_to_date)
 
 
 def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
@@ -74,7 +113,7 @@ def outcome(this: RoleRound, id: str) -> Outcome | None:
     if run is None:
         return Outcome(False, "it was forgotten")
     node = this.nodes.get(run.host)
-    if node is None or node.state == "dead":
+    if node is None or node.state == "dead" or run.abandoned:
         return Outcome(False, f"{run.host} died meanwhile")
     job = node.jobs.get(id)
     if job is not None and job["status"] in ENDED:
@@ -84,7 +123,7 @@ def outcome(this: RoleRound, id: str) -> Outcome | None:
         return Outcome(
             False, f"exit status {job['exit']}{said}" if job["status"] == "failed" else f"{run.host} was restarted"
         )
-    if this.now > run.deadline_ts + 60_000:
+    if this.now > run.deadline_ts + DEADLINE_GRACE_MS:
         return Outcome(False, f"{run.host} has not answered in time")
     return None
 
@@ -96,12 +135,15 @@ def forget_ended(this: RoleRound) -> None:
     left = {}
     for id, run in this.state.runs.items():
         ended = outcome(this, id)
-        if ended is None or id in awaited:
+        is_doubtful = ended is not None and run.backup is None and _may_be_running(this, id, run)
+        if is_doubtful:
+            left[id] = msgspec.structs.replace(run, abandoned=True)
+            this.wake(run.deadline_ts + DEADLINE_GRACE_MS + 1)
+        elif ended is None or id in awaited:
             left[id] = run
-        else:
+        if ended is not None and id not in awaited and not run.abandoned:
             this.say(f"{run.command} on {run.host} {'done' if ended.ok else f'failed, {ended.text}'}")
-    if len(left) != len(this.state.runs):
-        this.state.runs = left
+    this.state.runs = left
 
 
 def start_due(this: RoleRound) -> None:
@@ -120,14 +162,12 @@ def start_due(this: RoleRound) -> None:
         if known is not None:
             if this.now - due > command.start_deadline * 1000:
                 this.say(f"{name} missed its time")
-            elif command.overlap == "forbid" and any(one.command == name for one in this.state.runs.values()):
+            elif command.overlap == "forbid" and any(_blocks(one, name, command) for one in this.state.runs.values()):
                 this.say(f"{name} skipped, the previous run has not finished")
             else:
-                hosts = (
-                    [None]
-                    if command.on == "one"
-                    else [host for host in this.nodes if this.nodes[host].state == "alive"]
-                )
+                busy = {one.host for one in this.state.runs.values() if one.command == name and one.abandoned}
+                alive = [host for host, node in this.nodes.items() if node.state == "alive" and host not in busy]
+                hosts: Sequence[str | None] = [None] if command.on == "one" else alive
                 ids = [start(this, name, this.state.slot, host=host, at=due) for host in hosts]
                 run = next((id for id in ids if id is not None), None)
                 if run is None:
@@ -135,11 +175,16 @@ def start_due(this: RoleRound) -> None:
         this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run)}
 
 
+def _blocks(run: Run, name: str, command: Command) -> bool:
+    """A command that runs on each node goes on without the dead ones."""
+    return run.command == name and not (run.abandoned and command.on == "each")
+
+
 def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
     """The runs under way, by host name."""
     found: dict[str, list[dict[str, Any]]] = {}
     for id, run in sorted(this.state.runs.items()):
-        if this.sandbox is not None and outcome(this, id) is None:
+        if this.sandbox is not None and run.stored_by is None and outcome(this, id) is None:
             job = {
                 "id": id,
                 "sandbox": this.sandbox,
@@ -154,6 +199,11 @@ def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
 
 def _is_able(node: Node, this: RoleRound, image: str) -> bool:
     return node.state == "alive" and node.mode == "active" and node.reported and node.has_image(this.sandbox, image)
+
+
+def _is_failing(node: Node, this: RoleRound) -> bool:
+    """A job starts only once its role is rendered, which a full disk prevents."""
+    return not (node.roles.get(this.name) or {}).get("ok", True)
 
 
 def _running(node: Node) -> int:

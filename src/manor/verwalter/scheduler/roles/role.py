@@ -45,6 +45,9 @@ class RoleRound:
     complete: bool = False  # its update only waits for those of its partners
     pins: dict[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
     unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
+    members: int = 1  # of the cluster
+    up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
+    awaits_majority: bool = False  # before a job starts; not where a minority may lead
 
     @property
     def sandbox(self) -> str | None:

@@ -78,6 +78,9 @@ def _has_run(this: RoleRound, update: Update, command: str) -> bool:
     if update.run is None:
         if not _dependencies_ready(this, update, command):
             return False
+        if (earlier := jobs.unfinished_run(this, command)) is not None:
+            this.waits_for = earlier
+            return False
         update.run = jobs.start(this, command, update.target)
     if update.run is None:
         this.waits_for = f"a node that can run {command}: {jobs.why_not_startable(this, command, update.target)}"
@@ -286,6 +289,9 @@ def prepare_first(this: RoleRound) -> bool:
             return False
         if down := [daemon for daemon in this.role.commands[step.run].after if not _is_up(this, daemon)]:
             this.waits_for = f"{down[0]}, which {step.run} needs"
+            return False
+        if (earlier := jobs.unfinished_run(this, step.run)) is not None:
+            this.waits_for = earlier
             return False
         retry_ts = state.preparing_ts + min(RETRY_MS[0] << state.preparing_tries, RETRY_MS[1])
         if this.now < retry_ts:

@@ -100,6 +100,9 @@ class _Round:
         self.ports = PortAllocator(self.rounds, self.cluster, self.now)
         self.runtime: Mapping[str, Any] = document.get("runtime") or {}
         self.deployed = {host: (node.get("report") or {}).get("schedule") for host, node in document["nodes"].items()}
+        self.only_parent = self.parents[0].hash if len(self.parents) == 1 else None
+        self.up_to_date = frozenset(host for host, hash in self.deployed.items() if hash and hash == self.only_parent)
+        self.members = document["partition"].get("total", len(self.deployed))
         self.names = [*declaration.roles, *self._declared_by_releases()]
         self.read_nodes()
 
@@ -209,7 +212,8 @@ class _Round:
             name=name, role=role, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
             state=state or RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0, unproven=True),
             values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
-            from_release=from_release, pins=self.cluster.volumes,
+            from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
+            awaits_majority=not self.document["partition"].get("minority_allowed", True),
         )  # fmt: skip
         if this.state.removed is not None:
             self.parts[name] = removed_part(this)
@@ -283,13 +287,12 @@ class _Round:
         for name, this in self.rounds.items():
             if not self.majority and this.role.in_minority == "keep":
                 self.parts[name] = self._as_before(name, None)
-        only_parent = self.parents[0].hash if len(self.parents) == 1 else None
-        members = self.document["partition"].get("total", len(self.nodes))
-        volumes.confirm_pins(self.cluster.volumes, self.nodes, only_parent, members)
+        volumes.confirm_pins(self.cluster.volumes, self.nodes, self.only_parent, self.members)
         self._volume_actions().update_locks(self.wake)
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
+            jobs.confirm,
             backups.advance,
             jobs.forget_ended,
             auto_update.follow_policy,

@@ -119,6 +119,8 @@ class Run(_Fixed, frozen=True, kw_only=True):
     args: list[str] = []
     slot: str = "a"
     backup: dict[str, Any] | None = None  # a `BackupJob`, in place of a command of the image
+    stored_by: list[str] | None = None  # until a majority has stored it and it may start: the nodes that have
+    abandoned: bool = False  # it counts as failed and must not start any more, but it may still be running
 
 
 class Cron(_Fixed, frozen=True, kw_only=True):
@@ -213,6 +215,7 @@ class Parent:
     hash: str
     timestamp: int
     data: Mapping[str, Any]
+    superseded: bool = False  # a majority has elected a later leader, and minorities may not decide
 
     def state(self, role: str) -> object:
         return found_at(self.data, "state", role)
@@ -221,7 +224,11 @@ class Parent:
 def read_parents(document: Mapping[str, Any]) -> list[Parent]:
     """The input's `parents` with their `parent_info`, newest first."""
     pairs = zip(document.get("parents") or (), document.get("parent_info") or (), strict=False)
-    parents = [Parent(str(info["hash"]), int(info["timestamp"]), data) for data, info in pairs]
+    epochs = [info.get("epoch", 0) for info in document.get("parent_info") or ()]
+    latest = 0 if found_at(document, "partition", "minority_allowed") else max(epochs, default=0)
+    parents = [
+        Parent(str(info["hash"]), int(info["timestamp"]), data, info.get("epoch", 0) < latest) for data, info in pairs
+    ]
     return sorted(parents, key=lambda parent: (-parent.timestamp, parent.hash))
 
 
@@ -255,18 +262,26 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
     if len(states) < 2:
         return states[0][1] if states else None
     every = [state for _, state in states]
-    chosen = max(every, key=lambda state: (state.version_ts, version_key(state.version), state.version))
-    update = _merge_updates(every, chosen)
+    # Going back to a superseded leader's step of an update would repeat its migration.
+    latest_ts = max((_changed_ts(state) for parent, state in states if not parent.superseded), default=-1)
+    current = [state for parent, state in states if not parent.superseded or _changed_ts(state) > latest_ts]
+    chosen = max(current, key=lambda state: (state.version_ts, version_key(state.version), state.version))
+    update = _merge_updates(current, chosen)
+    # A run that it has not released was either never stored by a majority, or is known to its successor.
+    runs = [
+        {id: run for id, run in state.runs.items() if run.stored_by is None or not parent.superseded}
+        for parent, state in states
+    ]
     # Take slots, placements and ports from one parent: the one whose update continues, else the chosen version's.
-    base = next((state for state in every if update is not None and state.update == update), chosen)
-    by_hash = {parent.hash: state for parent, state in states}
+    base = next((state for state in current if update is not None and state.update == update), chosen)
+    by_hash = {parent.hash: state for parent, state in states if state in current}
     merged = msgspec.structs.replace(
         base,
         version=chosen.version if update is None else base.version,
         version_ts=chosen.version_ts,
         served=any(state.served for state in every),
         update=update,
-        failed=_best((state.failed for state in every), lambda one: (one.ts, one.reason)),
+        failed=_best((state.failed for state in current), lambda one: (one.ts, one.reason)),
         auto_update=max(
             (state.auto_update for state in every if state.auto_update),
             key=lambda auto: (auto[1], not auto[0]),
@@ -276,11 +291,16 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         scaling=_best((state.scaling for state in every), lambda one: (one.count, one.changed_ts)),
         cron=_best((state.cron for state in every), lambda one: (one.last_ts, one.run or "")),
         backups=_best((state.backups for state in every), lambda one: (one.last_ts, one.run or "")),
-        runs=_best((state.runs for state in every), lambda one: (one.started_ts, one.host)),
+        runs=_best(runs, lambda one: (one.stored_by is None, one.started_ts, one.host, one.abandoned)),
         hosts=sorted({host for state in every for host in state.hosts}),
     )
-    merged.place, merged.ports = _merge_places(by_hash, states[0][1], merged.slots, deployed)
+    merged.place, merged.ports = _merge_places(by_hash, current[0], merged.slots, deployed)
     return merged
+
+
+def _changed_ts(state: RoleState) -> int:
+    """When an update last began or ended."""
+    return max(state.version_ts, state.retired_ts or 0, state.update.started_ts if state.update is not None else 0)
 
 
 def _merge_updates(states: Sequence[RoleState], chosen: RoleState) -> Update | None:

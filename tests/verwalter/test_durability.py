@@ -1,0 +1,78 @@
+"""Real daemons acknowledge only what a majority has stored, and recover from a full disk by themselves."""
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from manor.cli.deploy import differs
+from manor.cli.project import ProjectRole
+from manor.cli.publish_release import publish_release
+from manor.cli.release import Release
+from manor.delivery.errors import NameTaken
+from manor.delivery.progress import LinesDisplay
+from manor.http.client import Client, Refused
+from manor.kernel import mounts
+from manor.trust.keys import generate_key
+from tests.verwalter.cluster import ALONE, running_cluster, until
+
+pytestmark = pytest.mark.system
+
+SCALE = {"role": "site", "action": "scale", "daemon": "web", "count": 5}
+
+
+@pytest.fixture
+def pair(tmp_path):
+    (tmp_path / "cluster.key").touch(mode=0o600)
+    (tmp_path / "cluster.key").write_text(generate_key() + "\n")
+    with running_cluster(tmp_path, "alpha", "beta") as cluster:
+        cluster.wait_stable()
+        yield cluster
+
+
+def release(image, version="v2.1"):
+    return Release("site", ProjectRole(image=""), Path(), "", {"daemons": {"web": {"image": image}}}, version)
+
+
+def test_an_action_that_only_the_leader_has_is_not_acknowledged(pair):
+    leader = pair.wait_leader()
+    assert pair.ask(leader, "action", SCALE)[0] == 200
+    pair.signal(min(set(pair.names) - {leader}), signal.SIGSTOP)
+    status, response = pair.ask(leader, "action", SCALE | {"count": 6})
+    assert (status, response["code"]) == (504, "unconfirmed")
+
+
+def test_two_deployers_never_share_a_version_name(pair):
+    agent, stored = Client(f"{pair.address['alpha']}:{pair.port}"), pair.directory / "alpha/etc/runtime/site"
+    pair.write("beta", "runtime/site/v2.1.yaml", "daemons: {web: {image: theirs}}\n")
+    with pytest.raises(NameTaken):
+        publish_release(agent, release("ours"), LinesDisplay(), renumber=False)
+    publish_release(agent, ours := release("ours"), LinesDisplay(), renumber=True)
+    assert [path.stem for path in stored.glob("v*") if "ours" in path.read_text()] == [ours.version] == ["v2.2"]
+    pair.kill("beta")
+    with pytest.raises(Refused, match="only 1 of 2 nodes"):
+        agent.send("PUT", "/v1/delivery/runtime/site/v3?majority=1", b"{}")
+    assert not differs(agent, ours, {"version": "v2.2"})
+    assert differs(agent, ours, {"version": "v3"}), "this node has not received the running release yet"
+    assert not (stored / "v3.yaml").exists()
+
+
+def test_a_failed_log_disk_stops_no_rendering_and_its_error_clears(tmp_path):
+    logs, left = tmp_path / "alpha/log", tmp_path / "alpha/var/schedules/.tmp.of-a-killed-daemon"
+    for directory in (logs, left.parent):
+        directory.mkdir(parents=True)
+    left.touch()
+    mounts.mount("logs", logs, "tmpfs", 0, "size=1m")
+    try:
+        with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
+            until((rendered := tmp_path / "alpha/rendered.txt").exists)
+            assert not left.exists()
+            until(lambda: cluster.ask("alpha", "logs/deployments")[1])
+            mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT | mounts.MS_RDONLY)
+            assert cluster.ask("alpha", "action", SCALE)[0] == 200
+            until(lambda: '"instances":5' in rendered.read_text().replace(" ", ""))
+            assert "Read-only" in cluster.status("alpha")["errors"]["disk"]
+            mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT)
+            until(lambda: "disk" not in cluster.status("alpha")["errors"])
+    finally:
+        mounts.unmount(logs, lazy=True)
