@@ -283,10 +283,8 @@ class Check:
         self.expect_problem(Kind.NODE_DEAD, about=victim, on=survivors[0])
 
     def balances(self, victim: str, *, on: str) -> bool:
-        return (
-            f"server {self.cluster.address(victim)}:"
-            in self.cluster.file(on, "/etc/guestbook/balancer/nginx.conf").read_text()
-        )
+        lines = self.cluster.file(on, "/etc/guestbook/balancer/nginx.conf").read_text().splitlines()
+        return any(f"server {self.cluster.address(victim)}:" in line and "backup" not in line for line in lines)
 
     def bring_it_back(self, victim: str) -> None:
         began = time.monotonic()

@@ -161,8 +161,8 @@ def test_nginx_gets_every_node_with_workers_and_is_told_only_of_changes(
 
     schedule["instances"]["site"]["web"][1]["ready"] = False
     assert node.render("balancer") == 0
-    assert [words[1] for words in upstream((node.balancer / "nginx.conf").read_text())] == [
-        "10.0.0.1:8080", "10.0.0.3:8080"
+    assert [(words[1], "backup" in words) for words in upstream((node.balancer / "nginx.conf").read_text())] == [
+        ("10.0.0.1:8080", False), ("10.0.0.3:8080", False), ("10.0.0.2:8080", True)
     ]  # fmt: skip
     assert (tmp_path / "reloads").read_text() == "reloaded a\nreloaded b\n" * 2
 
