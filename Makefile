@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate fuzz lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate chaos test-chaos fuzz lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -41,6 +41,16 @@ test-install: setup
 test-targets:
 	@scripts/setup demo targets
 	MANOR_TARGETS=1 .venv/bin/python -m pytest tests/packaging/targets $(ARGS)
+
+# Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
+chaos:
+	@scripts/setup demo chaos
+	.venv/bin/python -m tests.chaos $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS)
+
+# Two minutes of them with a fixed seed, and a planted defect for each invariant
+test-chaos:
+	@scripts/setup demo chaos
+	MANOR_CHAOS=1 .venv/bin/python -m pytest -v --timeout 1200 tests/chaos $(ARGS)
 
 simulate: venv
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)

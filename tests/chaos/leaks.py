@@ -1,0 +1,87 @@
+"""Invariant 6: a recovered node holds what its running containers need, and no more than before the faults."""
+
+import contextlib
+import json
+import os
+import re
+from collections import Counter
+from pathlib import Path
+
+from manor.kernel import cgroups, mounts
+from tests.chaos.nodes import DAEMONS
+from tests.chaos.observer import read_instances
+
+# How far a figure may exceed the highest of the new nodes: leaders and deliveries need connections and caches.
+SLACK = {"descriptors": 25, "MiB": 40, "processes": 2, "mounts": 0, "rules": 0, "namespaces": 0}
+SEARCHED = ("/etc", "/tmp", "/run/lithos", "/run/verwalter", "/var/log", "/var/lib")
+TEMPORARY = (".tmp.", ".new.", "manor-etc-", "verwalter-")
+
+
+def measure(node):
+    """Return the figures that do not depend on where instances are placed, by (owner, unit)."""
+    processes = node.processes()
+    found = Counter((one.unit, "processes") for one in processes if one.unit.removesuffix(".service") in DAEMONS)
+    for name in DAEMONS:
+        daemon = node.daemon(name)
+        found[name, "MiB"] = round(daemon.rss_mib)
+        found[name, "descriptors"] = len(os.listdir(f"/proc/{daemon.pid}/fd"))
+    points = (one.target for one in mounts.read_mounts(node.pid))
+    found["the node", "mounts"] = sum(not point.startswith(("/run/user", "/run/credentials")) for point in points)
+    found["the node", "rules"] = sum(
+        "rule" in one for one in json.loads(node.run("nft", "-j", "list", "ruleset"))["nftables"]
+    )
+    held = set()
+    for one in processes:
+        with contextlib.suppress(OSError):  # it has exited
+            if ":" not in one.unit:  # outside containers
+                links = [*Path(f"/proc/{one.pid}/ns").iterdir(), *Path(f"/proc/{one.pid}/fd").iterdir()]
+                held.update(name for name in map(os.readlink, links) if name.startswith(("pid:", "net:", "mnt:")))
+    found["the node", "namespaces"] = len(held)
+    return found
+
+
+def baseline(bed):
+    highest = Counter()
+    for node in bed.nodes.values():
+        highest |= measure(node)
+    return highest
+
+
+def leaks(run):
+    for node in run.bed.nodes.values():
+        for (owner, unit), value in measure(node).items():
+            if value > run.baseline[owner, unit] + SLACK[unit]:
+                yield f"{node.name}: {owner} has {value} {unit}, {run.baseline[owner, unit]} at the start"
+        yield from (f"{node.name}: {text} is left over" for text in _leftovers(node))
+
+
+def _leftovers(node):
+    processes = node.processes()
+    instances = read_instances(node, processes)
+    # A command's cgroup is named after the pid of its lithos_cmd.
+    jobs = {f"site:cmd.tick.{one.node_pid}.scope" for one in processes if one.name == "lithos_cmd"}
+    units = jobs | {one.unit for one in instances}
+    yield from (f"process {one.name} in {one.unit}" for one in processes if ":" in one.unit and one.unit not in units)
+    for hierarchy in cgroups.layout().hierarchies:
+        groups = Path(f"{hierarchy}{node.spec.cgroup}/lithos.slice").glob("*:*")
+        yield from (f"cgroup {group.name}" for group in groups if group.name not in units)
+    records = [path.name for path in node.path("/run/lithos/containers").glob("*.json")]
+    if len(records) > len(units):
+        yield f"one of the records {records}"
+    routed = re.findall(r"(?m)^([\d.]+) dev (?!lo|eth0)", node.run("ip", "route"))
+    links = len(node.run("ip", "-oneline", "link", "show", "type", "veth").splitlines()) - 1
+    if max(links, len(routed)) > sum(one.service.startswith("counter/") for one in instances):
+        yield f"one of {links} container links and {len(routed)} routes"
+    addresses = set(re.findall(r"10\.215\.\d+\.\d+", node.run("nft", "list", "ruleset")))
+    yield from (f"a rule for {address}" for address in addresses - {*routed, "10.215.0.0", "10.215.0.1"})
+    yield from (f"file {path}" for top in SEARCHED for path in _temporary_files(node, top))
+
+
+def _temporary_files(node, directory):
+    with contextlib.suppress(OSError):
+        for entry in list(os.scandir(node.path(directory))):
+            path = f"{directory}/{entry.name}"
+            if entry.name.startswith(TEMPORARY):
+                yield path
+            elif entry.is_dir(follow_symlinks=False) and not re.match("/var/lib/lithos/containers/.+/", path):
+                yield from _temporary_files(node, path)

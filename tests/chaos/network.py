@@ -1,0 +1,87 @@
+"""Packet loss, partitions and delay, set up inside the nodes' network namespaces. Clients are not affected."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import threading
+from pathlib import Path
+
+from manor.demo.wait import wait_until
+from tests.chaos.nodes import NotApplicable
+
+
+class Network:
+    def __init__(self, nodes):
+        self.losses = []  # (sender, receiver, percent)
+        self._nodes = nodes
+        self._lock = threading.Lock()
+        self._delaying = {name: threading.Lock() for name in nodes}
+
+    def cut_links(self):
+        """Return the pairs of nodes that cannot exchange packets in at least one direction."""
+        return {frozenset(loss[:2]) for loss in list(self.losses) if loss[2] == 100}
+
+    @contextlib.contextmanager
+    def losing(self, links, percent=100):
+        added = [(sender, receiver, percent) for sender, receiver in links]
+        self.losses += added
+        try:
+            self.apply()
+            yield
+        finally:
+            for loss in added:
+                self.losses.remove(loss)
+            self.apply()
+
+    def apply(self):
+        """Write the current losses to every running node. A boot clears them."""
+        with self._lock:
+            for name, node in self._nodes.items():
+                rules = "".join(
+                    f"ip saddr {self._nodes[sender].address} numgen random mod 1000 <= {percent * 10 - 1} drop; "
+                    for sender, receiver, percent in list(self.losses)
+                    if receiver == name
+                )
+                with contextlib.suppress(NotApplicable):
+                    _set_chain(node.pid, "chaos_loss", -10, rules)
+
+    @contextlib.contextmanager
+    def delaying(self, node, delay_ms):
+        """Divert what the node receives from its peers through wirefilter, between two TAP devices."""
+        boot = node.pid
+        if not self._delaying[node.name].acquire(blocking=False):
+            raise NotApplicable("it is delayed already")
+        peers = ", ".join(other.address for other in self._nodes.values())
+        wire = f"dpipe vde_plug tap://slow0 = wirefilter -d {delay_ms}+{delay_ms // 4} = vde_plug tap://slow1".split()
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._delaying[node.name].release)
+            quiet = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+            group = stack.enter_context(subprocess.Popen([*_enter(boot), *wire], process_group=0, **quiet))
+            stack.callback(os.killpg, group.pid, signal.SIGKILL)
+            wait_until(
+                "TAP devices", lambda: node.pid != boot or node.run("ip", "link").count("slow") == 2, within_s=30
+            )
+            node.run("sysctl", "-q", "net.ipv4.conf.slow1.rp_filter=0")
+            node.run("ip", "-batch", "-", input=f"link set slow0 up\nlink set slow1 address {node.spec.mac} up\n")
+            _set_chain(boot, "chaos_delay", 0, f'ip saddr {{ {peers} }} fwd to "slow0"; ')
+            try:
+                yield
+            finally:
+                with contextlib.suppress(NotApplicable):
+                    _set_chain(node.pid, "chaos_delay", 0, "")
+
+
+def _enter(boot):
+    return ["nsenter", f"--net=/proc/{boot}/ns/net"]
+
+
+def _set_chain(boot, table, priority, rules):
+    script = f"table netdev {table}\ndelete table netdev {table}\n"
+    if rules:
+        hook = f"type filter hook ingress device eth0 priority {priority}"
+        script += f"table netdev {table} {{ chain received {{ {hook}; {rules} }}; }}\n"
+    done = subprocess.run([*_enter(boot), "nft", "-f", "-"], input=script, text=True, capture_output=True)
+    if done.returncode:
+        assert not Path(f"/proc/{boot}/ns/net").exists(), done.stderr
+        raise NotApplicable("the node has lost power")

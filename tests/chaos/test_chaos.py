@@ -1,0 +1,155 @@
+"""`make test-chaos`: a short run with a fixed seed, then one planted defect per invariant, all on one cluster."""
+
+import contextlib
+import itertools
+import os
+import re
+import subprocess
+import time
+
+import pytest
+
+from manor.demo.wait import wait_until
+from tests.chaos import faults, invariants, plan
+from tests.chaos.plan import Episode, Fault
+from tests.chaos.run import describe, start_run
+from tests.chaos.testbed import open_testbed
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif("MANOR_CHAOS" not in os.environ, reason="needs the machine to itself: make test-chaos"),
+]
+
+SEED = 11
+HARMLESS = Fault("packet_loss", "node3", seconds=3, target=1)
+
+
+@pytest.fixture(scope="module")
+def started():
+    with open_testbed() as bed, start_run(bed) as run:
+        yield run
+
+
+@pytest.fixture
+def run(started):
+    assert not started.wait_for_none(invariants.divergence, time.time() + 120)
+    started.began = time.time()
+    return started
+
+
+def assert_survives(run, episode):
+    violations = run.play(episode)
+    assert not violations, describe(run, episode, violations)
+
+
+def test_random_faults_violate_no_invariant(run):
+    for episode in itertools.islice(plan.generate(SEED, length=24), 2):
+        assert_survives(run, episode)
+    assert run.injected.total() >= 15 and run.totals["acknowledged rows"] > 100
+
+
+def test_a_job_outlives_its_verwalter_and_keeps_its_result(run):
+    def long_job():
+        at, node, name, *_ = (run.bed.ledger / "starts").read_text().splitlines()[-1].split()
+        return name == "tick" and float(at) // 60 % 2 == 1 and 1 < time.time() - float(at) < 10 and node
+
+    node, _ = wait_until("a long job", long_job, within_s=240)
+    began = time.time()
+    assert_survives(run, Episode(1, [Fault("kill_daemon", node, target="verwalter")]))
+
+    def result():
+        return re.search(f"tick on {node} (done|failed)", run.bed.timeline.excerpt(began, time.time()))
+
+    assert wait_until("its result", result, within_s=120)[0][1] == "done"
+
+
+def test_the_network_and_disk_faults_have_their_effect(run):
+    first, second = run.bed.nodes["node1"], run.bed.nodes["node2"]
+
+    def ping_ms():
+        output = subprocess.run(first.enter("ping", "-c2", "-W3", second.address), capture_output=True, text=True)
+        return min(map(float, re.findall(r"time=([\d.]+)", output.stdout)), default=None)
+
+    with run.condition("network"), run.bed.network.delaying(second, 400):
+        assert ping_ms() >= 290
+    with run.condition("network"), run.bed.network.losing([("node2", "node1")]):
+        assert ping_ms() is None
+    with run.condition("disk", second):
+        second.fill_disk()
+        with pytest.raises(OSError, match="No space left"):
+            second.path("/probe").write_bytes(bytes(50_000_000))
+        for name in ("/filler", "/probe"):
+            second.path(name).unlink(missing_ok=True)
+        second.run("sync", "--file-system", "/")
+        second.break_disk()
+        with pytest.raises(OSError, match="Read-only"):
+            second.path("/probe").touch()
+        faults.power_loss(run, second, Fault("power_loss", "node2"))
+    second.path("/unsynced").write_text("lost")
+    faults.power_loss(run, second, Fault("power_loss", "node2"))
+    assert not second.path("/unsynced").exists() or second.path("/unsynced").read_text() != "lost"
+
+
+@contextlib.contextmanager
+def firewall_blocks_a_service(run, node):
+    rule = "type filter hook output priority -200; ip daddr 10.213.0.0/16 drop;"
+    node.run("nft", f"table ip planted {{ chain out {{ {rule} }}; }}")
+    since = time.time()
+    wait_until("a failure", lambda: any(not one.ok and one.at > since for one in run.traffic.requests), within_s=60)
+    node.run("nft", "delete table ip planted")
+    yield HARMLESS
+
+
+@contextlib.contextmanager
+def site_acknowledges_without_writing(run, node):
+    with contextlib.ExitStack() as stack:
+        for one in run.bed.nodes.values():
+            stack.enter_context(faults.site_bug(run, one, "forget"))
+        yield HARMLESS
+
+
+@contextlib.contextmanager
+def migration_is_started_again(run, node):
+    for _ in range(2):
+        node.run("lithos_cmd", "--batch", "site", "migrate")
+    yield HARMLESS
+
+
+@contextlib.contextmanager
+def lithos_loses_its_log(run, node):
+    log = node.path("/var/log/lithos/master.log")
+    moved = log.rename(log.with_suffix(".moved"))
+    yield Fault("kill_container", node.name, seconds=8, target="balancer/nginx")
+    moved.rename(log)
+
+
+@contextlib.contextmanager
+def verwalter_is_not_restarted(run, node):
+    node.run("systemctl", "stop", "verwalter")
+    yield HARMLESS
+    node.run("systemctl", "start", "verwalter")
+
+
+@contextlib.contextmanager
+def mount_is_left_behind(run, node):
+    node.run("mount", "-t", "tmpfs", "planted", "/mnt")
+    yield HARMLESS
+    node.run("umount", "/mnt")
+
+
+@pytest.mark.parametrize(
+    ("invariant", "defect", "message"),
+    [
+        (1, firewall_blocks_a_service, "for 10 s, although it could use"),
+        (2, site_acknowledges_without_writing, "acknowledged rows are missing"),
+        (3, migration_is_started_again, "migrate ran for"),
+        (4, lithos_loses_its_log, "without a logged cause"),
+        (6, mount_is_left_behind, "mounts"),
+        (5, verwalter_is_not_restarted, "8379"),
+    ],
+)
+def test_a_planted_defect_is_found(run, invariant, defect, message):
+    node = run.bed.nodes[max(run.observer.sample().hosts("site/web"))]
+    with defect(run, node) as fault:
+        violations = run.play(Episode(1, [fault]), recover_within_s=3)
+    assert any(one.invariant == invariant and message in one.message for one in violations), violations

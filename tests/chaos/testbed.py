@@ -1,0 +1,105 @@
+"""The system under test: the demo's three nodes with the guest book, a scheduled job and the Compose counter."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from unittest.mock import patch
+
+from manor.demo import example_site
+from manor.demo.base_image import base_tree
+from manor.demo.cluster import Cluster, clean
+from manor.demo.compose_example import deploy_counter
+from manor.demo.example_site import NAME, GuestBook
+from manor.demo.main import CACHE, exclusive_lock
+from manor.kernel.files import remove_tree
+from manor.packaging.deb import build_package
+from manor.packaging.sources import package_version
+from tests.chaos.network import Network
+from tests.chaos.nodes import Node
+from tests.chaos.timeline import Timeline
+
+ADDITIONS = Path(__file__).with_name("site")
+LEDGER = "/var/lib/ledger"  # one directory of the host in all nodes, so that it survives their faults
+INSTANCES = {"database/postgres": 1, "site/web": 3, "balancer/nginx": 3, "counter/web": 2, "counter/store": 1}
+
+
+@contextlib.contextmanager
+def open_testbed(name="chaos", *, keep=False):
+    """Yield a deployed cluster. Builds are cached by `name`. With `keep` it stays up, until the next run."""
+    cache = CACHE / name
+    directory = cache / "cluster"
+    with exclusive_lock(cache), patch.dict(os.environ, XDG_CONFIG_HOME=str(cache / "config")):
+        clean(directory)
+        remove_tree(directory)
+        example_site.forget()
+        cluster = Cluster.create(directory, label=name, count=3, kept={LEDGER: directory / "ledgers"})
+        try:
+            bed = Testbed(cluster, cache)
+            bed.deploy()
+            yield bed
+        finally:
+            if not keep:
+                clean(directory)
+
+
+class Testbed:
+    def __init__(self, cluster, cache):
+        self.cluster, self.cache = cluster, cache
+        self.nodes = {name: Node(cluster, name) for name in cluster.names}
+        self.network = Network(self.nodes)
+        self.timeline = Timeline(cache / "timeline.log")
+        self.ledger = cluster.directory / "ledger"
+        self.book = GuestBook(cluster, cache / "first", partial(self.timeline.add, "setup"))
+        self.checkouts = [self.book.project, cache / "second"]  # of two developers
+        self.package = None  # the one that was last installed
+
+    def deploy(self):
+        self._make_ledger()
+        base = base_tree(CACHE, lambda line: None)
+        self._copy_project(self.book)
+        with ThreadPoolExecutor() as pool:
+            package = pool.submit(self.build_package, 0)
+            list(pool.map(lambda node: (node.format_disk(base), node.power_on()), self.nodes.values()))
+        self.package = package.result()
+        self.book.restore_keys()
+        self.book.manor(*self.setup_arguments(), *self.nodes)
+        self.book.write_secrets()
+        self.book.deploy()
+        deploy_counter(self.book)
+        first, second = self.checkouts
+        own_cache = ["--exclude=/.vagga"] if second.exists() else []
+        subprocess.run(["rsync", "-aHX", *own_cache, f"{first}/", second], check=True)
+        for node in self.nodes.values():
+            node.run("sync", "--file-system", "/")
+
+    def build_package(self, number):
+        """Packages with different numbers have the same code, so one can replace the other again and again."""
+        return build_package(None, f"{package_version()}.{number}", self.cache / f"package{number}")
+
+    def setup_arguments(self, etc=None):
+        etc = etc or self.book.project / "nodes"
+        return ["setup", "--cluster", NAME, f"--etc={etc}", f"--package={self.package}", "--allow-downgrade"]
+
+    def _make_ledger(self):
+        self.ledger.mkdir()
+        for name in ("starts", "tick.lock", "migrate.lock"):
+            (self.ledger / name).touch()
+            (self.ledger / name).chmod(0o666)
+        for node in self.nodes.values():
+            link = Path(node.spec.kept[LEDGER])
+            link.parent.mkdir(exist_ok=True)
+            link.symlink_to(self.ledger)
+
+    @staticmethod
+    def _copy_project(book):
+        book.copy_project()
+        shutil.copytree(ADDITIONS, book.project, dirs_exist_ok=True)
+        (book.project / "deploy/code").write_text("first")
+        with open(book.project / "nodes/lithos/sandboxes/site.yaml", "a") as sandbox:
+            sandbox.write(f"writable-paths: {{ /ledger: {LEDGER} }}\n")
+        recipe, step = book.project / "vagga.yaml", "    - !EnsureDir /state\n"
+        recipe.write_text(recipe.read_text().replace(step, step + step.replace("/state", "/ledger")))
