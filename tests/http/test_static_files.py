@@ -45,3 +45,7 @@ def test_an_unknown_path_of_the_api_is_no_page(folder: Path) -> None:
 def test_a_link_that_leads_out_is_not_followed(folder: Path, path: str) -> None:
     page = single_page_application(folder)(path)
     assert page is None or page.file.name == "index.html"
+
+
+def test_a_name_too_long_for_the_file_system_is_not_found(tmp_path: Path) -> None:
+    assert single_page_application(tmp_path)(f"/{'a' * 300}.js") is None

@@ -57,8 +57,8 @@ def file_of(folder: Path, path: str) -> Page | None:
     file = folder.joinpath(*components)
     try:
         resolved, inside = file.resolve(), folder.resolve()
+        if not resolved.is_relative_to(inside) or not resolved.is_file():
+            return None
     except (OSError, RuntimeError):  # RuntimeError: a symlink loop
-        return None
-    if not resolved.is_relative_to(inside) or not resolved.is_file():
         return None
     return Page(resolved, unchanging=_HASHED.search(file.name) is not None)
