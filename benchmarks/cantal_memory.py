@@ -26,7 +26,11 @@ HALF_MINUTE_TICKS = 15
 
 def run(size: Size) -> Iterable[Row]:
     processes, metrics, ticks = (1000, 10_000, 1920) if size is Size.FULL else (20, 100, HALF_MINUTE_TICKS)
-    with tempfile.TemporaryDirectory(prefix="manor-bench-") as name, socket.socket(socket.AF_UNIX) as listener:
+    with (
+        tempfile.TemporaryDirectory(prefix="manor-bench-") as name,
+        socket.socket(socket.AF_UNIX) as listener,
+        socket.socket(type=socket.SOCK_DGRAM) as seed,
+    ):
         directory = Path(name).resolve()
         published = Published(directory, metrics)
         (directory / "config").mkdir()
@@ -35,9 +39,11 @@ def run(size: Size) -> Iterable[Row]:
         (directory / "key").write_text("07" * 32)
         listener.bind(f"{directory}/clock")
         listener.listen()
+        seed.bind(("127.0.0.1", 0))  # never answers, but makes the agent send encrypted gossip
         command = [
             sys.executable, str(Path(__file__).with_name("stepped_agent.py")), f"{directory}/clock",
             "--cluster-name", "bench", "--cluster-key-file", f"{directory}/key", "--storage-dir", f"{directory}/data",
+            "--join", f"127.0.0.1:{seed.getsockname()[1]}",
         ]  # fmt: skip
         with (
             Agent.running(directory, INTERVAL_S, published.directories, processes - PROGRAMS, command) as agent,
