@@ -51,6 +51,7 @@ from manor.lithos.formats.services import (
     Service,
     ServiceMap,
     parse_service_port,
+    standby_path,
 )
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 
@@ -99,6 +100,7 @@ __all__ = [
     "read_status",
     "sandbox_names",
     "sandbox_of",
+    "standby_path",
     "volume_names",
 ]
 

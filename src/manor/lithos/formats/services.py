@@ -103,6 +103,11 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
                 owners[claim] = name
 
 
+def standby_path(path: Path) -> Path:
+    """Where verwalter writes the map while its disk is full or read-only. If that file exists, it takes precedence."""
+    return Path(str(path).replace("/var/lib/verwalter/", "/run/verwalter/"))
+
+
 def read_service_map(path: Path) -> ServiceMap:
     """Read the map; a missing file is an empty one. Raises OSError, or ValueError with the file name and the cause."""
     try:

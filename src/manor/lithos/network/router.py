@@ -25,7 +25,7 @@ from manor.kernel.files import write_whole
 from manor.lithos import process_config
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.services import ServiceMap, read_service_map
+from manor.lithos.formats.services import ServiceMap, read_service_map, standby_path
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
 from manor.lithos.network import links, nftables
@@ -53,6 +53,7 @@ class Router:
     def __init__(self, config: MasterConfig, places: Places) -> None:
         self._config, self._places = config, places
         self._directory = places.runtime / "network"
+        self._standby = standby_path(Path(config.services_file))
         self._applied_file = self._directory / "applied.json"
         self._records = RecordStore(places.records)
 
@@ -61,10 +62,13 @@ class Router:
         """Until there is a service map or a routed container, the host's network is left untouched."""
         return self._directory.exists() or self.map_stamp() != ""
 
+    def _map_file(self) -> Path:
+        return self._standby if os.path.exists(self._standby) else Path(self._config.services_file)
+
     def map_stamp(self) -> str:
         """A text that changes whenever the service map does; empty if there is no map."""
         try:
-            found = os.stat(self._config.services_file)
+            found = os.stat(self._map_file())
         except OSError:
             return ""
         return f"{found.st_ino}:{found.st_mtime_ns}:{found.st_size}"
@@ -181,7 +185,7 @@ class Router:
         return joined
 
     def _service_map(self, stamp: str) -> ServiceMap:
-        return _read_last_good(Path(self._config.services_file), self._directory / "services.json", stamp)
+        return _read_last_good(self._map_file(), self._directory / "services.json", stamp)
 
     def _read_applied(self) -> _Applied:
         try:

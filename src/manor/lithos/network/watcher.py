@@ -13,6 +13,7 @@ import msgspec
 
 from manor.kernel import inotify
 from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.formats.services import standby_path
 from manor.lithos.formats.state import InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
@@ -113,6 +114,8 @@ class NetworkWatcher:
         try:
             watches = resources.enter_context(contextlib.closing(inotify.Watches()))
             watches.add(directory, _WRITTEN_OR_REMOVED)
+            with contextlib.suppress(FileNotFoundError):
+                watches.add(standby_path(Path(self._config.services_file)).parent, _WRITTEN_OR_REMOVED)
         except OSError:
             return False
         _add_reader(watches.fd, changed, resources)

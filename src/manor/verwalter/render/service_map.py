@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from manor.kernel.files import write_whole
+from manor.lithos.process_config import standby_path
 from manor.verwalter.errors import Errors
 from manor.verwalter.schedule import Envelope, found_at
 
@@ -42,13 +44,25 @@ class ServiceMapWriter:
             await self._changed.wait()
             self._changed.clear()
             try:
-                if self._text:
-                    await asyncio.to_thread(write_whole, self._path, self._text)
-                else:
-                    self._path.unlink(missing_ok=True)
+                await asyncio.to_thread(self._write, self._text)
             except OSError as error:
                 self._errors.set("disk", f"{self._path}: {error.strerror}", "services")
                 await asyncio.sleep(RETRY_S)
                 self._changed.set()
             else:
                 self._errors.set("disk", None, "services")
+
+    def _write(self, text: bytes | None) -> None:
+        standby = standby_path(self._path)
+        try:
+            if text:
+                write_whole(self._path, text)
+            elif self._path.exists():
+                self._path.unlink()
+        except OSError:
+            with contextlib.suppress(OSError):  # routes must follow instances whatever the disk does
+                if text and not (standby.exists() and standby.read_bytes() == text):
+                    write_whole(standby, text)
+            raise
+        if standby != self._path:
+            standby.unlink(missing_ok=True)

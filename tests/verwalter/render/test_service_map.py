@@ -1,0 +1,31 @@
+"""The service map reaches lithos even when verwalter's disk fails."""
+
+import asyncio
+from types import SimpleNamespace
+
+from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.network.router import Router
+from manor.verwalter.errors import Errors
+from manor.verwalter.render.service_map import ServiceMapWriter
+from tests.verwalter.cluster import until
+
+
+def test_lithos_reads_the_standby_file_until_the_disk_works_again(tmp_path):
+    storage, errors = tmp_path / "var/lib/verwalter", Errors()
+    (tmp_path / "run/verwalter").mkdir(parents=True)
+    config = MasterConfig(runtime_dir=str(tmp_path), services_file=str(storage / "services.json"))
+    router, writer = Router(config, Places.of(config, tmp_path / "master.yaml")), ServiceMapWriter(storage, "a", errors)
+
+    async def publish(address, *, disk_fails):
+        writer.want(SimpleNamespace(data={"network": {"version": 1, "nodes": {"a": {"address": address}}}}))
+        await asyncio.to_thread(until, lambda: ("disk" in errors) == disk_fails)
+        assert address in router._map_file().read_text()
+
+    async def story():
+        writing = asyncio.create_task(writer.run())
+        await publish("10.0.0.1", disk_fails=True)
+        storage.mkdir(parents=True)
+        await publish("10.0.0.2", disk_fails=False)
+        writing.cancel()
+
+    asyncio.run(story())
