@@ -148,17 +148,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             ["skopeo", "copy", "--quiet", "--dest-oci-accept-uncompressed-layers", RESULT, "oci:/cache/export:result"],
             ["sh", "-c", f"skopeo inspect --raw --config {RESULT} > /job/config.json"],
         ]  # fmt: skip
-        image = guest.own_directory(job.parent) / "image"
+        result = guest.own_directory(job.parent) / "image"
         with _layer_cache(guest, self._file) as cache:
             refuse_link(export := cache / "export")
             remove_tree(export if guest.force or guest.refresh_before else export / "index.json")
             _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             for path in (export, job / "config.json"):
                 refuse_link(path)
-            link_image(export, self.architecture, (job / "config.json").read_bytes(), image)
-            for name in set(os.listdir(export / BLOBS)) - set(os.listdir(image)):
+            link_image(export, self.architecture, (job / "config.json").read_bytes(), result)
+            for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
                 remove_tree(export / BLOBS / name)
-        return image
+        return result
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
         args: dict[str, str] = {}

@@ -20,7 +20,6 @@ from manor.verwalter.errors import Errors
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
 from manor.verwalter.schedule import Envelope, found_at
-from manor.verwalter.scheduler.versions import version_key
 from manor.verwalter.settings import Settings
 
 CHECK_INTERVAL_S: Final = 5.0  # for changed sandboxes and labels, and for the ingress' status
@@ -41,7 +40,7 @@ def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Servic
         for host, backend in service.backends.items()
         for entry in backend.entries
     }
-    label = ",".join(sorted(map(str, versions - {None}), key=version_key))
+    label = ",".join(sorted(map(str, versions - {None})))
     return label or str(found_at(schedule, "roles", role, "version") or "")
 
 
