@@ -252,7 +252,8 @@ def _check(result: int, what: str, allowed: int = 0) -> None:
 @functools.cache
 def _library() -> ctypes.CDLL:
     try:
-        library = ctypes.CDLL("libseccomp.so.2")
+        library = ctypes.PyDLL("libseccomp.so.2")  # keeps the GIL: a profile takes a thousand short calls
+        vars(library)["seccomp_export_bpf"] = ctypes.CDLL("libseccomp.so.2").seccomp_export_bpf  # the one slow call
     except OSError as error:
         raise BadProfile("libseccomp is missing; install the package `libseccomp2`") from error
     library.seccomp_init.restype = ctypes.c_void_p

@@ -22,7 +22,8 @@ def write_whole(
 
     With `durable`, also fsync the file and its directory.
     """
-    beside = path.with_name(f"{UNFINISHED}{path.name}.{os.urandom(4).hex()}")
+    directory, slash, name = str(path).rpartition("/")
+    beside = f"{directory}{slash}{UNFINISHED}{name}.{os.urandom(4).hex()}"
     try:
         unnamed = _open_unnamed(path.parent) if durable else None  # a crash during the slow fsync leaves nothing
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -41,7 +42,7 @@ def write_whole(
         os.rename(beside, path)
     except BaseException:  # such as a full disk or a signal
         with contextlib.suppress(OSError):  # it may never have been made
-            beside.unlink()
+            os.unlink(beside)
         raise
     if durable:
         sync_directory(path.parent)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import bisect
 import codecs
 import contextlib
+import functools
 import itertools
 import os
 import time
@@ -66,6 +67,7 @@ def part(path: Path, number: int) -> Path:
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
+@functools.lru_cache(maxsize=4096)
 def times_of(log: Path) -> Path:
     return log.with_name(log.name.removesuffix(LOG_SUFFIX) + TIMES_SUFFIX)
 

@@ -16,7 +16,6 @@ from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.host import Host
-from manor.lithos.instance.http_check import fetch_status
 from manor.lithos.instance.plan import environment
 from manor.lithos.validation.results import Address
 
@@ -141,6 +140,8 @@ async def _check_port(asked: RunProbe, in_thread: InThread) -> str | None:
         host, reader, writer = await _connect(_hosts_to_try(asked, port), port)
     try:
         if http is not None:
+            from manor.lithos.instance.http_check import fetch_status  # h11 takes 10 ms to import
+
             status = await fetch_status(reader, writer, http.host or str(Address(host, port)), http.path, deadline)
             return None if any(status in span for span in http.status) else f"answered {status}"
         # The kernel completes the handshake even for a hung process, so wait until the process has accepted.

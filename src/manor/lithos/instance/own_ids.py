@@ -42,6 +42,8 @@ def with_allocated_ids(instance: Instance, host: Host) -> Instance:
         return instance
     id_map = _shifted_map(allocate_range(host.places.id_ranges, host.config.id_pool, instance.name.sandbox))
     identity = replace(instance.identity, uid_map=id_map, gid_map=id_map)
+    if not instance.volumes:
+        return replace(instance, identity=identity)
     volumes = tuple(
         replace(one, owner=(one.volume.user, one.volume.group)) if isinstance(one.volume, Persistent) else one
         for one in planned_volumes(instance.container, instance.limits, identity, instance.name)[0]

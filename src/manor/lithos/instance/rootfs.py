@@ -71,7 +71,7 @@ def assemble_rootfs(
                 shm = mount
             else:
                 root.mount_volume(volume, mount)
-        if not reserved_mount_point(instance.container.workdir):
+        if instance.container.workdir != "/" and not reserved_mount_point(instance.container.workdir):
             os.close(root.open_directory(instance.container.workdir))
     if not instance.container.writable_root:
         mounts.mount("none", ROOT, "none", mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_RDONLY | MOUNT_FLAGS)

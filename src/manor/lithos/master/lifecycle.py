@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
 
+from manor.container import seccomp, seccomp_allowlist
 from manor.container.launch import parse_pids
 from manor.kernel import cgroups, process
 from manor.kernel.files import UNFINISHED
@@ -61,6 +63,7 @@ class MasterProcess:
             log.error("Fatal error: %s", error)
             raise
         self._sockets = SharedSockets()
+        self._compiler = threading.Thread(target=_compile_default_filter, args=(places.filters,))
         self._notices = NotifySockets(places.notify)
         if not is_on_tmpfs(places.runtime):
             log.warning("runtime-dir %s is not on tmpfs: no container with secrets can start", places.runtime)
@@ -79,7 +82,7 @@ class MasterProcess:
         self._clear_groups(groups, aims)
         drop_unused_layers(self._places.layers, (record.image for record in records))
         grow_descriptor_table(1024 + 4 * len(aims.instances))
-        self._make_ready(configured)
+        self._make_ready(configured, aims)
         metrics = Metrics(self._places.metrics, sum(len(one.entries) for one in configured.sandboxes.values()))
         master = Master(
             host,
@@ -91,6 +94,8 @@ class MasterProcess:
             bridged=_has_bridge(configured),
             check_restart=self._check_restart,
         )
+        if self._compiler.is_alive():
+            self._compiler.join()
         outcome = asyncio.run(master.run(records, leftovers))
         if outcome is Outcome.RESTART:
             return True
@@ -124,7 +129,7 @@ class MasterProcess:
             raise Fatal(f"{what}; stop lithos and start it, or change it back")
         find_programs()
 
-    def _make_ready(self, configured: Configured) -> None:
+    def _make_ready(self, configured: Configured, aims: DesiredState) -> None:
         """Set up networking, and import lazy modules now so that a package upgrade cannot mix two versions."""
         import manor.container.plan
 
@@ -133,6 +138,11 @@ class MasterProcess:
             import pyrage
 
             assert pyrage
+        instances = aims.instances.values()
+        if any(one.limits.seccomp_profile == "default" for one in instances):
+            self._compiler.start()
+        if any(probe and probe.probe.http for one in instances for probe in (one.readiness, one.health)):
+            import manor.lithos.instance.http_check
         if _has_bridge(configured):
             try:
                 make_bridge(self._host.config)
@@ -203,6 +213,12 @@ class MasterProcess:
                     cgroups.kill_all(path, at=self._host.layout)
                 if name not in configured and not aims.keeps(name.partition(":")[0]):
                     cgroups.remove(path, at=self._host.layout)
+
+
+def _compile_default_filter(directory: Path) -> None:
+    """Runs beside the rest of startup, so that the first containers need not wait for it."""
+    with contextlib.suppress(OSError, seccomp.BadProfile):  # a start tries again, and reports it
+        seccomp.filter_file(seccomp_allowlist.DEFAULT_PROFILE, directory)
 
 
 def _has_bridge(configured: Configured) -> bool:
