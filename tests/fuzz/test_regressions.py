@@ -6,6 +6,7 @@ import cbor2
 import msgspec
 import pytest
 
+from manor.cantal.fanout.messages import CorruptData, decode_request
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.messages import Send
@@ -32,6 +33,11 @@ def test_election_packets_with_shared_references_are_not_decoded():
     body = cbor2.loads(PING[2:]) | {"extra": shared_references(2)}
     with pytest.raises(messages.BadPacket, match="a tag"):
         messages.decode(PING[:2] + cbor2.dumps(body), None)
+
+
+def test_cluster_queries_with_shared_references_are_not_decoded():
+    with pytest.raises(CorruptData, match="a tag"):
+        decode_request(cbor2.dumps(shared_references(2)))
 
 
 def test_an_election_packet_cannot_forge_a_log_line(caplog):

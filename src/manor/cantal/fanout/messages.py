@@ -135,11 +135,11 @@ def decode_response(data: bytes) -> NodeResponse:
 
 
 def _decoded(data: bytes, most: int, kind: type[T]) -> T:
-    import cbor2
+    from manor.trust.plain_cbor import decode_plain
 
     plain = inflate(data, most) if data.startswith(ZSTD_MAGIC) else data
     try:
-        return msgspec.convert(cbor2.loads(plain), kind)
+        return msgspec.convert(decode_plain(plain), kind)
     except Exception as error:  # the decoder raises many types on bad input
         raise CorruptData(f"malformed message: {error}") from error
 
