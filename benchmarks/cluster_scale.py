@@ -138,7 +138,8 @@ def start(fleet: Fleet, directory: Path, command: str) -> subprocess.Popen[bytes
     (own / "etc").mkdir(parents=True, exist_ok=True)
     flags += ["--config-dir", f"{own}/etc", "--storage-dir", f"{own}/var", "--host", LEADER]
     flags += ["--override-machine-id", LEADER_ID]
-    words = ["prlimit", "--nofile=1024:", children.ours(program), *flags]
+    like_systemd = ["setsid", "setpriv", "--pdeathsig=KILL", "prlimit", "--nofile=1024:"]
+    words = [*like_systemd, children.ours(program), *flags]
     return fleet.enter_context(children.running(words, log=own / "output"))
 
 

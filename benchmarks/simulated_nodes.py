@@ -39,6 +39,7 @@ from manor.verwalter.election import messages as election
 from manor.verwalter.election import replication
 from manor.verwalter.images import peer_client
 from manor.verwalter.images.service import MAINTAIN_EVERY_S
+from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.render import node_report
 from manor.verwalter.scheduler import reports
 
@@ -215,9 +216,7 @@ class SimulatedNode:
             self._releases_due.clear()
             await self._request("GET", "/v1/delivery/runtime", timeout_s=peer_client.TIMEOUT_S)
 
-    async def _request(
-        self, method: str, path: str, body: bytes = b"", timeout_s: float = node_report.SEND_WITHIN_S
-    ) -> bytes | None:
+    async def _request(self, method: str, path: str, body: bytes = b"", timeout_s: float | None = None) -> bytes | None:
         """Return the body of a successful response. aiohttp's client would cost more CPU than the leader does."""
         keys, writer = self._fleet.keys["node-report"], None
         signature = sign(keys, method=method, path=path, body=body, node_id=self.id, to=LEADER_ID, now=time.time())
@@ -226,7 +225,7 @@ class SimulatedNode:
             body = gzip.compress(body, 1)
             lines += ["Content-Type: application/json", "Content-Encoding: gzip", f"Content-Length: {len(body)}"]
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s or scaled_timeout(node_report.SEND_WITHIN_S, len(self._fleet.nodes))):
                 reader, writer = self._connections.pop() if self._connections else await self._connect()
                 writer.write("\r\n".join([*lines, "Accept-Encoding: gzip, deflate", "", ""]).encode() + body)
                 head = await reader.readuntil(b"\r\n\r\n")

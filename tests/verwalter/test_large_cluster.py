@@ -29,6 +29,7 @@ from manor.verwalter.election.network import Network, open_port
 from manor.verwalter.event_loop import BATCH, new_event_loop
 from manor.verwalter.images.routes import DeliveryApi
 from manor.verwalter.limits import NODES_MAX
+from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.schedule import decode
 from tests.verwalter.cluster import ALONE, running_cluster
 from tests.verwalter.scheduler.test_rounds import Scheduler, leader, rounds_of
@@ -117,6 +118,21 @@ def test_followers_share_a_listing_of_releases_until_one_is_added(tmp_path, monk
     assert api._list_releases(request()).body is api._list_releases(request()).body
     asyncio.run(api._put_release(replace(request(b"{}"), parameters={"role": "site", "version": "v1"})))
     assert json.loads(api._list_releases(request()).body) == {"site": ["v1"]}
+
+
+def test_a_follower_waits_longer_for_the_leader_of_more_nodes_but_not_for_a_replaced_one(monkeypatch):
+    monkeypatch.setattr("manor.verwalter.render.node_report.SEND_WITHIN_S", 0.001)
+    node = SimpleNamespace(election=SimpleNamespace(leader="old"), transport=SimpleNamespace(nodes=10**9))
+
+    @contextlib.asynccontextmanager
+    async def hang(*_, **__):
+        await asyncio.sleep(0.05)
+        node.election.leader = "new"
+        yield await asyncio.Future()
+
+    reporter = Reporter(node, None, None, SimpleNamespace(request=hang), image_id=None, incoming=None, wake_round=None)
+    assert not asyncio.run(asyncio.wait_for(reporter._send_while_leader("old", "", b""), 30))
+    assert node.election.leader == "new"
 
 
 def test_brief_nodes_keep_their_instance_counts(tmp_path):

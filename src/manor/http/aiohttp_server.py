@@ -36,7 +36,9 @@ async def listen(
         max_field_size=limits.HEADER_FIELD_BYTES_MAX,
     )
     try:
-        server = await loop.create_server(service.gate.factory(connect), host, port, ssl=tls)
+        server = await loop.create_server(
+            service.gate.factory(connect), host, port, ssl=tls, backlog=service.gate.connections_max
+        )
     except OSError:
         await runner.cleanup()
         raise

@@ -10,3 +10,11 @@ TOO_MANY_NODES: Final = (
 # A follower may download a schedule, report and compare releases at once, and keeps those connections open.
 INCOMING_CONNECTIONS_MAX: Final = 3 * NODES_MAX + 500
 OPEN_FILES: Final = 8_192  # also for the leader's own connections to every follower
+
+
+def scaled_timeout(seconds: float, nodes: int) -> float:
+    """Lengthen a timeout in proportion above 200 nodes, because all of them queue at the leader at once.
+
+    If followers gave up before their turn, the leader would only ever serve requests that nobody waits for.
+    """
+    return seconds * max(1.0, nodes / 200)

@@ -23,7 +23,7 @@ from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import PACKET_BYTES_MAX
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
-from manor.verwalter.limits import NODES_MAX
+from manor.verwalter.limits import NODES_MAX, scaled_timeout
 from manor.verwalter.schedule import BadSchedule, Envelope, decode
 from manor.verwalter.settings import Identity
 
@@ -222,11 +222,11 @@ class Network(asyncio.DatagramProtocol):
             self.node.fetched(envelope, order.source)
 
     async def _get(self, order: Fetch, address: str, known: Envelope | None) -> Envelope:
-        """Download a schedule, as a patch if one is known, within 3 s plus 1 s per MiB. Raises DownloadFailed."""
+        """Download a schedule, as a patch if one is known. Raises DownloadFailed."""
         path = f"/v1/schedule?hash={order.hash}" + (f"&from={known.hash}" if known is not None else "")
         what, most = f"schedule {order.hash[:8]} from {address}", self.node.settings.scheduler.max_schedule
         try:
-            async with asyncio.timeout(FIRST_BYTE_WITHIN_S) as limit:
+            async with asyncio.timeout(scaled_timeout(FIRST_BYTE_WITHIN_S, self.node.transport.nodes)) as limit:
                 async with self._peers.request("GET", address, path, to=order.source) as response:
                     announced = min(response.content_length or most, most)
                     limit.reschedule(time.monotonic() + FIRST_BYTE_WITHIN_S + SECONDS_PER_MIB * announced / MIB)

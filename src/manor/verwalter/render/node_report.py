@@ -24,6 +24,7 @@ from manor.kernel.inotify import Watches
 from manor.lithos import process_config as lithos
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
+from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.reports import (
@@ -349,12 +350,22 @@ class Reporter:
             return not due
         self._sent_at = now
         body = msgspec.json.encode(msgspec.structs.replace(report, at=node.outside.wall_ms()))
-        if not await self._send(leader, address, body):
+        if not await self._send_while_leader(leader, address, body):
             self._failures = 1 + (self._failures if leader == self._retry[0] else 0)
             self._retry = leader, time.monotonic() + pause_after(self._failures)
             return False
         self._sent_to, self._sent, self._sent_schedule, self._failures = leader, essence, report.schedule, 0
         return True
+
+    async def _send_while_leader(self, leader: str, address: str, body: bytes) -> bool:
+        """A leader that lost power closes no connection, and must not hold up the report to its successor."""
+        sending = asyncio.create_task(self._send(leader, address, body))
+        try:
+            while not sending.done() and self._node.election.leader == leader:
+                await asyncio.wait({sending}, timeout=BETWEEN_S)
+            return sending.done() and sending.result()
+        finally:
+            sending.cancel()
 
     async def _send(self, leader: str, address: str, body: bytes) -> bool:
         if len(body) > REPORT_BYTES_MAX:
@@ -364,7 +375,7 @@ class Reporter:
         headers = {"Content-Type": "application/json"}
         try:
             async with (
-                asyncio.timeout(SEND_WITHIN_S),
+                asyncio.timeout(scaled_timeout(SEND_WITHIN_S, self._node.transport.nodes)),
                 self._peers.request("POST", address, PATH, to=leader, body=body, headers=headers) as response,
             ):
                 if response.status == 200:

@@ -19,6 +19,7 @@ import msgspec
 
 from manor.verwalter.election.node import Node
 from manor.verwalter.event_loop import run_due_timers
+from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.metadata import Tree
 from manor.verwalter.schedule import (
     BadSchedule,
@@ -54,7 +55,6 @@ SAME_METRICS_S: Final = 2.0
 AFTER_FAILURE_S: Final = 1.0
 FIRST_ROUND_WAITS_S: Final = 1.0  # how long a new leader waits for reports of responsive nodes
 FIRST_SCHEDULE_WAITS_S: Final = 5.0  # likewise for the very first schedule, since instances are never rebalanced
-WAITS_PER_NODES: Final = 200  # larger clusters wait proportionally longer
 UNSTORED_S_MAX: Final = 60.0  # then another node may have a better disk
 LOAD_RETRY_S: Final = 10.0
 PURITY_EVERY: Final = 100
@@ -212,7 +212,7 @@ class Rounds:
         """This node leads, and rounds may be run."""
         now = time.monotonic()
         wait_s = FIRST_ROUND_WAITS_S if parents else FIRST_SCHEDULE_WAITS_S
-        first_at = now + wait_s * max(1, len(self.node.membership.known) / WAITS_PER_NODES)
+        first_at = now + scaled_timeout(wait_s, len(self.node.membership.known))
         self.leadership = Leadership(parents, RoundTimes({"leadership": now}), first_at)
         self._woken.set()
 

@@ -33,6 +33,7 @@ from manor.verwalter.settings import Scheduler as SchedulerSettings
 LOAD_WITHIN_S: Final = 60.0  # includes starting Python, on a machine that may be booting
 PATIENCE_S: Final = 10.0  # beyond the limit that the worker itself keeps
 ANSWERS_BYTES_MAX: Final = 8 * 1024 * 1024
+SEND_BUFFER_BYTES: Final = 4 * 1024 * 1024  # a busy event loop fills it only once per iteration
 TRIES: Final = 5  # of a run that had to give way
 
 _DECODER: Final[msgspec.json.Decoder[ToDaemon]] = msgspec.json.Decoder(ToDaemon)
@@ -156,6 +157,7 @@ class Runner:
                 cwd="/",
                 start_new_session=True,
             )
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         ours.setblocking(False)
         reader, writer = await asyncio.open_connection(sock=ours, limit=1 << 20)
         child = _Child(process, reader, writer)

@@ -47,7 +47,8 @@ def start(
     suffix = f".{host}" if host is not None and declared.on == "each" else ""
     while (id := f"{this.name}.{command}.{seconds}{suffix}") in this.state.runs:
         seconds += 1
-    able = [node for node in this.nodes.values() if _is_able(node, this, setup.image) and host in (None, node.host)]
+    allowed = this.nodes.values() if host is None else filter(None, [this.nodes.get(host)])
+    able = [node for node in allowed if _is_able(node, this, setup.image)]
     if (location := locate(this, setup)) is not None:
         able = [node for node in able if node.host == location.host]
     if not able:
