@@ -343,7 +343,7 @@ class Rounds:
                 leadership.times.ended(began, time.monotonic(), ok=False)
                 return
             envelope, next_run = self._envelope(leadership, outcome, hash, parents, now_ms), outcome.next_run
-        except (SchedulerFailed, SchedulerLoadFailed, BadSchedule) as error:
+        except (SchedulerFailed, SchedulerLoadFailed, BadSchedule, RecursionError) as error:
             self._failed(leadership, error, began)
             await self._note(round, runner, began, error=str(error), log=getattr(error, "log", ""))
             return
