@@ -1,17 +1,23 @@
 """`manor deploy` of a Compose project (Django, a worker, PostgreSQL) to three nodes that share this machine.
 
 The base images are small stand-ins on disk and the CA is pebble, so downloads and a public CA's delay are not included.
+Last, the database's volume moves to another node while rows are appended to its largest table.
 """
 
 from __future__ import annotations
 
+import json
 import tempfile
+import time
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from tests.compose.deployment import bare_nodes, django_project, set_version
+from tests.compose.deployment import Deployer, bare_nodes, django_project, set_version
+
+RESUME_WITHIN_S = 120
 
 
 def run(size: Size) -> Iterable[Row]:
@@ -31,3 +37,35 @@ def run(size: Size) -> Iterable[Row]:
                 change_s = seconds(partial(deploy, *options)) + seconds(partial(user.wait_for_version, version))
                 yield Row(f"a one-line change with its build, {way}", change_s, "s", note="goal: 20 s")
         yield Row("failed meanwhile", len(errors), "requests", note=f"of {len(pages) + len(errors)}", at_most=0)
+        if count > 1:
+            yield move_volume(user, project, mib=1024)
+
+
+def move_volume(user: Deployer, project: Path, mib: int) -> Row:
+    """Downtime is the longest time without a page, each of which queries the database."""
+    row = "repeat(md5(random()::text), 250)"  # fills a page of 8 KiB
+    statements = (
+        "create unlogged table ballast (filler text); alter table ballast alter filler set storage plain",
+        f"insert into ballast select {row} from generate_series(1, {mib * 128})",
+        "vacuum freeze analyze",  # or autovacuum rewrites every freshly loaded page during the move
+        "checkpoint",
+    )
+    user.manor(project, "exec", "db", "psql", "-U", "shop", *(f"--command={one}" for one in statements))
+    (volume,) = json.loads(user.manor(project, "volumes", "--json"))
+    target = next(name for name in user.cluster.names if name != volume["node"])
+    writer = f"echo 'insert into ballast select {row} \\watch 0.1' | psql -qU shop"  # until the database stops
+    started = user.page(target)["database_started"]
+    with user.load() as (pages, _), ThreadPoolExecutor() as pool:
+        pool.submit(user.manor, project, "exec", "db", "busybox", "timeout", "600", "sh", "-c", writer, status=None)
+        began = time.monotonic()
+        move = pool.submit(seconds, partial(user.manor, project, "volumes", "move", "data", target))
+        served, served_at, downtime_s = 0, time.monotonic(), 0.0
+        while not served or pages[served - 1]["database_started"] == started:
+            time.sleep(0.02)
+            downtime_s = max(downtime_s, time.monotonic() - served_at)
+            if len(pages) > served:
+                served, served_at = len(pages), time.monotonic()
+            if move.done() and time.monotonic() > began + move.result() + RESUME_WITHIN_S:
+                raise TimeoutError("the site did not resume after the move")
+    note = f"{volume['size'] >> 20} MiB, moved in {move.result():.0f} s; goal: 10 s"
+    return Row("downtime of moving the database's volume", downtime_s, "s", note=note)

@@ -86,18 +86,18 @@ def _https_get(trust, address, host, path):
 
 class Deployer:
     def __init__(self, cluster, directory, trust):
-        self.cluster, self._directory, self._trust = cluster, directory, trust
+        self.cluster, self.directory, self._trust = cluster, directory, trust
 
     def manor(self, project, *words, status=0):
         """Run a command and return its output, or its errors if it is meant to fail. `status=None` accepts any."""
-        own = {"XDG_CONFIG_HOME": str(self._directory), "MANOR_SSH_COMMAND": " ".join(self.cluster.ssh)}
+        own = {"XDG_CONFIG_HOME": str(self.directory), "MANOR_SSH_COMMAND": " ".join(self.cluster.ssh)}
         command = [Path(sys.executable).with_name("manor"), *words]
         done = subprocess.run(command, cwd=project, env=os.environ | own, input="", capture_output=True, text=True)
         assert status in (None, done.returncode), done.stdout + done.stderr
         return done.stderr if status else done.stdout
 
     def set_up(self):
-        self.manor(self._directory, "setup", "--etc", "etc", *self.cluster.names)
+        self.manor(self.directory, "setup", "--etc", "etc", *self.cluster.names)
 
     def page(self, node):
         return json.loads(_https_get(self._trust, (self.cluster.address(node), 443), DOMAIN, "/"))

@@ -1,7 +1,9 @@
 """`manor deploy` with a Compose file on real nodes, from the first release to removing a service."""
 
+import json
 import re
 import shutil
+import subprocess
 from functools import partial
 
 import pytest
@@ -49,6 +51,19 @@ volumes: {data: }
 secrets: {password: {environment: PASSWORD}}
 """,
 }
+NOTES = """
+services:
+  web:
+    deploy: {mode: global}
+    x-manor: {domains: [notes.example.com]}
+  store:
+    image: oci:busybox
+    command: sh -c 'echo started >> /data/log; exec busybox httpd -f -h /data'
+    ports: ["8001:80"]
+    volumes: [pages:/data]
+volumes:
+  pages: {x-manor: {backup: {schedule: every 10s, service: store, command: busybox tar c -C /data .}}}
+"""
 
 
 def checkout(directory):
@@ -57,6 +72,31 @@ def checkout(directory):
         (directory / name).write_text(text)
     write_layout(directory / "busybox", [busybox_layer()], Cmd=["sh"])
     return directory
+
+
+def curl(user, node, url, *options):
+    """The body of the response from that node's ingress; None if the request fails."""
+    command = [
+        "curl",
+        "-sfkL",
+        "-m60",
+        "--noproxy",
+        "*",
+        "--connect-to",
+        f"::{user.cluster.address(node)}:",
+        *options,
+        url,
+    ]
+    done = subprocess.run(command, capture_output=True, text=True)
+    return None if done.returncode else done.stdout
+
+
+def upgrade_nginx(cluster, node):
+    """Replace its executable as a package upgrade does, and wait until the ingress runs the new one."""
+    replace = 'cp "$0" "$0.new"; mv "$0.new" "$0"; dpkg-trigger --by-package nginx --no-await "$0"'
+    cluster.run(node, "sh", "-ec", f"{replace}; dpkg --triggers-only -a", "/usr/sbin/nginx")
+    running = ("sh", "-c", "readlink /proc/$(cat /run/manor-ingress/nginx.pid)/exe")
+    wait_until("the new nginx", lambda: cluster.run(node, *running) == "/usr/sbin/nginx\n", within_s=90)
 
 
 @pytest.fixture(scope="module")
@@ -86,14 +126,18 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
         assert "rolled back" in error and "the queue is misconfigured" in error
         user.wait_for_version(1)
 
+        upgrade_nginx(user.cluster, "node2")
         set_version(project, 3)
         worker.write_text(working)
-        manor("deploy")
+        (release,) = re.findall(r"shop: (\S+), 5 of 5 ready", manor("deploy"))
         assert user.wait_for_version(3)[0] == first | {"version": 3, "migration_runs": 3}  # the same database process
     print(f"{len(errors)} requests failed, {len(pages)} succeeded")
     assert pages and errors == []
     assert manor("exec", "db", "psql", "-U", "shop", "-Atc", "select count(*) from migration_runs") == "3\n"
     assert "Starting gunicorn" in manor("logs", "web")
+    assert curl(user, "node2", f"https://{DOMAIN}/health", "--write-out", "%{http_version}") == "2"
+    query = ("cantal", "query", f'manor_ingress_requests_total{{version="{release}"}}')
+    wait_until("metrics", lambda: user.page("node2") and "node2" in user.cluster.run("node2", *query), within_s=90)
 
 
 @pytest.mark.case("svc-13")
@@ -130,3 +174,43 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     assert "3 of 3 ready" in manor("deploy", "--rollback")
     serves("web/", "first")
     serves("db:5432/starts", PASSWORD)  # started once
+
+
+def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp_path):
+    """This kills a node, so it comes last."""
+    project, cluster = checkout(tmp_path) / "app", user.cluster
+    (tmp_path / "compose.yaml").unlink()
+    (tmp_path / "busybox").rename(project / "busybox")
+    (project / "Dockerfile").write_text(FILES["app/Dockerfile"] + "EXPOSE 80\n")
+    manor = partial(user.manor, project)
+
+    def serves(node, url, text):
+        wait_until(f"{url} on {node}", lambda: curl(user, node, url) == text, within_s=180)
+
+    def backed_up():
+        (volume,) = (one for one in json.loads(manor("volumes", "--json")) if one["name"] == "app/pages")
+        return any(one["hosts"][1:] for one in volume["backups"]) and volume["node"]
+
+    manor("init")
+    manor("deploy")
+    serves("node1", "http://any:8000", "first")
+    assert re.search(r"compose.yaml:\d+:\d+: port 8000 is taken: app/web", manor("deploy", "-p", "copy", status=1))
+    assert not (project / ".vagga/copy-web").exists()
+
+    (project / "notes.yaml").write_text(NOTES)
+    manor("deploy", "-f", "compose.yaml", "-f", "notes.yaml")
+    holder, _ = wait_until("a backup on two nodes", backed_up, within_s=180)
+    edge, other = (name for name in cluster.names if name != holder)
+    cluster.run(edge, "sh", "-ec", 'mkdir -p "$0"; echo "edge: true" > "$0/labels.yaml"', "/etc/verwalter/machine")
+    with open(user.directory / "etc/verwalter/verwalter.yaml", "a") as settings:
+        settings.write("ingress: {label: edge}\n")
+    user.set_up()
+    serves(other, "http://any:8000", None)
+
+    cluster.kill_node(holder)
+    urls = ["http://notes.example.com", "http://any:8000"] * 6
+    assert [curl(user, edge, url) for url in urls] == ["first"] * len(urls)
+    wait_until("the node is dead", lambda: f"{holder} (dead)" in manor("volumes", status=None), within_s=180)
+    manor("volumes", "save", "pages", "backup.tar", "--last-backup")
+    manor("volumes", "load", "pages", "backup.tar", "--node", other)
+    serves(edge, "http://any:8001/log", "started\n" * 2)
