@@ -63,13 +63,13 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
 
     def relay() -> None:
         assert running.stderr is not None
-        for line in filter(None, map(str.strip, running.stderr)):
-            last.append(line := _REPEATED_NAME.sub("", line))
-            if "vagga: warning: " in line:  # it may be why the release will not start
-                display.say(line)
-            elif not is_built.is_set():
-                display.node("build", line[:100] if sys.stdout.isatty() else line)
-        running.stderr.close()
+        with running.stderr:
+            for line in filter(None, map(str.strip, running.stderr)):
+                last.append(line := _REPEATED_NAME.sub("", line))
+                if "vagga: warning: " in line:  # it may be why the release will not start
+                    display.say(line)
+                elif not is_built.is_set():
+                    display.node("build", line[:100] if sys.stdout.isatty() else line)
         running.wait(BUILD_TIMEOUT_S)
 
     (relaying := threading.Thread(target=relay)).start()  # Python waits for it at exit
