@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from manor.kernel import cgroups
+from manor.kernel.files import sync_directory
 from tests.chaos.nodes import NotApplicable
 from tests.chaos.observer import read_instances
 
@@ -32,9 +33,10 @@ def kill_daemon(run, node, fault):
 
 def pause_daemon(run, node, fault):
     process = node.daemon(fault.target)
-    node.signal(process, signal.SIGSTOP)
-    time.sleep(fault.seconds)
-    node.signal(process, signal.SIGCONT)
+    with run.condition(f"{fault.target} paused", node):
+        node.signal(process, signal.SIGSTOP)
+        time.sleep(fault.seconds)
+        node.signal(process, signal.SIGCONT)
 
 
 def restart_daemon(run, node, fault):
@@ -127,6 +129,7 @@ def full_disk(run, node, fault):
             node.fill_disk()
             time.sleep(1)
         node.path("/filler").unlink()
+        sync_directory(node.path("/"))  # or a power loss brings it back
 
 
 def read_only_disk(run, node, fault):

@@ -47,6 +47,9 @@ def availability(run, episode):
         if not one.ok:
             run.totals["failed requests"] += 1
             samples = run.observer.between(one.at - SAMPLE_EVERY_S, one.at + WITHIN_S)
+            for daemon in ("lithos", "verwalter"):  # while one is paused, the node has only the routes from before
+                for pause in run.had(f"{daemon} paused", one.node, one.at, one.at + WITHIN_S):
+                    samples += run.observer.between(pause.start - 2, pause.start)
             if samples and (usable := set.intersection(*(can_serve(run, sample, one) for sample in samples))):
                 yield one.at, f"{what} for {WITHIN_S:.0f} s, although it could use {', '.join(sorted(usable))}"
                 continue

@@ -4,6 +4,8 @@ import contextlib
 import json
 import os
 import re
+import socket
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -11,8 +13,11 @@ from manor.kernel import cgroups, mounts
 from tests.chaos.nodes import DAEMONS
 from tests.chaos.observer import read_instances
 
-# How far a figure may exceed the highest of the new nodes: leaders and deliveries need connections and caches.
-SLACK = {"descriptors": 25, "MiB": 40, "processes": 2, "mounts": 0, "rules": 0, "namespaces": 0}
+# How far a figure may exceed the highest of the new nodes: leaders and deliveries need connections and caches,
+# and nginx keeps its mount namespace when the ingress is upgraded.
+SLACK = {"descriptors": 25, "MiB": 40, "processes": 2, "namespaces": 1}
+LINGER_S = 240  # the kernel keeps a namespace and its link while closed TCP sockets in it retransmit
+LAYERS = "/run/lithos/layers"
 SEARCHED = ("/etc", "/tmp", "/run/lithos", "/run/verwalter", "/var/log", "/var/lib")
 TEMPORARY = (".tmp.", ".new.", "manor-etc-", "verwalter-")
 
@@ -25,8 +30,11 @@ def measure(node):
         daemon = node.daemon(name)
         found[name, "MiB"] = round(daemon.rss_mib)
         found[name, "descriptors"] = len(os.listdir(f"/proc/{daemon.pid}/fd"))
-    points = (one.target for one in mounts.read_mounts(node.pid))
-    found["the node", "mounts"] = sum(not point.startswith(("/run/user", "/run/credentials")) for point in points)
+    points = [one.target for one in mounts.read_mounts(node.pid)]
+    found["lithos", "cached layers"] = sum(point.startswith(LAYERS) for point in points)
+    found["the node", "mounts"] = sum(
+        not point.startswith(("/run/user", "/run/credentials", LAYERS)) for point in points
+    )
     found["the node", "rules"] = sum(
         "rule" in one for one in json.loads(node.run("nft", "-j", "list", "ruleset"))["nftables"]
     )
@@ -41,7 +49,7 @@ def measure(node):
 
 
 def baseline(bed):
-    highest = Counter()
+    highest = Counter({("lithos", "cached layers"): 2})  # one for each image of the Compose project
     for node in bed.nodes.values():
         highest |= measure(node)
     return highest
@@ -50,12 +58,12 @@ def baseline(bed):
 def leaks(run):
     for node in run.bed.nodes.values():
         for (owner, unit), value in measure(node).items():
-            if value > run.baseline[owner, unit] + SLACK[unit]:
+            if value > run.baseline[owner, unit] + SLACK.get(unit, 0):
                 yield f"{node.name}: {owner} has {value} {unit}, {run.baseline[owner, unit]} at the start"
-        yield from (f"{node.name}: {text} is left over" for text in _leftovers(node))
+        yield from (f"{node.name}: {text} is left over" for text in _leftovers(run, node))
 
 
-def _leftovers(node):
+def _leftovers(run, node):
     processes = node.processes()
     instances = read_instances(node, processes)
     # A command's cgroup is named after the pid of its lithos_cmd.
@@ -65,13 +73,15 @@ def _leftovers(node):
     for hierarchy in cgroups.layout().hierarchies:
         groups = Path(f"{hierarchy}{node.spec.cgroup}/lithos.slice").glob("*:*")
         yield from (f"cgroup {group.name}" for group in groups if group.name not in units)
-    records = [path.name for path in node.path("/run/lithos/containers").glob("*.json")]
+    records = [json.loads(path.read_bytes()) for path in node.path("/run/lithos/containers").glob("*.json")]
     if len(records) > len(units):
-        yield f"one of the records {records}"
-    routed = re.findall(r"(?m)^([\d.]+) dev (?!lo|eth0)", node.run("ip", "route"))
-    links = len(node.run("ip", "-oneline", "link", "show", "type", "veth").splitlines()) - 1
-    if max(links, len(routed)) > sum(one.service.startswith("counter/") for one in instances):
-        yield f"one of {links} container links and {len(routed)} routes"
+        yield f"one of the records {[one['id'] for one in records]}"
+    routed = {one["address"] for one in records}
+    for link in re.findall(r"lr-([0-9a-f]{8})", node.run("ip", "-oneline", "link")):
+        if socket.inet_ntoa(bytes.fromhex(link)) not in routed:
+            since = run.orphaned_links.setdefault((node.pid, link), time.time())
+            if time.time() - since > LINGER_S:
+                yield f"the link lr-{link}"
     addresses = set(re.findall(r"10\.215\.\d+\.\d+", node.run("nft", "list", "ruleset")))
     yield from (f"a rule for {address}" for address in addresses - {*routed, "10.215.0.0", "10.215.0.1"})
     yield from (f"file {path}" for top in SEARCHED for path in _temporary_files(node, top))

@@ -51,7 +51,7 @@ PLANNED = [
     Kind(operators.roll_back, 1, kill_within_s=4),
     Kind(operators.scale, 2, (2, 10), ("site 1", "site 5", "counter 1", "counter 6"), 0.7),
     Kind(operators.drain, 2, (3, 15), kill_within_s=0.7),
-    Kind(operators.upgrade, 0.5, kill_within_s=25),
+    Kind(operators.upgrade, 0.4, kill_within_s=25),
     Kind(operators.set_up_bad_config, 0.7, targets=CONFIG_FILES, kill_within_s=3),
     Kind(operators.edit_bad_config, 2, (2, 12), CONFIG_FILES),
 ]
@@ -85,12 +85,14 @@ class Episode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return all(KINDS[fault.kind] in PLANNED for fault in self.faults)
 
 
-def generate(seed, length=40):
+def generate(seed, length=60):
     """Yield episodes without end. Some have planned changes only, so that no request may fail in them."""
     rng = random.Random(seed)
     for number in itertools.count(1):
-        kinds, count = (UNPLANNED + PLANNED, length) if number % PLANNED_EVERY != 2 else (PLANNED, length // 6)
+        kinds, count = (UNPLANNED + PLANNED, length) if number % PLANNED_EVERY != 2 else (PLANNED, max(4, length // 10))
         chosen = rng.choices(kinds, [kind.weight for kind in kinds], k=count)
+        # Long commands start in the first half, so that other faults hit them.
+        chosen.sort(key=lambda kind: rng.random() / (2 if kind.kill_within_s > 3 else 1))
         yield Episode(rng.choice((2, 3, 3, 3)), [_draw(rng, kind) for kind in chosen])
 
 

@@ -73,6 +73,7 @@ class Run:
         self.injected, self.totals = Counter(), Counter()
         self.recoveries_s = []
         self.baseline, self.background = Counter(), []
+        self.orphaned_links = {}  # -> when each was first seen
         self._conditions = []
 
     @contextlib.contextmanager
@@ -84,11 +85,9 @@ class Run:
             condition.end = time.time()
 
     def had(self, name, node, start, end):
-        """Whether a node was in this condition at any time between the two."""
-        return any(
-            one.name == name and one.node in (None, node) and one.start <= end and start <= one.end
-            for one in self._conditions
-        )
+        """Return a node's conditions of this name that held at some time between the two."""
+        own = (one for one in self._conditions if one.name == name and one.node in (None, node))
+        return [one for one in own if one.start <= end and start <= one.end]
 
     def play(self, episode, *, recover_within_s=RECOVER_WITHIN_S):
         """Return the violations, earliest first."""

@@ -6,11 +6,12 @@ import os
 import re
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from manor.demo.wait import wait_until
-from tests.chaos import faults, invariants, plan
+from tests.chaos import faults, invariants, operators, plan
 from tests.chaos.plan import Episode, Fault
 from tests.chaos.run import describe, start_run
 from tests.chaos.testbed import open_testbed
@@ -61,6 +62,18 @@ def test_a_job_outlives_its_verwalter_and_keeps_its_result(run):
         return re.search(f"tick on {node} (done|failed)", run.bed.timeline.excerpt(began, time.time()))
 
     assert wait_until("its result", result, within_s=120)[0][1] == "done"
+
+
+def test_setup_finishes_an_upgrade_that_a_power_loss_interrupted(run):
+    node = run.bed.nodes["node1"]
+    with ThreadPoolExecutor() as pool:
+        upgrade = pool.submit(operators.upgrade, run, node, Fault("upgrade", node.name))
+        wait_until("dpkg unpacks", lambda: "half-installed" in node.run("dpkg", "--status", "manor"), within_s=300)
+        faults.power_loss(run, node, Fault("power_loss", node.name))
+        upgrade.result()
+    assert "setup" in run.operators.unfinished
+    assert_survives(run, Episode(1, [HARMLESS]))
+    assert "install ok installed" in node.run("dpkg", "--status", "manor")
 
 
 def test_the_network_and_disk_faults_have_their_effect(run):
