@@ -38,7 +38,7 @@ from manor.kernel.id_map import IdMap, IdNotMapped, to_inside
 
 HEAD: Final = b"manor-manifest 1"
 HEADERS: Final = {1: HEAD, 2: b"manor-manifest 2"}
-MANIFEST_BYTES_MAX: Final = 64 * 1024 * 1024
+MANIFEST_BYTES_MAX: Final = 128 * 1024 * 1024
 EXECUTABLE: Final = ".x"
 DEFAULT_MODES: Final = {"d": 0o755, "f": 0o644, "x": 0o755, "l": 0o777}
 HASHERS: Final = min(4, os.cpu_count() or 1)
@@ -148,7 +148,7 @@ def build(root: Path, *, uid_map: IdMap | None = None, gid_map: IdMap | None = N
 
 
 def _too_large(where: str) -> ImageMalformed:
-    limit = f"its manifest exceeds {MANIFEST_BYTES_MAX >> 20} MiB (about 500,000 files)"
+    limit = f"its manifest exceeds {MANIFEST_BYTES_MAX >> 20} MiB (about a million files)"
     return ImageMalformed(f"{where}: the image has too many files: {limit}; remove some, or move them to a volume")
 
 

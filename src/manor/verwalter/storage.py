@@ -94,7 +94,7 @@ class Storage:
         except OSError as error:
             raise StorageError(f"{error.filename or self.directory}: {error.strerror}") from error
         with contextlib.suppress(OSError):  # the disk may be read-only
-            for name in (".", "schedules", "history", "used-images"):
+            for name in (".", "schedules", "history", "used-images", "delivery/coming"):
                 for path in (self.directory / name).glob(f"{UNFINISHED}*"):
                     path.unlink()
 

@@ -43,6 +43,7 @@ RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
 UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name
 DOWNLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{id}}"
 LISTING_CACHED_S: Final = 1.0
+BEGIN_BYTES_MAX: Final = MANIFEST_BYTES_MAX * 5 // 4  # as a JSON string
 BROADCAST_WITHIN_S: Final = 15.0  # well below the timeout of the client that waits for the result
 
 _STATUSES: Final = ((NameTaken, 409), (BadUsage, 400), (ImageMalformed, 422), (ConfigError, 422))
@@ -60,7 +61,7 @@ class DeliveryApi:
         here, leader = forwarding.anywhere, forwarding.by_leader_if_any
         return (
             Route("GET", f"{PATH}/formats", here(lambda _request: {"manifest": list(HEADERS)})),
-            Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=2 * MANIFEST_BYTES_MAX),
+            Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=BEGIN_BYTES_MAX),
             Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False),
             Route("POST", DOWNLOAD, self._download, "c", BODY_BYTES_MAX),
             Route("POST", f"{PATH}/commit", here(self._commit), "dc"),
