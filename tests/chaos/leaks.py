@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from manor.delivery import receiver
 from manor.kernel import cgroups, mounts
 from tests.chaos.nodes import DAEMONS
 from tests.chaos.observer import read_instances
@@ -19,7 +20,7 @@ SLACK = {"descriptors": 25, "MiB": 40, "processes": 2, "namespaces": 1}
 LINGER_S = 240  # the kernel keeps a namespace and its link while closed TCP sockets in it retransmit
 LAYERS = "/run/lithos/layers"
 SEARCHED = ("/etc", "/tmp", "/run/lithos", "/run/verwalter", "/var/log", "/var/lib")
-TEMPORARY = (".tmp.", ".new.", "manor-etc-", "verwalter-")
+TEMPORARY = (".tmp.", "manor-etc-", "verwalter-")
 
 
 def measure(node):
@@ -91,7 +92,12 @@ def _temporary_files(node, directory):
     with contextlib.suppress(OSError):
         for entry in list(os.scandir(node.path(directory))):
             path = f"{directory}/{entry.name}"
-            if entry.name.startswith(TEMPORARY):
+            if entry.name.startswith(receiver.UNFINISHED) or directory.endswith(receiver.STAGING):
+                if time.time() - entry.stat().st_ctime > 2 * receiver.RESUMABLE_S:  # kept for a repeated upload
+                    yield path
+            elif entry.name.startswith(TEMPORARY):
                 yield path
-            elif entry.is_dir(follow_symlinks=False) and not re.match("/var/lib/lithos/containers/.+/", path):
+            elif entry.is_dir(follow_symlinks=False) and not re.match(
+                "/var/lib/lithos/containers/.+/(?!.staging$)", path
+            ):
                 yield from _temporary_files(node, path)
