@@ -185,3 +185,11 @@ def test_an_error_behind_a_tunnel_is_told_as_it_is(monkeypatch: pytest.MonkeyPat
 def test_commands_reach_a_cluster_that_is_not_kept_by_any_of_its_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     found = project.choose_cluster("root@10.0.0.7")
     assert found.file == ClusterFile(hosts=(Host(login="root@10.0.0.7", name="10.0.0.7", address=""),))
+
+
+def test_a_repeated_message_of_ssh_is_shown_once(capfd):
+    agent = Client("127.0.0.1:1", through="node", ssh=("sh", "-c", "echo refused while it restarts >&2; exit 255"))
+    for _ in range(3):
+        with pytest.raises(NoConnection):
+            agent.get("/v1/health")
+    assert capfd.readouterr().err == "refused while it restarts\n"

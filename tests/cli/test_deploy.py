@@ -256,7 +256,9 @@ def test_a_crash_loop_is_not_a_finished_deployment():
 
 
 def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatch, capsys):
-    states = [{"version": old, "update": {"from": old, "to": new}} for old, new in [("v1", "v2"), ("v2", "v3")]]
+    states = [{"version": old, "update": {"from": old, "to": new}} for old, new in [("v1", "v2"), *[("v2", "v3")] * 2]]
+    states[:0] = [states[0], {"version": "v1", "rollback_to": "v2"}]  # the second is a stale response
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
     monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
     assert deploy.follow_all(None, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0

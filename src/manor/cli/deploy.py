@@ -353,8 +353,10 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
     left = dict(targets)
     progressed_at, stages, explained = time.monotonic(), set(), set()
     begun: set[str] = set()
+    overtaken: dict[str, Progress | None] = {}
     led_at = progressed_at
     while left:
+        overtaken_before, overtaken = overtaken, {}
         try:
             roles, problems = agent.get("/v1/roles"), fetch_problems(agent).problems
         except NoConnection:
@@ -379,7 +381,9 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
             if _destination(role) == version:
                 begun.add(name)
             elif name in begun and state.failure is None:
-                state = _overtaken(role, version) or state
+                overtaken[name] = _overtaken(role, version)
+                if overtaken_before.get(name):  # one response may come from a node that is just rejoining
+                    state = overtaken[name] or state
             display.node(name, state.text, state.percent)
             if state.failure is not None:
                 raise DeployFailed(f"{name}: {state.failure}{last_log_lines(agent, name, roles[name], version)}")
@@ -407,11 +411,11 @@ def _destination(role: Mapping[str, Any]) -> str | None:
 
 
 def _overtaken(role: Mapping[str, Any], version: str) -> Progress | None:
-    """The result for a version that was rolling out at the previous poll, if somebody has started another since."""
+    """The result for a version that was rolling out earlier, if somebody has started another since."""
     if role.get("version") == version:
         return Progress(f"{version}; an update to {_destination(role)} has started since", 100, done=True)
     if role.get("rollback_to") == version:
-        return Progress("replaced", failure=f"{version} was replaced by {role.get('version')}")
+        return Progress("replaced", failure=f"the update to {version} is over, but {role.get('version')} runs")
     return None
 
 

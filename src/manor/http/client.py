@@ -11,13 +11,16 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import os
 import socket
 import ssl
 import subprocess
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -212,7 +215,9 @@ def _forwarded(words: Sequence[str]) -> Any:
     require_programs(words[0])
     ours, theirs = socket.socketpair()
     with theirs:
-        process = subprocess.Popen(words, stdin=theirs.fileno(), stdout=theirs.fileno())
+        process = subprocess.Popen(words, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.PIPE)
+    relay = threading.Thread(target=_print_errors, args=(process.stderr,), daemon=True)
+    relay.start()
     try:
         yield ours
     finally:
@@ -222,6 +227,21 @@ def _forwarded(words: Sequence[str]) -> Any:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+        if process.returncode != 0:
+            relay.join(1.0)  # a shared connection in the background may keep the pipe open
+
+
+def _print_errors(pipe: IO[bytes]) -> None:
+    """Pass ssh's messages on, each once: a request is retried many times while a node restarts."""
+    with pipe:
+        for line in pipe:
+            _print_once(line)
+
+
+@lru_cache(maxsize=256)
+def _print_once(line: bytes) -> None:
+    with contextlib.suppress(OSError):
+        os.write(2, line)
 
 
 def reason(error: Exception) -> str:

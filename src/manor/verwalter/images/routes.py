@@ -172,7 +172,12 @@ class DeliveryApi:
         errors = await self._broadcast(others, "PUT", f"runtime/{role}/{version}", request.body)
         if needs_majority:
             self._require_majority(1 + len(others) - len(errors), errors)
-            await _in_thread(releases.put, role, version, request.body)
+            try:
+                await _in_thread(releases.put, role, version, request.body)
+            except HttpProblem as problem:  # its disk has failed; the others may be enough
+                if problem.status < 500 or len(others) - len(errors) < needed_votes(1 + len(membership.known)):
+                    raise
+                errors[self._node.identity.hostname] = DiskFailed(str(problem))
         self._listing_expires = float("-inf")
         return {
             **({"majority": True} if needs_majority else {}),
