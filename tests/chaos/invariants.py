@@ -176,10 +176,15 @@ def command_results(run, episode):
             yield one.began, f"{name} did not end within {COMMAND_WITHIN_S} s"
         if one.status == 0 and one.must_fail:
             yield one.ended, f"{name} succeeded with bad input"
-        if one.code is None or one.status < 0:
-            continue
         others = [other for other in deployments if other is not one]
         is_last = all(other.ended < one.began for other in others)
+        if is_last and "--rollback" in one.words and (target := re.search(r"rolling back to (\S+)", one.output)):
+            version = run.bed.book.role("site")["version"]
+            has_verdict = one.status == 0 or re.search("is over, but|was rolled back", one.output)
+            if has_verdict and (one.status == 0) != (version == target[1]):
+                yield one.ended, f"the rollback to {target[1]} exited with {one.status}, but {version} runs"
+        if one.code is None or one.status < 0:
+            continue
         if one.status == 0:
             run.totals["successful deployments"] += 1
             if one.code not in _codes(run.observer.between(one.began, one.ended + 2 * SAMPLE_EVERY_S)):

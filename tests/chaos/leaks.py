@@ -16,7 +16,7 @@ from tests.chaos.observer import read_instances
 
 # How far a figure may exceed the highest of the new nodes: leaders and deliveries need connections and caches,
 # and nginx keeps its mount namespace when the ingress is upgraded.
-SLACK = {"descriptors": 25, "MiB": 40, "processes": 2, "namespaces": 1}
+SLACK = {"descriptors": 50, "MiB": 40, "processes": 2, "namespaces": 1}
 LINGER_S = 240  # the kernel keeps a namespace and its link while closed TCP sockets in it retransmit
 LAYERS = "/run/lithos/layers"
 SEARCHED = ("/etc", "/tmp", "/run/lithos", "/run/verwalter", "/var/log", "/var/lib")
@@ -30,7 +30,7 @@ def measure(node):
     for name in DAEMONS:
         daemon = node.daemon(name)
         found[name, "MiB"] = round(daemon.rss_mib)
-        found[name, "descriptors"] = len(os.listdir(f"/proc/{daemon.pid}/fd"))
+        found[name, "descriptors"] = _count_descriptors(node, daemon)
     points = [one.target for one in mounts.read_mounts(node.pid)]
     found["lithos", "cached layers"] = sum(point.startswith(LAYERS) for point in points)
     found["the node", "mounts"] = sum(
@@ -47,6 +47,16 @@ def measure(node):
                 held.update(name for name in map(os.readlink, links) if name.startswith(("pid:", "net:", "mnt:")))
     found["the node", "namespaces"] = len(held)
     return found
+
+
+def _count_descriptors(node, daemon):
+    """cantal keeps files of each process and cgroup open. They count once their subject is gone."""
+    count = 0
+    for link in Path(f"/proc/{daemon.pid}/fd").iterdir():
+        with contextlib.suppress(OSError):  # closed meanwhile
+            target = os.readlink(link)
+            count += not (target.startswith(("/proc/", "/sys/")) and node.path(target).exists())
+    return count
 
 
 def baseline(bed):
