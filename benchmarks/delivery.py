@@ -19,8 +19,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from benchmarks import children
 from benchmarks.measure import Row, Size, in_turn, seconds
 from manor.cli.push import main
+from manor.kernel import namespaces
 from manor.kernel.file_systems import sync_file_system
 from manor.trust.keys import generate_key
 from manor.vagga.image_store.layers import normalize_layer
@@ -40,8 +42,36 @@ def run(size: Size) -> Iterable[Row]:
             yield Row(f"{kind}, {shape}, to one node", new_s, "s", "rsync", rsync_s, at_most=1)
             yield Row("  95 % already there", shared_s, "s", "rsync of all", rsync_s, note="goal: 0.1 x")
             yield Row("  the same", shared_s, "s", "rsync --link-dest", linked_s)
+            links_s = seconds(partial(children.run, ["cp", "-al", str(image.root), f"{image.root}.links"]))
+            yield Row("  `cp -al` of the tree, for scale", links_s, "s", "rsync of all", rsync_s)
             if (kind, count) == ("image", files):
                 yield Row(f"  all of it to {nodes} nodes; one run", image.push(every=1), "s", "one node", new_s)
+    namespace = namespaces.new_network_namespace()
+    try:
+        yield from namespaces.in_network_namespace(namespace, lambda: list(over_slow_link(many)))
+    finally:
+        os.close(namespace)
+
+
+def over_slow_link(files: int) -> Iterable[Row]:
+    """One run in a network namespace whose loopback is limited like an office uplink, beside an rsync daemon."""
+    children.run(["ip", "link", "set", "lo", "up"])
+    children.run(
+        ["tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "100mbit", "burst", "256kb", "limit", "4mb"]
+    )
+    with running_nodes(1) as cluster:
+        place, image = cluster.directory, Image(cluster, "image", files, 5_000)
+        (place / "rsyncd.conf").write_text(f"[copy]\npath = {place}\nread only = no\nuid = 0\nreverse lookup = no\n")
+        daemon = ["rsync", "--daemon", "--no-detach", f"--config={place}/rsyncd.conf"]
+        with children.running(daemon, log=place / "rsyncd.log"):
+            probe = partial(subprocess.run, ["rsync", "rsync://127.0.0.1"], capture_output=True)
+            until(lambda: probe().returncode == 0, "the rsync daemon")
+            new_s = image.push(every=1)
+            rsync_s = seconds(
+                lambda: children.run(["rsync", "--archive", f"{image.root}/", "rsync://127.0.0.1/copy/x"])
+            )
+        yield Row(f"image, {files} files, at 100 Mbit/s", new_s, "s", "rsync", rsync_s)
+        yield Row("  95 % already there", image.push(every=20), "s", "rsync of all", rsync_s, note="goal: 0.1 x")
 
 
 @contextlib.contextmanager
