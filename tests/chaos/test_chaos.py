@@ -130,10 +130,13 @@ def migration_is_started_again(run, node):
 
 @contextlib.contextmanager
 def lithos_loses_its_log(run, node):
-    log = node.path("/var/log/lithos/master.log")
-    moved = log.rename(log.with_suffix(".moved"))
+    node.run("mount", "--bind", "/dev/null", "/var/log/lithos/master.log")
+    node.run("systemctl", "restart", "lithos")
+    since = time.time()
+    wait_until("a sample from before the fault", lambda: run.observer.between(since, time.time()) or None, within_s=60)
     yield Fault("kill_container", node.name, seconds=8, target="balancer/nginx")
-    moved.rename(log)
+    node.run("umount", "--lazy", "/var/log/lithos/master.log")
+    node.run("systemctl", "restart", "lithos")
 
 
 @contextlib.contextmanager
