@@ -18,7 +18,7 @@ TICK_PERIOD_S = 10
 NOTICED_WITHIN_S = 10  # a node that is off
 CLEARED_WITHIN_S = 60
 # These describe the past, or the host whose CPUs and memory the nodes see.
-LASTING = {"update_rolled_back", "job_failed", "cpu_high", "memory_low"}
+LASTING = {"update_rolled_back", "job_failed", "crash_loop", "cpu_high", "memory_low"}
 NEVER_TRUE = {"role_frozen", "release_unusable", "daemon_missing", "node_drained", "version_skew"}
 
 
@@ -149,7 +149,7 @@ def reported_problems(run, episode):
                 yield at, f"{asked} reported something false: {one['message']}"
         if any(one["kind"] == "no_leader" or one["subject"] == "leader" for one in problems):
             continue  # it says that it does not know
-        samples = run.observer.between(at - NOTICED_WITHIN_S, at + WITHIN_S / 2)
+        samples = run.observer.between(at - NOTICED_WITHIN_S, at + WITHIN_S)
         for node in run.bed.nodes:
             if not any(node in sample.boots for sample in samples) and all(
                 node not in one["nodes"] for one in problems

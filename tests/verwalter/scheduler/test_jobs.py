@@ -112,3 +112,14 @@ def test_the_schedule_of_a_deposed_leader_does_not_repeat_a_migration(is_rolled_
         settle(play)
     play.late_parent = deposed
     assert (role(after(play, 3))["version"], len(runs(play))) == ("v1" if is_rolled_back else "v2", 2)
+
+
+def test_the_migration_of_a_reverted_update_does_not_start_late():
+    play = cluster(MIGRATING)
+    play.behind = {"n2", "n3"}
+    update_to(play, "v2")
+    after(play, 0.1)
+    play.act(role="site", action="revert")
+    play.behind = set()
+    assert "runs" not in after(play, 2).outcome.data["state"]["site"]
+    assert len(runs(play)) == 1

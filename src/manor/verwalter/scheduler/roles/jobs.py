@@ -81,12 +81,22 @@ def confirm(this: RoleRound) -> None:
                 this.wake(this.now + CONFIRM_EVERY_MS)
 
 
+def cancel_unless_started(this: RoleRound, id: str) -> None:
+    """Keep the migration of an update that was rolled back from starting late."""
+    run = this.state.runs.get(id)
+    if run is not None and run.host in this.nodes and id not in this.nodes[run.host].jobs:
+        this.state.runs[id] = msgspec.structs.replace(run, abandoned=True)
+        this.up_to_date -= {run.host}  # its schedule may still list the run
+
+
 def unfinished_run(this: RoleRound, command: str) -> str | None:
     """Describe a run of the command that may still be going on, if there is one."""
     for id, run in this.state.runs.items():
         if run.command == command and _may_be_running(this, id, run):
             advice = f" (if that node is gone for good: `verwalter-ctl node {run.host} forget`)"
-            return f"the end of an earlier {command} on {run.host}{advice if run.abandoned else ''}"
+            return (
+                f"the end of an earlier {command} on {run.host}{advice if this.nodes[run.host].state == 'dead' else ''}"
+            )
     return None
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from manor.verwalter.scheduler.roles import slots
+from manor.verwalter.scheduler.roles import jobs, slots
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Failure
 
@@ -83,6 +83,8 @@ def _revert(this: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     if update.switched_ts is not None:  # blue-green: the old instances still run
         slots.finish(this, update.source)
         return
+    if update.run is not None:
+        jobs.cancel_unless_started(this, update.run)
     update.backward, update.paused_ts, update.reason = True, None, why
     update.goals, update.goal_ts, update.run, update.hold_ts = {}, this.now, None, None
     this.complete, this.waits_for = False, None
