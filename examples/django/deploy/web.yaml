@@ -27,4 +27,5 @@ volumes:
   /metrics: !Tmpfs { size: 16Mi, mode: 0o1777 }
 readiness: { notify: systemd }
 memory-limit: 512Mi
+pre-stop-delay: 5               # keep serving until every node's load balancer has dropped it
 kill-timeout: 30
