@@ -115,7 +115,8 @@ def test_a_series_that_ends_has_no_value_from_its_next_tick_on(tmp_path: Path) -
             last = float(samples[-1][0])
 
             def next_tick() -> float | None:
-                ticks = agent.prometheus("query", query="node_load1[60s]")["result"][0]["values"]
+                sibling = series.replace("short", "lo")  # other sources are read at other times
+                ticks = agent.prometheus("query", query=f"{sibling}[60s]")["result"][0]["values"]
                 return next((float(at) for at, _ in ticks if float(at) > last), None)
 
             following = wait_until(next_tick)

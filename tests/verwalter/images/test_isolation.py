@@ -19,7 +19,8 @@ def test_a_limited_token_declares_and_reads_only_its_roles(tmp_path):
 
     def call(handler, role):
         body, token = b"daemons: {web: {image: a}}\nrole: {version: latest}", Identity("ci", "deployer", ("shop*",))
-        asyncio.run(handler(SimpleNamespace(parameters={"role": role, "version": "v1"}, body=body, identity=token)))
+        request = SimpleNamespace(parameters={"role": role, "version": "v1"}, query={}, body=body, identity=token)
+        asyncio.run(handler(request))
 
     call(api._put_release, "shop")
     for handler in (api._put_release, api._base):
