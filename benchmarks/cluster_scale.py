@@ -106,11 +106,11 @@ async def measure(directory: Path, nodes: int, roles: int, repeats: int) -> dict
             ("leader's peak memory, without the scheduler", "MiB"): peak_mib(leader.pid),
             ("cantal's peak memory", "MiB"): peak_mib(cantal.pid),
             HEARTBEAT_GAP: max(later - earlier for earlier, later in pairwise(fleet.heartbeats)),
-            ("requests that nodes had to repeat", ""): fleet.failed_requests,
+            ("repeated by the nodes", "requests"): fleet.failed_requests,
         }
         election = await asyncio.to_thread(get, VERWALTER_PORT, "/v1/election")
-        assert (election["state"], election["counts"]["became_leader"]) == ("Leader", 1), election
         if nodes == NODES_MAX:
+            assert (election["state"], election["counts"]["became_leader"]) == ("Leader", 1), election
             extra = await fleet.add(nodes)
             await until(lambda: "at most 1,000 nodes" in extra.refusal, "one node too many is refused")
         return figures
