@@ -139,7 +139,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         return _roll_back_all(options, cluster, agent, [compose.name], display)
     reads = CachedReads(agent)
     present = reads.get("/v1/roles").get(compose.name) or {}
-    role = compose.prepare(reads, present, update_target(present) or present.get("version"), display)
+    role = compose.prepare(reads, present, _destination(present), display)
     if not build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file):
         return 0
     return _roll_out(options, cluster, reads, [compose.release(role, display)], display)
@@ -209,7 +209,7 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
 
     The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
     """
-    current = update_target(present) or present.get("version")
+    current = _destination(present)
     if not current:
         return True
     try:

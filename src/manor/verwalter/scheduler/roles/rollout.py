@@ -89,7 +89,7 @@ def _has_run(this: RoleRound, update: Update, command: str) -> bool:
     ended = jobs.outcome(this, update.run)
     if ended is None:
         this.waits_for = f"the end of {command} on {this.state.runs[update.run].host}"
-        this.wake(this.state.runs[update.run].deadline_ts + 61_000)
+        this.wake(this.state.runs[update.run].deadline_ts + jobs.DEADLINE_GRACE_MS + 1_000)
         return False
     if not ended.ok:
         fail_update(this, f"{command} failed: {ended.text}", entries=[command])
