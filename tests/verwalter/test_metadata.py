@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,25 @@ def test_many_changes_are_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
     asyncio.run(main())
     assert len(acted) <= 3, "at the beginning, once in between, at the end"
+
+
+def test_watching_some_files_reads_no_subdirectory(tmp_path, monkeypatch):
+    """The cluster key may be stored in a home directory, or beside the images."""
+    tree(tmp_path, {"images/app/file": "1", "cluster.key": "old"})
+    listed, scandir = set(), os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: listed.add(str(path)) or scandir(path))
+
+    async def main():
+        seen, key = asyncio.Queue(), tmp_path / "cluster.key"
+        watching = asyncio.create_task(watch(tmp_path, lambda: seen.put(key.read_text()), only={key.name}))
+        async with asyncio.timeout(60):
+            assert await seen.get() == "old"
+            key.write_text("newer")
+            assert await seen.get() == "newer"
+        watching.cancel()
+
+    asyncio.run(main())
+    assert listed == {str(tmp_path)}
 
 
 def test_a_tree_without_end_is_cut_off(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -126,14 +126,17 @@ def _read_file(path: Path) -> Any:
 # Watching.
 
 
-async def watch(directory: Path, act: Callable[[], Awaitable[None]]) -> None:
-    """Call `act` now and after each burst of changes below `directory`, until cancelled."""
+async def watch(directory: Path, act: Callable[[], Awaitable[None]], *, only: Collection[str] = ()) -> None:
+    """Call `act` now and after each burst of changes below `directory`, until cancelled.
+
+    With `only`, just the files of these names count, and no subdirectory is read.
+    """
     acted = None
     watches = open_watches()
     try:
         while True:
-            is_watched = watches is not None and await asyncio.to_thread(_watch_below, watches, directory)
-            found = await asyncio.to_thread(signature, directory)
+            is_watched = watches is not None and await asyncio.to_thread(_watch_below, watches, directory, only)
+            found = await asyncio.to_thread(signature, directory, only)
             if found != acted:
                 acted = found
                 await act()
@@ -157,7 +160,7 @@ def open_watches() -> Watches | None:
         return None
 
 
-def _watch_below(watches: Watches, directory: Path) -> bool:
+def _watch_below(watches: Watches, directory: Path, only: Collection[str]) -> bool:
     """Add watches recursively. False if polling is needed too, as for the targets of symlinks."""
     waiting, left, links = [directory], WATCHES_MAX, False
     with contextlib.suppress(OSError):
@@ -165,7 +168,7 @@ def _watch_below(watches: Watches, directory: Path) -> bool:
             path = waiting.pop()
             watches.add(path, _CHANGES)
             left -= 1
-            entries = list(os.scandir(path))
+            entries = _entries(path, only)
             links |= any(entry.is_symlink() for entry in entries)
             waiting += [Path(entry.path) for entry in entries if entry.is_dir()]
         return not waiting and not links
@@ -186,16 +189,20 @@ async def _changes(watches: Watches, within_s: float) -> bool:
     return bool(watches.read())
 
 
-def signature(directory: Path) -> bytes:
+def _entries(directory: str | Path, only: Collection[str]) -> list[os.DirEntry[str]]:
+    return [entry for entry in os.scandir(directory) if not only or entry.name in only]
+
+
+def signature(directory: Path, only: Collection[str] = ()) -> bytes:
     """A fingerprint of the tree's names, sizes, times and symlink targets."""
     digest = hashlib.blake2b(digest_size=16)
-    _add(digest, str(directory), depth=0)
+    _add(digest, str(directory), depth=0, only=only)
     return digest.digest()
 
 
-def _add(digest: hashlib.blake2b, directory: str, depth: int) -> None:
+def _add(digest: hashlib.blake2b, directory: str, depth: int, only: Collection[str] = ()) -> None:
     try:
-        entries = sorted(os.scandir(directory), key=lambda entry: entry.name)
+        entries = sorted(_entries(directory, only), key=lambda entry: entry.name)
     except OSError as error:
         digest.update(f"{error.errno}".encode())
         return

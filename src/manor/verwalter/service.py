@@ -312,8 +312,9 @@ class Daemon:
         for limits in (config_dir / "sandbox", Path(self.options.settings.lithos.master).parent / "sandboxes"):
             yield "limits", watch(limits, self._limits_changed)
         yield "scheduler", watch(config_dir / "scheduler", self.rounds.load)
-        for directory in {self.options.key_file.parent, self.options.tokens_file.parent}:
-            yield "secrets", watch(directory, self._read_secrets)
+        secrets = self.options.key_file, self.options.tokens_file
+        for directory in {file.parent for file in secrets}:
+            yield "secrets", watch(directory, self._read_secrets, only={file.name for file in secrets})
         yield "upkeep", self._keep_up()
 
     async def _keep_up(self) -> None:
