@@ -1,5 +1,6 @@
 """Uploads in batches: any order, corruption, restarts, and deliveries that nobody finishes."""
 
+import hashlib
 import os
 import random
 import shutil
@@ -8,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manor.delivery import batches, receiver
+from manor.delivery import batches, objects, receiver
 from manor.delivery.batches import BatchQueue, count_bytes, read_batch
 from manor.delivery.errors import BadUsage, ImageMalformed, NotBegun
 from manor.delivery.manifest import Manifest, build, parse
@@ -16,6 +17,7 @@ from manor.delivery.names import is_relative_path
 from manor.delivery.receiver import BadObjects
 from manor.delivery.upload import object_opener, wanted_ranges
 from tests.delivery.test_receiver import Node, image
+from tests.verwalter.cluster import until
 
 LARGE = "large" * 100_000
 
@@ -106,6 +108,54 @@ def test_objects_that_are_collected_during_an_upload_are_requested(upload):
     with pytest.raises(BadObjects):
         upload.commit()
     upload.finish()
+
+
+@pytest.fixture
+def second(upload, tmp_path):
+    """An upload that shares all but its large file with an image on the node."""
+    upload.finish()
+    return Upload(upload.node, image(tmp_path / "second", a="small", b="small", large=LARGE.upper()), "app.2")
+
+
+def test_stored_objects_are_linked_while_the_others_are_in_transit(second):
+    first, *rest = second.begin()
+    second.write([first])
+    (tree,) = second.node.images.glob(".new.*")
+    until(lambda: (tree / "with space %").exists(), "the last stored file is linked")
+    assert (tree / "a").samefile(second.node.images / "app.1/a")
+    second.write(rest)
+    second.commit()
+
+
+def test_an_object_that_is_collected_before_it_is_linked_is_requested(second):
+    bodies = second.begin()
+    (second.node.images / ".objects" / hashlib.sha256(b"tool").hexdigest()).with_suffix(".x").unlink()
+    second.write(bodies)
+    with pytest.raises(BadObjects):
+        second.commit()
+    assert second.wanted_paths() == {b"usr/bin/tool"}
+    second.finish()
+
+
+def test_only_flushed_objects_enter_the_store_during_the_final_sync(upload, monkeypatch):
+    store, (first, *rest) = upload.node.images / ".objects", upload.begin()
+    flushed, stored = [], []
+
+    def sync(path):
+        if path != store:
+            until(lambda: len(os.listdir(store)) >= len(flushed), "the flushed objects are in the store")
+            stored.extend(os.listdir(store))
+
+    monkeypatch.setattr(objects, "sync_file_system", sync)
+    monkeypatch.setattr(objects, "FLUSH_EVERY_BYTES", 1)
+    upload.write([first])
+    objects._FLUSHER.submit(int).result()
+    monkeypatch.setattr(objects, "FLUSH_EVERY_BYTES", 1 << 30)
+    upload.begin()
+    flushed.extend(upload.manifest.objects.keys() - {name for name, _, _ in upload.ranges})
+    upload.write(rest)
+    upload.commit()
+    assert sorted(stored) == sorted(flushed) and 0 < len(stored) < len(os.listdir(store))
 
 
 def test_a_concurrent_delivery_completes_another(upload):

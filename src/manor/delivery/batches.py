@@ -19,7 +19,7 @@ BATCH_BYTES_MAX: Final = 2 * 1024 * 1024
 BODY_BYTES_MAX: Final = 4 * BATCH_BYTES_MAX  # what a node accepts; leaves room for later senders
 PIECES_MAX: Final = 500
 BATCH_S: Final = 2.0  # on a slow link, batches shrink to take this long, well within the server's timeout
-IN_FLIGHT: Final = 2
+IN_FLIGHT: Final = 3
 
 Range: TypeAlias = tuple[str, int, int]  # object name, offset, length
 

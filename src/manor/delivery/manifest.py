@@ -170,7 +170,7 @@ def read_cached_hashes(file: Path) -> dict[bytes, tuple[int, int, str]]:
     Lines are `f MODE OWNER BYTES TIME HASH ATTRIBUTES PATH`. Escaped paths (with a backslash) are skipped.
     """
     with contextlib.suppress(OSError, ValueError):
-        lines = map(re.Match.groups, _INDEXED_FILE.finditer(file.read_bytes()))
+        lines = _INDEXED_FILE.findall(file.read_bytes())
         return {path: (int(size), int(time), content.decode()) for size, time, content, path in lines}
     return {}
 

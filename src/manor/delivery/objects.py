@@ -15,8 +15,10 @@ import heapq
 import os
 import shutil
 import stat
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +32,7 @@ from manor.kernel.files import remove_tree, write_whole
 FLUSH_EVERY_BYTES: Final = 16 * 1024 * 1024
 
 _FLUSHER: Final = ThreadPoolExecutor(1, thread_name_prefix="delivery-flush")
+_LINKERS: Final = ThreadPoolExecutor(2, thread_name_prefix="delivery-link")
 
 
 def missing_objects(store: Path, manifest: Manifest) -> list[Entry]:
@@ -49,6 +52,11 @@ def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> li
     return sorted(tree.missing)
 
 
+def hash_pieces(pieces: Iterable[Piece]) -> Iterator[str]:
+    """The SHA-256 of each piece that may be a whole object; empty for the others."""
+    return ("" if piece.offset else hashlib.sha256(piece.content).hexdigest() for piece in pieces)
+
+
 class ImageTree:
     """An image's tree while its objects arrive. Not thread-safe; methods raise OSError if the disk fails."""
 
@@ -60,24 +68,33 @@ class ImageTree:
         self._verified: dict[str, bytes] = {}  # object -> its path in the tree
         self._top = os.fsencode(root) + b"/"
         self._has_directories, self._needs_chmod = False, True
-        self._linked = 0  # entries that `link_entries` has done
+        self._unlinked = deque(entry for entry in manifest.entries if entry.kind != "d")
+        self._linker: Future[None] | None = None
+        self._is_linker_wanted = True
         self._flush: Future[None] | None = None
         self._unflushed_bytes = 0
+        self._flushing = self._flushed = 0  # how many of `_verified` the running flush covers, and the finished ones
 
     def missing_ranges(self) -> list[Range]:
         """May be called from another thread."""
         offsets = self.offsets.copy()
         return [(name, at := offsets.get(name, 0), entry.size - at) for name, entry in self.missing.copy().items()]
 
-    def write(self, pieces: Iterable[Piece]) -> None:
-        """Write untrusted pieces. An object stays missing until its hash matches, and is never written after that."""
+    def write(self, pieces: Iterable[Piece], hashes: Iterable[str] | None = None) -> None:
+        """Write untrusted pieces. An object stays missing until its hash matches, and is never written after that.
+
+        `hashes` is the result of `hash_pieces`, for a caller that computes it before it takes a lock.
+        """
+        if hashes is None:
+            hashes = hash_pieces(pieces := list(pieces))
         self._make_directories()
+        self._link_in_background()
         with _opened(self.root) as root:
-            for piece in pieces:
+            for piece, digest in zip(pieces, hashes, strict=True):
                 entry, size = self.missing.get(piece.name), len(piece.content)
                 if entry is None or not 0 <= piece.offset <= entry.size - size:
                     continue
-                if size == entry.size and hashlib.sha256(piece.content).hexdigest() != entry.hash:
+                if size == entry.size and digest != entry.hash:
                     continue
                 self._write_piece(root, entry, piece)
                 self._unflushed_bytes += size
@@ -101,41 +118,50 @@ class ImageTree:
     def link_entries(self) -> bool:
         """Complete the tree with hard links and symlinks. Returns False if objects are still `missing`."""
         self._make_directories()
+        self._stop_linker()
         for name in self.missing.keys() - _absent(self._store, self.missing).keys():  # another delivery brought it
             remove_tree(os.fsdecode(self._top + self.missing.pop(name).path))
             self._forget_pieces(name)
         if self.missing:
             return False
         with _opened(self.root) as root, _opened(self._store) as store:
-            for entry in self.manifest.entries[self._linked :]:
-                if entry.kind == "l":
+            while self._unlinked:
+                if (entry := self._unlinked[0]).kind == "l":
                     os.symlink(entry.target, entry.path, dir_fd=root)
-                elif entry.kind != "d" and not self._link_file(entry, root, store):
+                elif not self._link_file(entry, root, store):
                     return False
-                self._linked += 1
+                self._unlinked.popleft()
         if self.manifest.attributes:
             write_whole(self.root / ATTRIBUTES_FILE, format_attributes(self.manifest.attributes.items()))
         return True
 
     def save(self) -> None:
-        """Sync the tree to disk, then add its new objects to the store."""
-        sync_file_system(self.root)  # one wait for the disk instead of an fsync per file
+        """Sync the tree to disk, and add its new objects to the store: first those that are on disk already."""
+        objects = iter(self._verified.items())
+        with ThreadPoolExecutor(1) as pool:
+            syncing = pool.submit(sync_file_system, self.root)  # one wait for the disk instead of an fsync per file
+            self._add_to_store(islice(objects, self._flushed))
+            syncing.result()
         if self._flush is not None:
             self._flush.result()  # a write error may have been reported only there
-        with _opened(self.root) as root, _opened(self._store) as store:
-            for name, path in self._verified.items():
-                try:
-                    os.link(path, name, src_dir_fd=root, dst_dir_fd=store)
-                except OSError:  # it exists (truncated, or from a concurrent delivery), or cannot be linked
-                    _copy_object(self._top + path, f"{self._store}/{name}")
+        self._add_to_store(objects)
 
     def remove(self) -> None:
         """Delete the tree, and the objects that only it has added to the store."""
+        self._stop_linker()
         remove_tree(self.root)
         for name in self._verified:
             with contextlib.suppress(FileNotFoundError):
                 if os.stat(path := f"{self._store}/{name}").st_nlink == 1:
                     os.unlink(path)
+
+    def _add_to_store(self, objects: Iterable[tuple[str, bytes]]) -> None:
+        with _opened(self.root) as root, _opened(self._store) as store:
+            for name, path in objects:
+                try:
+                    os.link(path, name, src_dir_fd=root, dst_dir_fd=store)
+                except OSError:  # it exists (truncated, or from a concurrent delivery), or cannot be linked
+                    _copy_object(self._top + path, f"{self._store}/{name}")
 
     def _make_directories(self) -> None:
         if self._has_directories:
@@ -184,13 +210,37 @@ class ImageTree:
         self._verified[name] = self.missing.pop(name).path
         self._forget_pieces(name)
 
+    def _link_in_background(self) -> None:
+        """Link the objects that the store has while the others are in transit."""
+        if self._linker is None and self._is_linker_wanted and len(self.missing) < len(self.manifest.objects):
+            self._linker = _LINKERS.submit(self._link_stored, {*self.missing, *self._verified})
+
+    def _link_stored(self, uploaded: set[str]) -> None:
+        """Touches no path of an upload. What it skips, or fails to link, is left to `link_entries`."""
+        with contextlib.suppress(OSError), _opened(self.root) as root, _opened(self._store) as store:
+            for _ in range(len(self._unlinked)):
+                if not self._is_linker_wanted:
+                    return
+                entry = self._unlinked[0]
+                if entry.kind == "l" or (name := entry.object) in uploaded:
+                    self._unlinked.rotate(-1)
+                else:
+                    os.link(name, entry.path, src_dir_fd=store, dst_dir_fd=root)
+                    self._unlinked.popleft()
+
+    def _stop_linker(self) -> None:
+        self._is_linker_wanted = False
+        if self._linker is not None and not self._linker.cancel():
+            self._linker.result()
+
     def _flush_in_background(self) -> None:
         """Keep the disk busy during the transfer, so that the final sync has little left to do."""
         if self._flush is not None and self._flush.done():
             self._flush.result()
-            self._flush = None
+            self._flush, self._flushed = None, self._flushing
         if self._flush is None and self._unflushed_bytes >= FLUSH_EVERY_BYTES:
             self._flush, self._unflushed_bytes = _FLUSHER.submit(sync_file_system, self._store), 0
+            self._flushing = len(self._verified)
 
     def _take_files(self, entries: list[Entry], source: Callable[[Entry], str]) -> None:
         self._make_directories()
@@ -209,7 +259,7 @@ class ImageTree:
         except OSError:  # too many links, a filesystem without them, or the object was collected since `begin`
             source = f"{self._store}/{name}" if twin is None else os.fsdecode(self._top + twin)
             if twin is None and not os.path.exists(source):
-                rest = Manifest(self.manifest.entries[self._linked :]).objects
+                rest = Manifest(tuple(self._unlinked)).objects
                 self.missing = _absent(self._store, {one: rest[one] for one in rest if one not in self._verified})
                 self.missing[name] = entry
                 return False

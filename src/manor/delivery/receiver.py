@@ -30,7 +30,7 @@ from manor.delivery.batches import Range, count_bytes, decode_batch
 from manor.delivery.errors import BadUsage, Corrupt, DiskFailed, NameTaken, NoSpace, NotBegun
 from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
-from manor.delivery.objects import ImageTree
+from manor.delivery.objects import ImageTree, hash_pieces
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 
 STAGING: Final = ".staging"
@@ -107,8 +107,9 @@ class Receiver:
     def write(self, sandbox: str, name: str, id: str, batch: bytes) -> None:
         """Store a batch of objects. Idempotent; `commit` reports corrupt ones. Raises BadUsage, DiskFailed."""
         pieces = decode_batch(batch)
+        hashes = list(hash_pieces(pieces))  # while another thread writes the previous batch
         with self._working_on(sandbox, name, id):
-            self._resume(sandbox, name, id).tree.write(pieces)
+            self._resume(sandbox, name, id).tree.write(pieces, hashes)
 
     def missing_ranges(self, sandbox: str, name: str, id: str) -> list[Range]:
         """What a delivery still lacks. Raises NotBegun."""
