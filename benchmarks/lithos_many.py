@@ -1,6 +1,8 @@
 """Start time of 100 containers, reload time of the master, and its idle CPU and memory with 10, 100 and 300.
 
-The peer is `podman run -d`, timed for a few containers and reported per container.
+A start is timed from the first container's record until all are ready; the master's own startup, which is mostly
+Python's imports, has its own row. The runtime directory is a tmpfs, as `/run` is on a server. The peer is
+`podman run -d`, timed for a few containers and reported per container.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from benchmarks.lithos_restart import master
 from benchmarks.measure import Row, Size, find_peer, seconds
 from benchmarks.rootfs import make_rootfs
 from benchmarks.vagga_warm_start import podman_run
+from manor.kernel import mounts
 from manor.lithos.process_config import MasterStatus, read_status
 
 SLEEPER = "executable: /bin/sleep\narguments: ['100000']\n"
@@ -29,22 +32,38 @@ MIB = 2**20
 
 def run(size: Size) -> Iterable[Row]:
     count, quiet, watched_s, peers = (100, (10, 100, 300), IDLE_S, 5) if size is Size.FULL else (3, (4,), 0.5, 0)
+    runs = 9 if size is Size.FULL else 1
     podman = find_peer("podman", "podman", size)
     with tempfile.TemporaryDirectory(prefix="manor-bench-") as place:
         directory = Path(place).resolve()
         directory.chmod(0o755)
-        peer_s = podman_start_s(podman, directory, peers) if podman is not None and peers else None
-        yield from lithos(directory / "lithos", count, quiet, watched_s, peer_s)
+        startups_s, starts_s = zip(*(time_start(directory / str(run), count) for run in range(runs)), strict=True)
+        start_s, spread = statistics.median(starts_s), f"{min(starts_s):.2f} to {max(starts_s):.2f} s in {runs} runs"
+        yield Row("the master's startup", statistics.median(startups_s), "s")
+        yield Row(f"{count} containers start", start_s, "s", at_most=1, note=spread)
+        if podman is not None and peers:
+            yield Row("one of them", start_s / count, "s", "podman run -d", podman_start_s(podman, directory, peers))
+        yield from running_master(directory / "lithos", count, quiet, watched_s)
 
 
-def lithos(directory: Path, count: int, quiet: Sequence[int], watched_s: float, peer_s: float | None) -> Iterator[Row]:
-    began = time.perf_counter()
+def time_start(directory: Path, count: int) -> tuple[float, float]:
+    """Return the seconds of a new master's startup, and those from then until all containers are ready."""
+    runtime = directory / "run"
+    runtime.mkdir(parents=True)
+    mounts.mount("manor-bench", runtime, "tmpfs", data="mode=0755")
+    try:
+        with master(directory, {"sleeper": SLEEPER}, instances=count):
+            startup_s = seconds(
+                lambda: children.wait_until(lambda: any(runtime.glob("containers/*")), "a record", every_s=0.002)
+            )
+            return startup_s, seconds(lambda: wait_ready(directory, count))
+    finally:
+        mounts.unmount(runtime, lazy=True)
+
+
+def running_master(directory: Path, count: int, quiet: Sequence[int], watched_s: float) -> Iterator[Row]:
     with master(directory, {"sleeper": SLEEPER}, instances=count) as process:
         first = wait_ready(directory, count)
-        start_s = time.perf_counter() - began
-        yield Row(f"{count} containers run, from the master's start", start_s, "s", at_most=1)
-        if peer_s is not None:
-            yield Row("the same, for one of them", start_s / count, "s", "podman run -d", peer_s)
         began = time.perf_counter()
         process.send_signal(signal.SIGHUP)
         status = wait_ready(directory, count, after=first.written)
@@ -67,8 +86,14 @@ def lithos(directory: Path, count: int, quiet: Sequence[int], watched_s: float, 
 
 
 def wait_ready(directory: Path, count: int, after: int = 0) -> MasterStatus:
+    file, seen = directory / "run/status.json", set[tuple[int, int, int]]()
+
     def ready() -> MasterStatus | None:
-        status = read_status(directory / "run/status.json")
+        found = file.stat() if file.exists() else None
+        if found is None or (version := (found.st_ino, found.st_mtime_ns, found.st_size)) in seen:
+            return None  # decoding it again would take CPU time from the starts
+        seen.add(version)
+        status = read_status(file)
         if status is None or status.written <= after or len(status.instances) != count:
             return None
         return status if all(one.state == "ready" for one in status.instances) else None

@@ -12,6 +12,7 @@ import os
 import resource
 import signal
 import socket
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -50,6 +51,11 @@ from manor.lithos.validation.volumes import volume_above
 CONTROL_BACKLOG: Final = 8
 USUAL_CPU_SHARES: Final = 1024  # the kernel's default, which needs no CPU controller
 OWN_TASKS: Final = 2  # init and bubblewrap count as well
+
+# Preparation is a hundred short system calls, and threads that do it at once mostly contend for the GIL. They take
+# turns, but do not wait long for one that is stuck on a filesystem.
+_PREPARING: Final = threading.Lock()
+TURN_WITHIN_S: Final = 0.03
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +97,9 @@ def start(request: Request, host: Host) -> Started:
     RecordStore(places.records).write(record)  # first, so that a crash leaves nothing untracked
     launching = False
     try:
-        with contextlib.ExitStack() as opened:
+        with contextlib.ExitStack() as opened, contextlib.ExitStack() as turn:
+            if _PREPARING.acquire(timeout=TURN_WITHIN_S):
+                turn.callback(_PREPARING.release)
             files = places.files_of(record.id)
             files.mkdir(mode=0o700)
             output = None if request.interactive else _open_output(request, files, opened)
@@ -111,6 +119,7 @@ def start(request: Request, host: Host) -> Started:
                 info=_own_file(files / "pid", opened),
                 control=_control(files, opened),
             )
+            turn.close()
             around.network, record = _join_network(instance, record, host)
             if around.network is not None:
                 opened.callback(os.close, around.network)

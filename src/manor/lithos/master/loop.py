@@ -56,7 +56,7 @@ from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import DesiredState, Instance
 
 STARTS_AT_ONCE_MAX: Final = 8
-STARTS_PER_CPU: Final = 3  # a start spends much of its time waiting for the kernel
+STARTS_PER_CPU: Final = 4  # a start spends much of its time waiting for the kernel
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
@@ -135,7 +135,7 @@ class Master:
         for number in RESTART_SIGNALS:
             loop.add_signal_handler(number, self._want_restart)
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS, signal.SIGCHLD))
         for record in records:
             try:
                 self._adopt(record)
@@ -369,7 +369,7 @@ class Master:
     async def _launch(self, instance: Instance, record: Record) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._launching.add(task)
+        self._suspend_reaping(task)
         held_once = []
         try:
             sockets = {}
@@ -492,7 +492,7 @@ class Master:
     def _with_child(self, work: Callable[[], None]) -> asyncio.Future[None]:
         """Run work that waits for a subprocess in a thread, suspending `_reap` meanwhile."""
         future = in_thread(work)
-        self._launching.add(future)
+        self._suspend_reaping(future)
 
         def done(future: asyncio.Future[None]) -> None:
             self._launching.discard(future)
@@ -501,10 +501,18 @@ class Master:
         future.add_done_callback(done)
         return future
 
+    def _suspend_reaping(self, work: asyncio.Future[Any]) -> None:
+        """SIGCHLD is blocked too: each start would wake the event loop three times for nothing."""
+        self._launching.add(work)
+        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGCHLD,))
+
     def _reap(self) -> None:
         """Reap zombies, unless a start in progress is waiting for its own children."""
+        if self._launching:
+            return
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGCHLD,))
         with contextlib.suppress(ChildProcessError):
-            while not self._launching and os.waitpid(-1, os.WNOHANG)[0]:
+            while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
 
     # --- readiness and health -----------------------------------------------------------------------------------------

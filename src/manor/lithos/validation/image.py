@@ -29,6 +29,7 @@ from manor.lithos.validation.results import Finding, HostPath, Instance, Planned
 from manor.lithos.validation.volumes import volume_above
 
 NEEDED_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
+_TOP_DIRECTORIES: Final = frozenset((*NEEDED_DIRECTORIES, "/etc"))
 OWN_IDS_KERNEL: Final = (5, 19)  # the first with overlays on id-mapped layers
 
 # `e_machine` of elf(5), and the machines that run it.
@@ -173,8 +174,9 @@ def _executable_findings(instance: Instance) -> Iterator[Finding]:
 def is_regular_in_image(image: Path, path: str) -> bool:
     """Whether the path is a regular file in the image, and neither it nor its parent is a symlink."""
     try:
-        parent = stat_inside(image, os.path.dirname(path), follow=False)
-        return stat.S_ISDIR(parent.st_mode) and stat.S_ISREG(stat_inside(image, path, follow=False).st_mode)
+        return _is_directory(image, os.path.dirname(path)) and stat.S_ISREG(
+            stat_inside(image, path, follow=False).st_mode
+        )
     except OSError:
         return False
 
@@ -182,6 +184,8 @@ def is_regular_in_image(image: Path, path: str) -> bool:
 def _is_directory(root: Path, path: str) -> bool:
     """Whether the path is a directory and not a symlink."""
     try:
+        if path in _TOP_DIRECTORIES:  # every start checks them, and they have no parent to resolve
+            return stat.S_ISDIR(os.lstat(f"{root}{path}").st_mode)
         return stat.S_ISDIR(stat_inside(root, path, follow=False).st_mode)
     except OSError:
         return False
