@@ -5,7 +5,9 @@ their default timers and systemd's default limit of 1,024 open files, in a netwo
 each figure is the same figure with 100 nodes, so linear growth is a ratio of 10.
 
 A round is timed from a node's report of a crash to the announcement of the schedule, and distribution from there until
-the last node has it. `simulated_nodes.py` says what the simulation leaves out.
+the last node has it. The CPU time of a change lasts until all is quiet again, less what a quiet leader uses meanwhile.
+For a takeover the leader is killed and started again, and timed from its first heartbeat until the last node has its
+schedule. `simulated_nodes.py` says what the simulation leaves out.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks import children
+from benchmarks.lithos_many import cpu_s
 from benchmarks.measure import Row, Size, seconds
 from benchmarks.simulated_nodes import CLUSTER, LEADER, LEADER_ID, Fleet, SimulatedNode
 from manor.cli.remote import THIS_MACHINE
@@ -34,6 +37,7 @@ from manor.kernel import namespaces
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.keys import ClusterKeys, generate_key
 from manor.verwalter.limits import NODES_MAX
+from manor.verwalter.render.node_report import REPORT_EVERY_S
 from manor.verwalter.settings import ElectionTimes
 
 T = TypeVar("T")
@@ -46,8 +50,8 @@ HEARTBEAT_GAP = "longest gap between heartbeats", "s"
 
 
 def run(size: Size) -> Iterable[Row]:
-    sizes, roles, repeats = ((100, 1000), 100, 3) if size is Size.FULL else ((3, 6), 2, 1)
-    small, large = (measure_in_namespace(nodes, roles, repeats) for nodes in sizes)
+    sizes, roles, repeats, quiet_s = ((100, 1000), 100, 3, REPORT_EVERY_S) if size is Size.FULL else ((3, 6), 2, 1, 0.2)
+    small, large = (measure_in_namespace(nodes, roles, repeats, quiet_s) for nodes in sizes)
     for key, figure in large.items():
         what, unit = f"{sizes[1]:,} nodes: {key[0]}", key[1]
         if key == HEARTBEAT_GAP:  # after a longer one, followers would start an election
@@ -58,21 +62,23 @@ def run(size: Size) -> Iterable[Row]:
             yield Row(what, figure, unit)
 
 
-def measure_in_namespace(nodes: int, roles: int, repeats: int) -> dict[tuple[str, str], float]:
+def measure_in_namespace(nodes: int, roles: int, repeats: int, quiet_s: float) -> dict[tuple[str, str], float]:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     namespace = namespaces.new_network_namespace()
     gc.disable()  # a collection would pause all simulated nodes at once
     try:
         with tempfile.TemporaryDirectory(prefix="manor-bench-") as name:
-            work = measure(Path(name), nodes, roles, repeats)
+            work = measure(Path(name), nodes, roles, repeats, quiet_s)
             return namespaces.in_network_namespace(namespace, lambda: asyncio.run(work))
     finally:
         gc.enable()
         os.close(namespace)
 
 
-async def measure(directory: Path, nodes: int, roles: int, repeats: int) -> dict[tuple[str, str], float]:
+async def measure(
+    directory: Path, nodes: int, roles: int, repeats: int, quiet_s: float
+) -> dict[tuple[str, str], float]:
     children.run(["ip", "link", "set", "lo", "up"])
     images, wanted = {f"role{number}": f"web.{number}" for number in range(roles)}, nodes * INSTANCES_PER_NODE
     write_config(directory, images, wanted // roles)
@@ -83,9 +89,9 @@ async def measure(directory: Path, nodes: int, roles: int, repeats: int) -> dict
         leader = start(fleet, directory, VERWALTER)
         await until(lambda: all(node.envelope for node in followers), "all nodes have a schedule")
         await settle(fleet)
-        changes = []
+        quiet_share, changes = await cpu_share(leader.pid, quiet_s), []
         for node in followers[:repeats]:
-            changes.append(await crash_instance(fleet, node, leader.pid))
+            changes.append(await crash_instance(fleet, node, leader.pid, quiet_share))
         round_s, distribution_s, change_cpu_s = map(statistics.median, zip(*changes, strict=True))
 
         def query() -> None:
@@ -101,6 +107,7 @@ async def measure(directory: Path, nodes: int, roles: int, repeats: int) -> dict
             ("scheduling round", "s"): round_s,
             ("schedule distribution", "s"): distribution_s,
             ("leader's CPU time per change", "s"): change_cpu_s,
+            ("leader's CPU without changes", "% of a core"): 100 * quiet_share,
             ("cluster-wide query", "ms"): 1000 * await median_s(query, 5 * repeats),
             ("manor status", "s"): await median_s(status, repeats),
             ("leader's peak memory, without the scheduler", "MiB"): peak_mib(leader.pid),
@@ -109,6 +116,7 @@ async def measure(directory: Path, nodes: int, roles: int, repeats: int) -> dict
             ("repeated by the nodes", "requests"): fleet.failed_requests,
         }
         election = await asyncio.to_thread(get, VERWALTER_PORT, "/v1/election")
+        figures["takeover by a new leader", "s"] = await take_over(fleet, directory, leader)
         if nodes == NODES_MAX:
             assert (election["state"], election["counts"]["became_leader"]) == ("Leader", 1), election
             extra = await fleet.add(nodes)
@@ -143,8 +151,16 @@ def start(fleet: Fleet, directory: Path, command: str) -> subprocess.Popen[bytes
     return fleet.enter_context(children.running(words, log=own / "output"))
 
 
-async def crash_instance(fleet: Fleet, node: SimulatedNode, leader_pid: int) -> tuple[float, float, float]:
-    """Return the seconds of the round, of the distribution, and of the leader's CPU until all is quiet again."""
+async def cpu_share(pid: int, over_s: float) -> float:
+    before_s, began = cpu_s(pid), time.monotonic()
+    await asyncio.sleep(over_s)
+    return (cpu_s(pid) - before_s) / (time.monotonic() - began)
+
+
+async def crash_instance(
+    fleet: Fleet, node: SimulatedNode, leader_pid: int, quiet_share: float
+) -> tuple[float, float, float]:
+    """Return the seconds of the round, of the distribution, and of the leader's CPU for both."""
     name = next(iter(node.instances))
     role = name.partition("/")[0]
 
@@ -160,7 +176,26 @@ async def crash_instance(fleet: Fleet, node: SimulatedNode, leader_pid: int) -> 
     announced_at = fleet.announced_at[node.envelope.hash]
     distributed_at = max(one.adopted_at for one in fleet.nodes.values())
     await settle(fleet)
-    return announced_at - began, distributed_at - announced_at, cpu_s(leader_pid) - cpu_before_s
+    used_s = cpu_s(leader_pid) - cpu_before_s - quiet_share * (time.time() - began)
+    return announced_at - began, distributed_at - announced_at, used_s
+
+
+async def take_over(fleet: Fleet, directory: Path, leader: subprocess.Popen[bytes]) -> float:
+    """The new leader starts with the last schedule and without reports, as a follower that wins an election does."""
+    nodes = fleet.nodes.values()
+    before = next(iter(nodes)).envelope
+    assert before is not None
+    leader.kill()
+    leader.wait()
+    start(fleet, directory, VERWALTER)
+    await until(lambda: all(one.envelope and one.envelope.epoch > before.epoch for one in nodes), "a new schedule")
+    taken_s = max(one.adopted_at for one in nodes) - min(
+        at for epoch, at in fleet.led_at.items() if epoch > before.epoch
+    )
+    await settle(fleet)
+    for envelope in {id(one.envelope): one.envelope for one in nodes}.values():
+        assert envelope is not None and envelope.data["nodes"] == before.data["nodes"], "instances were moved"
+    return taken_s
 
 
 async def settle(fleet: Fleet) -> None:
@@ -194,11 +229,6 @@ def count_series() -> int:
         return len(get(CANTAL_PORT, "/api/v1/query?query=node_load1")["data"]["result"])
     except ClientError:  # it is starting
         return 0
-
-
-def cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def peak_mib(pid: int) -> float:

@@ -60,6 +60,7 @@ class Fleet(contextlib.ExitStack):
         self.nodes: dict[str, SimulatedNode] = {}
         self.heartbeats: list[float] = []  # arrival times, from the kernel
         self.announced_at: dict[str, float] = {}  # by hash
+        self.led_at: dict[int, float] = {}  # the first heartbeat of each epoch
         self.failed_requests = 0
         self._decoded: dict[bytes, schedule.Envelope] = {}
 
@@ -99,7 +100,7 @@ class SimulatedNode:
         self.report_due = asyncio.Event()
         self._download_due, self._releases_due, self._has_leader = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._target: schedule.Stamp | None = None
-        self._has_joined = False
+        self._has_joined, self._epoch = False, 0
         self._started_ms, self._counter = int(time.time() * 1000), itertools.count(1)
         addresses = (f"{self.address}:{CANTAL_PORT}",)
         self._record = gossip.Record(
@@ -151,6 +152,11 @@ class SimulatedNode:
         if isinstance(reply, election.Ping):
             reply = election.Pong(reply.epoch)
             self._has_leader.set()
+            if reply.epoch != self._epoch:
+                fleet.led_at.setdefault(reply.epoch, time.time())
+                self._epoch = reply.epoch
+                self._connections.clear()
+                self.report_due.set()
             if self._is_timekeeper:
                 seconds, microseconds = struct.unpack("ll", fcntl.ioctl(self._election, SIOCGSTAMP, bytes(16)))
                 fleet.heartbeats.append(seconds + microseconds / 1e6)

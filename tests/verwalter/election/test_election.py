@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from manor.config.errors import ConfigError
+from manor.simulation.network import LinkConditions
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.election.leader_election import (
     Electing,
@@ -47,9 +48,11 @@ from manor.verwalter.election.messages import (
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario, read_scenario, storm
 from manor.verwalter.election.simulation import Machine, Outcome, World, node_id, run
+from manor.verwalter.limits import NODES_MAX
 from manor.verwalter.schedule import Envelope, ancestors_of, hash_of, true_parents
 from manor.verwalter.settings import ElectionTimes
 from manor.verwalter.storage import ElectionState, StorageError
+from tests.verwalter.election.failover import failover_s
 
 SIZE = os.environ.get("MANOR_SIMULATE", "test")
 SEEDS = {"test": 12, "few": 200, "full": 10_000}[SIZE]
@@ -115,6 +118,19 @@ def test_a_large_cluster_holds_its_promises() -> None:
     for seed in range(1, seeds + 1):
         outcome = run(nodes, seed, storm(nodes, seed, minutes=minutes), minutes=minutes)
         assert not outcome.problems, show(outcome)
+
+
+@pytest.mark.simulate
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(
+    ("link", "within_s"),
+    [(LinkConditions(delay_s=(0.0002, 0.002)), 3), (LinkConditions(delay_s=(0.005, 0.03), loss=0.01), 6)],
+    ids=["one data centre", "several"],
+)
+def test_the_largest_cluster_replaces_its_leader_despite_many_candidates(link, within_s):
+    nodes, seeds = {"test": (100, 3), "few": (NODES_MAX, 3), "full": (NODES_MAX, 20)}[SIZE]
+    for seed in range(seeds):
+        assert failover_s(nodes, seed, link, within_s) <= within_s, f"seed {seed}"
 
 
 def test_equal_seeds_give_equal_histories() -> None:
