@@ -65,6 +65,7 @@ class Deployed(msgspec.Struct, frozen=True, kw_only=True):
     boot: str = ""  # boot id: files rendered into /run do not survive a reboot
     variables: dict[str, Any] = {}  # those of the role, for the day it is taken away from this node
     template: str = ""
+    baselines: dict[str, str] = {}  # what `!Condition` compares its directories with after a failure or interruption
 
 
 class JobRun(msgspec.Struct, frozen=True, kw_only=True):

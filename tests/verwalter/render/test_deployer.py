@@ -95,6 +95,45 @@ def test_only_what_changes_a_text_runs_commands(told: Told) -> None:
     assert told.cluster.ask("alpha", "render")[0] == 405
 
 
+def copy_and_reload(told, between):
+    """A template that copies a config file, runs `between`, and records the content at each reload."""
+    config = told.directory / "config"
+    config.mkdir()
+    copy = f"!Copy {{src: '{{{{ files.t }}}}', dest: {config}/file}}"
+    reload = f"!Condition {{dirs-changed: [{config}], commands: [!Sh 'cat {config}/file >> {told.directory}/reloads']}}"
+    told.template("app/v1", copy, f"!Sh 'cd {told.directory}; {between}'", reload)
+    told.roles("app", app={"template": "app/v1", "text": "one"})
+    assert told.lines("reloads") == ["one"]
+
+
+def test_a_retry_runs_the_condition_that_a_failure_skipped_and_no_other(told):
+    copy_and_reload(told, "test ! -e broken")
+    for text, unread in (("two", 0), ("two", 1)):
+        (told.directory / "broken").touch()
+        told.roles("app", app={"template": "app/v1", "text": text, "unread": unread})
+        assert told.cluster.ask("alpha", "render", {"roles": ["app"]})[0] == 200
+        until(lambda: told.cluster.status("alpha")["failed_roles"] == ["app"])
+        (told.directory / "broken").unlink()
+        until(lambda: told.cluster.status("alpha")["failed_roles"] == [])
+        assert told.lines("reloads") == ["one", "two"]
+
+
+@pytest.mark.parametrize(("last", "reloads"), [("two", ["one", "two"]), ("one", ["one"])])
+def test_an_interrupted_render_is_repeated_even_if_the_schedule_has_changed_back(told, last, reloads):
+    copy_and_reload(told, "test ! -e hang || { echo $PPID > renderer; while test -e hang; do sleep 0.05; done; }")
+    (told.directory / "hang").touch()
+    told.roles(app={"template": "app/v1", "text": "two"})
+    (renderer,) = until(lambda: told.lines("renderer"))
+    told.roles(app={"template": "app/v1", "text": last})
+    before = len(told.deployments("app"))
+    told.cluster.kill("alpha")
+    os.kill(int(renderer), signal.SIGKILL)  # as systemd does
+    (told.directory / "hang").unlink()
+    told.cluster.start()
+    until(lambda: len(told.deployments("app")) > before, "another deployment")
+    assert (told.lines("config/file"), told.lines("reloads")) == ([last], reloads)
+
+
 def test_a_role_may_ask_for_thousands_of_others(told: Told) -> None:
     """The answer was cut off in the middle, and the role not rendered again as long as the daemon lived."""
     many = "{% for n in range(3000) %}{{ instances('one-of-many-' ~ n, 'web') | length }}{% endfor %}"

@@ -267,6 +267,7 @@ class Deployer:
         self._note_orphans({work.role for work in works if not work.removes})
         idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]
         hashes = await asyncio.to_thread(lambda: [self._inputs(work, envelope, asked) for work, asked in idle])
+        was_busy = len(self._busy)
         for (work, _), inputs in zip(idle, hashes, strict=True):
             known = self.deployed.get(work.role)
             again = work.role in self._forced or known is None or known.boot != self._boot
@@ -280,6 +281,8 @@ class Deployer:
             self._forced.discard(work.role)
             task = asyncio.create_task(self._deploy(work, envelope, run_anyway=again))
             self._busy[work.role] = task
+        if len(self._busy) > was_busy:
+            self._write()  # before any of their commands runs
         self._start_jobs(envelope)
         self._changed()
 
@@ -357,6 +360,7 @@ class Deployer:
             return RenderResult(number=0, status=3, error=work.refusal), None
         options, data = self._options, envelope.data
         mentions = (await asyncio.to_thread(self._template_hash, work.template))[1]
+        last = self.deployed.get(work.role)
         order = RenderRequest(
             kind="render",
             config_dir=str(options.config_dir),
@@ -366,6 +370,7 @@ class Deployer:
             addresses=data.get("addresses", {}),
             full_schedule={key: value for key, value in data.items() if key != "state"} if mentions else None,
             known_text=known.text if isinstance(known, Deployed) and known.ok else "",
+            baselines=last.baselines if last is not None and not last.text and last.boot == self._boot else {},
             command_timeout_s=options.settings.render.command_timeout,
             dry_run=options.dry_run,
         )
@@ -382,6 +387,7 @@ class Deployer:
         inputs = self._inputs(work, envelope, done.asked)
         before = self.deployed.get(work.role)
         again = before.failures if before is not None and before.inputs == inputs else 0
+        kept = before.baselines if before is not None and before.boot == self._boot else {}
         self.deployed[work.role] = Deployed(
             inputs=inputs,
             text=done.text if ok else "",
@@ -395,16 +401,20 @@ class Deployer:
             boot=self._boot,
             variables={key: value for key, value in work.variables.items() if key != "removed"},
             template=work.template,
+            baselines=(done.baselines or kept) if ok else kept | done.baselines,
         )
         self._write()
         if not ok:
             log.warning("role.failed role=%s deployment=%s error=%s", work.role, deployment, done.error)
 
     def _write(self) -> None:
+        """A role that is being rendered is stored as unknown, so that the next daemon repeats interrupted commands."""
         if self._options.dry_run:  # nothing of this happened
             return
+        busy = self._busy.keys() & self.deployed.keys()
+        unknown = {name: msgspec.structs.replace(self.deployed[name], inputs="", text="") for name in busy}
         try:
-            self._storage.write_deployed(self.deployed)
+            self._storage.write_deployed(self.deployed | unknown)
         except StorageError as error:
             self._errors.set("disk", str(error), "deployed")
         else:

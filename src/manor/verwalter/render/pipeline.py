@@ -13,7 +13,7 @@ import os
 import pwd
 import tempfile
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,6 +56,9 @@ class Work:
     command_timeout_s: float = 120.0
     dry_run: bool = False
     known_text: str = ""  # hash of the last success: unchanged output runs no commands
+    # Signatures of the `dirs-changed` directories, from before any change that `!Condition` has not yet acted on.
+    earlier_baselines: Mapping[str, str] = field(default_factory=dict)  # after a failed or interrupted attempt
+    baselines: dict[str, str] = field(default_factory=dict)  # filled in for the next attempt, even if this one fails
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +154,10 @@ def _check(file: RenderFile, names: Mapping[str, str], limits: Limits, at: Any) 
 
 
 def _execute(work: Work, one: _Ready) -> None:
-    watched = [expand(text, one.names) for command in one.file.commands for text in command.directories()]
+    directories = [expand(text, one.names) for command in one.file.commands for text in command.directories()]
+    watched = {} if work.dry_run else {f"{one.name} {directory}": directory for directory in directories}
+    for key, directory in watched.items():
+        work.baselines[key] = work.earlier_baselines.get(key) or signature(Path(directory))
     task = Task(
         role=work.role,
         deployment=work.deployment,
@@ -161,11 +167,12 @@ def _execute(work: Work, one: _Ready) -> None:
         output=work.output,
         timeout_s=work.command_timeout_s,
         limits=work.limits,
-        before={} if work.dry_run else {directory: signature(Path(directory)) for directory in watched},
+        before={directory: work.baselines[key] for key, directory in watched.items()},
     )
     task.say(f"--- {one.name}\n{one.shown}")
     for command in one.file.commands:
         command.execute(task)
+    work.baselines.update({key: signature(Path(directory)) for key, directory in watched.items()})
 
 
 def _shown(template: str, text: str) -> str:

@@ -34,6 +34,7 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     addresses: dict[str, str] = {}
     full_schedule: dict[str, Any] | None = None
     known_text: str = ""
+    baselines: dict[str, str] = {}  # of `!Condition`, if the last attempt failed or was interrupted
     command_timeout_s: float = 120.0
     dry_run: bool = False
     # job
@@ -54,6 +55,7 @@ class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     text: str = ""  # hash of the rendered output
     asked: tuple[str, ...] = ()
+    baselines: dict[str, str] = {}
 
 
 def template_problem(template: object) -> str | None:

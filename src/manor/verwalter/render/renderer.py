@@ -198,7 +198,8 @@ def _work(channel: socket.socket, number: int, order_file: int, output: int) -> 
 
 def _perform(order: RenderRequest, number: int) -> RenderResult:
     asked = ScheduleLookups(order.instances, order.addresses, order.full_schedule)
-    text = ""
+    baselines: dict[str, str] = {}
+    text, status, said = "", 0, None
     try:
         if order.version != VERSION:
             raise BadInput(f"this program is v{VERSION}, the daemon v{order.version}; restart verwalter")
@@ -222,15 +223,20 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
                 command_timeout_s=order.command_timeout_s,
                 dry_run=order.dry_run,
                 known_text=order.known_text,
+                earlier_baselines=order.baselines,
+                baselines=baselines,
             )
         )
     except (ManorError, OSError) as error:
         said = str(error).strip().encode(errors="backslashreplace").decode()  # a file's name may be no text
         with contextlib.suppress(OSError):  # the error may be that this disk is full
             os.write(2, f"ERROR: {said}\n".encode())
-        status = error.exit_status if isinstance(error, ManorError) else 1
-        return RenderResult(number=number, status=status, error=said[:ERROR_CHARACTERS_MAX], asked=_questions(asked))
-    return RenderResult(number=number, text=text, asked=_questions(asked))
+        status, said = error.exit_status if isinstance(error, ManorError) else 1, said[:ERROR_CHARACTERS_MAX]
+    if len(msgspec.json.encode(baselines)) > MESSAGE_BYTES_MAX // 4:  # a hundred directories: they do not fit
+        baselines = {}
+    return RenderResult(
+        number=number, status=status, error=said, text=text, asked=_questions(asked), baselines=baselines
+    )
 
 
 def _questions(asked: ScheduleLookups) -> tuple[str, ...]:
