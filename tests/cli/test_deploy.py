@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +14,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 import pytest
 
-from manor.cli import clusters, deploy, logs, project
+from manor.cli import build_images, clusters, deploy, logs, project
 from manor.cli.clusters import Cluster, ClusterFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
@@ -281,3 +282,18 @@ def test_an_update_is_followed_in_the_majority_of_a_partition(monkeypatch):
     hosts = tuple(clusters.Host(login=name, name=name, address="") for name in "ab")
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile(hosts=hosts))
     assert deploy.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_a_build_ends_when_its_output_cannot_be_shown(tmp_path, monkeypatch):
+    """As in `manor deploy | head`. vagga would otherwise block on its full pipe."""
+
+    def closed(*_):
+        raise BrokenPipeError
+
+    (vagga := tmp_path / "vagga").write_text("#!/bin/sh\ntimeout 60 yes building >&2\necho $? > status\n")
+    vagga.chmod(0o755)
+    monkeypatch.setattr(build_images, "_vagga", lambda: str(vagga))
+    with pytest.raises(ManorError, match="the build failed"):
+        build_images.build(tmp_path, ["app"], SimpleNamespace(node=closed))
+    assert int((tmp_path / "status").read_text()) == 128 + signal.SIGPIPE

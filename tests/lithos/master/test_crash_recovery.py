@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from manor.kernel import cgroups, mounts
-from manor.kernel.process import boot_id
+from manor.kernel.process import boot_id, parent
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.start import is_alive
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell, wait_until
@@ -400,6 +400,20 @@ def test_a_start_that_hangs_holds_up_its_own_instance_only(machine: Machine) -> 
     wait_until(lambda: machine.metric("removals") == 0, "the end of starts that came too late")
     assert machine.stop() == 0
     assert machine.leftovers() == []
+
+
+def test_exited_containers_are_reaped_after_starts_and_after_a_reload(machine):
+    """SIGCHLD is blocked during starts. An instance that is not restarted has no later start to reap it."""
+    machine.image("first", {"web": {**SLEEPER, "restart-timeout": 3600}})
+    machine.processes({"web": {**WEB, "instances": 2}})
+    machine.start()
+    wait_until(lambda: list(machine.states().values()) == ["ready"] * 2, machine.describe)
+    for starts, name in enumerate(machine.states(), 2):
+        init = parent(machine.pid(name))
+        kill(machine, name)
+        wait_until(lambda init=init: not os.path.exists(f"/proc/{init}"), f"the init of {name} is reaped")
+        machine.signal(signal.SIGHUP)
+        machine.restarted(starts)
 
 
 def test_a_full_runtime_directory_costs_no_supervision(machine: Machine) -> None:

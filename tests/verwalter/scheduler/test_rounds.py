@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -93,6 +94,21 @@ def test_a_leader_whose_disk_takes_no_schedule_for_a_minute_makes_room(tmp_path:
     assert old.leads
     clock.run_until(clock.now + 2)
     assert not old.leads
+
+
+def test_a_schedule_that_is_nested_too_deeply_fails_only_its_round(tmp_path):
+    class Nesting(Scheduler):
+        async def run(self, document):
+            result = await super().run(document)
+            if len(self.inputs) == 1:
+                result.schedule["deep"] = functools.reduce(lambda inner, _: [inner], range(100_000), [])
+            return result
+
+    node, errors = leader().node, []
+    scheduler = Nesting({2: lambda: errors.append(node.errors.document()["scheduler"])})
+    asyncio.run(run_rounds(rounds_of(node, scheduler, tmp_path), scheduler, 3))
+    assert "recursion" in errors[0]
+    assert node.transport.owned.data["run"] >= 2
 
 
 def test_rounds_may_burst_but_take_a_third_of_the_time_in_the_long_run():
