@@ -21,6 +21,7 @@ def main():
     add = parser.add_argument
     add("--seed", type=int, default=random.randrange(1_000_000), help="default: a random one")
     add("--minutes", type=float, default=10, help="start no episode after this time (default: %(default)s)")
+    add("--episode", type=int, default=plan.LENGTH, metavar="N", help="faults between checks (default: %(default)s)")
     add("--replay", type=Path, metavar="FILE", help="inject the faults of a saved list instead")
     add("--name", default="chaos", help="up to 8 characters; runs with different names can share a machine")
     add("--keep", action="store_true", help="leave the cluster running until the next run of this name")
@@ -29,7 +30,7 @@ def main():
     if os.geteuid() != 0:
         parser.error("the nodes need root")
     try:
-        episodes = plan.load(options.replay) if options.replay else plan.generate(options.seed)
+        episodes = plan.load(options.replay) if options.replay else plan.generate(options.seed, options.episode)
     except (OSError, msgspec.MsgspecError) as error:
         parser.error(f"{options.replay}: {error}")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -17,6 +17,7 @@ DATA = ("/var/lib/guestbook/database/data", "/var/lib/manor/volumes/counter/visi
 TICK_PERIOD_S = 10
 NOTICED_WITHIN_S = 10  # a node that is off
 CLEARED_WITHIN_S = 60
+JOURNAL_WITHIN_S = 10  # after a boot
 # These describe the past, or the host whose CPUs and memory the nodes see.
 LASTING = {"update_rolled_back", "job_failed", "crash_loop", "cpu_high", "memory_low"}
 NEVER_TRUE = {"role_frozen", "release_unusable", "daemon_missing", "node_drained", "version_skew"}
@@ -116,6 +117,7 @@ def logged_causes(run, episode):
                 yield at, f"{source}: {text}"
     exits = {(source, *found.groups()) for _, source, text in events if (found := re.search(_EXIT, text))}
     samples = run.observer.between(run.began, time.time() - 4 * SAMPLE_EVERY_S)
+    yield from _unread_journals(run, samples)
     last_seen = {one[:4]: sample.at for sample in samples for one in sample.instances}
     for (node, boot, name, pid), at in last_seen.items():
         # lithos has handled the exit once it shows a successor. Until then, a power loss may come first.
@@ -129,6 +131,18 @@ def logged_causes(run, episode):
             is_excused = run.had("disk", node, at, restarted) or run.had("off", node, restarted, restarted + 1)
             if (f"{node} lithos", name, str(pid)) not in exits and not is_excused:
                 yield at, f"{name} (pid {pid}) restarted on {node} without a logged cause"
+
+
+def _unread_journals(run, samples):
+    """The checks above see nothing if the harness has lost a node's journal, so each boot must show in it."""
+    for name in run.bed.nodes:
+        for off in run.had("off", name, run.began, time.time()):
+            until = off.end + JOURNAL_WITHIN_S
+            boots = {sample.boots.get(name) for sample in samples if off.end < sample.at < until}
+            if len(boots) == 1 and None not in boots and samples[-1].at > until:
+                sources = {source for at, source, _ in run.bed.timeline.since(off.start) if at < until}
+                if f"{name} systemd" not in sources:
+                    yield off.end, f"the harness did not read the journal of {name} after its boot"
 
 
 _EXIT = r'Container "(\S+)" \(pid: (\d+)\) \w'

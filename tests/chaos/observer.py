@@ -118,6 +118,8 @@ class Observer:
         since = f"--since=@{int(time.time())}"
         while not stopped.wait(0.3):
             with contextlib.suppress(NotApplicable, OSError):
+                if not any(node.path("/run/log/journal").glob("*/system.journal")):
+                    continue  # this early in a boot, journalctl would follow nothing for ever
                 words = node.enter("journalctl", "--follow", "--no-tail", "--output=short-unix", since, *units)
                 with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as journal:
                     self._copy_journal(node, journal, stopped)

@@ -13,6 +13,7 @@ from tests.chaos.testbed import INSTANCES
 
 CONFIG_FILES = ("verwalter/scheduler/v1/roles.yaml", "lithos/sandboxes/site.yaml")
 KILLED_SHARE = 0.3
+LENGTH = 60  # faults in an episode
 PLANNED_EVERY = 5  # episodes
 
 
@@ -85,7 +86,7 @@ class Episode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return all(KINDS[fault.kind] in PLANNED for fault in self.faults)
 
 
-def generate(seed, length=60):
+def generate(seed, length=LENGTH):
     """Yield episodes without end. Some have planned changes only, so that no request may fail in them."""
     rng = random.Random(seed)
     for number in itertools.count(1):
