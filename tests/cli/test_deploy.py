@@ -250,6 +250,17 @@ def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, d
     assert len(responses) == (3 if direction == "forward" else 0)
 
 
+def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action(monkeypatch):
+    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    updates = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
+    responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
+    agent = SimpleNamespace(
+        get=lambda _: {"site": {"version": "v1", "update": next(updates)}}, send=lambda *_: responses.pop(0)
+    )
+    deploy.begin(agent, deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3"), LinesDisplay())
+    assert responses == []
+
+
 def test_a_crash_loop_is_not_a_finished_deployment():
     loop = Problem(kind="crash_loop", severity="critical", role="site", since=0, message="site: web crashes", remedy="")
     role = {"version": "v1", "ready": 2, "wanted": 2}

@@ -276,9 +276,10 @@ def begin(agent: Client, release: Release, display: Display) -> None:
         present = seen_release(agent, release)
         if update_target(present) == release.version or present.get("version") in (None, release.version):
             return
-        if refusal is not None and (not was_rolling_back or time.monotonic() > deadline):
+        is_rolling_back = (present.get("update") or {}).get("direction") == "backward"
+        if refusal is not None and (not (was_rolling_back or is_rolling_back) or time.monotonic() > deadline):
             raise refusal
-        was_rolling_back = (present.get("update") or {}).get("direction") == "backward"
+        was_rolling_back = is_rolling_back
         try:
             start_update(agent, release.name, release.version, display)
         except DeployFailed as error:
