@@ -118,7 +118,9 @@ class Daemon:
         self.ingress = IngressPublisher(
             options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
         )
-        self.service_map = ServiceMapWriter(options.storage_dir, options.identity.hostname, self.errors)
+        self.service_map = ServiceMapWriter(
+            options.storage_dir, options.identity.hostname, self.errors, lambda: self.node.membership.alive_hostnames()
+        )
 
     # election.network.Listener
 

@@ -199,6 +199,17 @@ def test_roles_that_leave_are_taken_away_or_told(told: Told) -> None:
     assert told.cluster.ask("alpha", "forget_role", {"role": "app"})[0] == 404
 
 
+def test_a_node_that_returns_removes_nothing_for_a_schedule_that_presumes_it_dead(told):
+    told.template("db/v1", f"!Sh 'echo started >> {told.directory}/events'")
+    removal = f"commands: [!Sh 'echo stopped >> {told.directory}/events']"
+    told.cluster.write("alpha", "templates/db/v1/x.remove.yaml", removal)
+    told.roles("db", db={"template": "db/v1", "text": ""})
+    told.schedule(nodes={}, state={"_cluster": {"died": {"alpha": 1}}})
+    told.roles("db", db={"template": "db/v1", "text": "", "unread": 1})
+    assert [one["result"] for one in told.deployments("db")] == ["done", "same"]
+    assert told.lines("events") == ["started"]
+
+
 def test_what_is_being_removed_is_not_forgotten_meanwhile(told: Told) -> None:
     """It used to end the daemon."""
     told.template("web/v1", "!Sh 'true'")

@@ -41,6 +41,15 @@ def test_only_ready_instances_on_healthy_nodes_get_traffic():
     assert weights(x=node(a="starting"), y=suspect) == {"x": 0, "y": 1}
 
 
+def test_a_service_that_has_no_other_node_keeps_its_dead_one_as_a_backend():
+    network = derive(nodes={"x": node(a="ready")})
+    for _ in range(2):
+        network = derive(nodes={"x": node("dead")}, slots="", parents=[network])
+        assert backends(network) == {"x": {"entries": ["db-a"]}} and network["nodes"]["x"]["dead"]
+    assert list(backends(derive(nodes={"x": node("dead"), "y": node()}, parents=[network]))) == ["y"]
+    assert backends(derive(nodes={"y": node()}, slots="", parents=[network])) == {}, "it was forgotten"
+
+
 def test_a_new_leader_without_reports_changes_nothing():
     first = derive(nodes={"x": node(a="ready")})
     assert derive(nodes={"x": {**node(), "report": None}}, parents=[first], now=5000) == first

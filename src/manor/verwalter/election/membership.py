@@ -138,6 +138,10 @@ class Membership:
         """Whether cantal's failure detector says so, which is long before the peer counts as unresponsive here."""
         return peer in self.listed and self.listed[peer].state == "dead"
 
+    def alive_hostnames(self) -> set[str]:
+        """The peers that cantal's failure detector last called alive."""
+        return {peer.hostname for peer in self.listed.values() if peer.state == "alive"}
+
     @property
     def known(self) -> frozenset[NodeId]:
         """The members that count towards the quorum: listed or remembered, and not forgotten."""

@@ -42,7 +42,7 @@ from manor.verwalter.render.protocol import (
     resolve_addresses,
     template_problem,
 )
-from manor.verwalter.schedule import BackupJob, Envelope
+from manor.verwalter.schedule import BackupJob, Envelope, found_at
 from manor.verwalter.settings import Options
 from manor.verwalter.storage import Deployed, JobRun, Storage, StorageError
 
@@ -248,6 +248,9 @@ class Deployer:
 
     async def _wait(self) -> None:
         """Until something happened, or a failed role is to be tried again."""
+        if self._is_presumed_dead():
+            await self._wake.wait()
+            return
         retry_ms = min(
             (self._retry_at(role) for name, role in self.deployed.items() if not role.ok and name not in self._busy),
             default=None,
@@ -257,12 +260,19 @@ class Deployer:
             async with asyncio.timeout(timeout_s):
                 await self._wake.wait()
 
+    def _is_presumed_dead(self) -> bool:
+        """Such a schedule is outdated, and the next one gives this node its databases back. They keep running."""
+        data = self._wanted.data if self._wanted is not None else None
+        return found_at(data, "state", "_cluster", "died", self._options.identity.hostname) is not None
+
     def _retry_at(self, role: Deployed) -> int:
         settings = self._options.settings.render
         doublings = min(max(0, role.failures - 1), 16)
         return role.at + int(1000 * min(settings.retry * 2**doublings, settings.retry_max))
 
     async def _look(self, envelope: Envelope) -> None:
+        if self._is_presumed_dead():
+            return
         works = self._works(envelope)
         self._note_orphans({work.role for work in works if not work.removes})
         idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]

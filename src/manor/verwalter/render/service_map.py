@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable, Set
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -16,24 +17,46 @@ from manor.verwalter.schedule import Envelope, found_at
 
 FILE_NAME: Final = "services.json"
 RETRY_S: Final = 1.0
+POLL_S: Final = 0.25  # for the return of dead nodes
 
 
 class ServiceMapWriter:
-    """Keeps STORAGE_DIR/services.json current. The file survives a reboot, so names resolve before an election."""
+    """Keeps STORAGE_DIR/services.json current. The file survives a reboot, so names resolve before an election.
 
-    def __init__(self, storage_dir: Path, hostname: str, errors: Errors) -> None:
+    A node that is dead in the schedule but alive by gossip is written as alive, so its services wait for no leader.
+    """
+
+    def __init__(
+        self, storage_dir: Path, hostname: str, errors: Errors, alive_hosts: Callable[[], Set[str]] = frozenset
+    ) -> None:
         self._path, self._hostname, self._errors = storage_dir / FILE_NAME, hostname, errors
+        self._alive_hosts = alive_hosts
+        self._network: dict[str, Any] = {}
+        self._dead: set[str] = set()
+        self._returned: set[str] = set()
         self._text: bytes | None = None
         self._changed = asyncio.Event()
 
     def want(self, envelope: Envelope) -> None:
         """Take the schedule that is now in force."""
-        network, text = envelope.data.get("network"), b""
-        if isinstance(network, dict) and "version" in network:
-            text = msgspec.json.encode({**network, "node": self._hostname}, order="sorted")
+        network = envelope.data.get("network")
+        self._network = network if isinstance(network, dict) and "version" in network else {}
+        nodes = self._network.get("nodes")
+        self._dead = {host for host in nodes if found_at(nodes, host, "dead")} if isinstance(nodes, dict) else set()
         refused = found_at(network, "errors")
         reasons = [f"services of {name}: {why}" for name, why in refused.items()] if isinstance(refused, dict) else []
         self._errors.set("config", "; ".join(reasons[:5]) or None, "services")
+        self._encode()
+
+    def _find_returned(self) -> set[str]:
+        return self._dead & self._alive_hosts() if self._dead else set()
+
+    def _encode(self) -> None:
+        network, self._returned = self._network, self._find_returned()
+        if self._returned:
+            alive = {host: {**network["nodes"][host], "dead": False} for host in self._returned}
+            network = {**network, "nodes": network["nodes"] | alive}
+        text = msgspec.json.encode({**network, "node": self._hostname}, order="sorted") if network else b""
         if text != self._text:
             self._text = text
             self._changed.set()
@@ -41,7 +64,12 @@ class ServiceMapWriter:
     async def run(self) -> None:
         """Write each change, until cancelled."""
         while True:
-            await self._changed.wait()
+            while not self._changed.is_set():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_S if self._dead else None):
+                        await self._changed.wait()
+                if self._find_returned() != self._returned:
+                    self._encode()
             self._changed.clear()
             try:
                 await asyncio.to_thread(self._write, self._text)

@@ -83,6 +83,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         lithos.NODE_PORTS,
     )
     placed, services, hosts = _placed(data), {}, _living_hosts(data, document)
+    dead = (document.get("nodes") or {}).keys() - hosts.keys()
     for name, one in declared.items():
         ports = {port: node_ports[key] for port in one.ports if (key := f"{name}:{port}") in node_ports}
         if len(ports) < len(one.ports):
@@ -90,6 +91,10 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         if ports and name in numbers:
             before = previous[name].backends if name in previous else {}
             backends = _backends(one.sandbox, placed.get(name, {}), before, hosts, document["now"])
+            # Unused while their nodes are dead; but one that returns then gets traffic without a new schedule.
+            backends = backends or {
+                host: lithos.Backend(entries=backend.entries) for host, backend in before.items() if host in dead
+            }
             services[name] = lithos.Service(
                 sandbox=one.sandbox, number=numbers[name], ports=ports, aliases=one.aliases, backends=backends
             )
