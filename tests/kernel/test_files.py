@@ -62,6 +62,22 @@ def test_a_tree_of_any_depth_is_removed_and_links_are_not_followed(tmp_path: Pat
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("step", ["listdir", "unlink"])
+def test_a_tree_that_another_thread_removes_meanwhile_is_no_error(tmp_path, monkeypatch, step):
+    (tree := tmp_path / "tree").mkdir()
+    (tree / "socket").touch()
+    original = getattr(os, step)
+
+    def overtaken(*arguments, **options):
+        monkeypatch.setattr(os, step, original)
+        remove_tree(tree)
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(os, step, overtaken)
+    remove_tree(tree)
+    assert not tree.exists()
+
+
 def test_directories_of_a_lower_layer_are_removed_too(tmp_path: Path) -> None:
     for name in ("lower/a/b/c", "upper", "work", "view"):
         (tmp_path / name).mkdir(parents=True)

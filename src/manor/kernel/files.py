@@ -13,6 +13,7 @@ from typing import Final
 
 UNFINISHED: Final = ".tmp."  # name prefix of temporary files
 DISK_FAILURES: Final = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
+REMOVALS_MAX: Final = 10  # attempts to remove one tree
 
 
 def write_whole(
@@ -105,6 +106,13 @@ def remove_tree(path: str | Path, *, dir_fd: int | None = None) -> None:
     Non-empty subdirectories are renamed to the top level instead of entered, so depth costs no stack, descriptors or
     path length.
     """
+    for _ in range(REMOVALS_MAX - 1):
+        with contextlib.suppress(FileNotFoundError):  # something else is removing it too
+            return _remove_tree(path, dir_fd)
+    return _remove_tree(path, dir_fd)
+
+
+def _remove_tree(path: str | Path, dir_fd: int | None) -> None:
     try:
         _remove_one(os.fspath(path), dir_fd)
         return
