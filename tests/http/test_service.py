@@ -652,6 +652,22 @@ def test_http_1_0_is_answered_and_closed() -> None:
     assert exchange(service(), b"GET /v1/file/a HTTP/1.0\r\nHost: localhost\r\n\r\n").endswith(b'{"name":"a"}')
 
 
+def test_a_client_that_dies_during_its_body_is_no_bug(caplog):
+    audited = asyncio.Queue()
+
+    async def story():
+        running = await start(service(audit=audited.put_nowait), "127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
+        writer.write(POST + b"Expect: 100-continue\r\nContent-Length: 2\r\n\r\n1")
+        await reader.readuntil(b"\r\n\r\n")
+        writer.transport.abort()
+        assert (await audited.get()).status == 400
+        await running.close()
+
+    asyncio.run(asyncio.wait_for(story(), 120))
+    assert caplog.text == ""
+
+
 def test_a_stalled_body_is_408() -> None:
     received = exchange(service(body_within_s=0.05), POST + b"Content-Length: 2\r\n\r\n1", b"2" + LAST)
     assert received.startswith(b"HTTP/1.1 408 ")

@@ -80,7 +80,7 @@ async def _body_pieces(request: web.Request) -> AsyncIterator[bytes]:
     try:
         async for piece in request.content.iter_any():
             yield piece
-    except web.RequestPayloadError as error:
+    except (web.RequestPayloadError, OSError) as error:  # the latter if the connection is lost
         raise BrokenBody from error
 
 
