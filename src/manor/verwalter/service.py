@@ -353,6 +353,8 @@ class Daemon:
             await listening.close()
         await self.rounds.close()
         await self.rounds.metrics.cantal.close()
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:  # downloads, before their HTTP session is closed
+            task.cancel()
         with contextlib.suppress(StorageError):
             self.node.write_election()
 

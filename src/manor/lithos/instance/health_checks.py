@@ -63,6 +63,7 @@ class Prober:
         work = self._execute(asked, hang_up) if probe.exec is not None else self._look_at_file(asked)
         gone = asyncio.ensure_future(work)
         gone.add_done_callback(lambda _: place.release())
+        gone.add_done_callback(lambda _: gone.cancelled() or gone.exception())  # after a timeout, nobody reads it
         await asyncio.wait({gone}, timeout=probe.timeout)
         if not gone.done():
             hang_up.set()  # kills it; the slot stays taken until it is gone

@@ -140,7 +140,8 @@ class Renderer:
             channel.close()
             self._channel = None
             for waiting in self._waiting.values():
-                waiting.set_exception(OSError("the renderer ended; as this user `sudo -n -l` may say why"))
+                if not waiting.done():
+                    waiting.set_exception(OSError("the renderer ended; as this user `sudo -n -l` may say why"))
             self._waiting.clear()
 
 
