@@ -40,6 +40,15 @@ def can_serve(run, sample, request):
     }
 
 
+def _is_usable(run, samples, request, web):
+    """While lithos or verwalter is paused, a node has only the routes that it had time to learn before."""
+    for daemon, node in itertools.product(("lithos", "verwalter"), {request.node, web}):
+        if node == request.node or request.project == "counter":  # the site reaches its database without a route
+            for pause in run.had(f"{daemon} paused", node, request.at, request.at + WITHIN_S):
+                samples = samples + run.observer.between(pause.start - WITHIN_S, pause.start)
+    return all(web in can_serve(run, sample, request) for sample in samples)
+
+
 def availability(run, episode):
     requests, run.traffic.requests = run.traffic.requests, []
     run.totals["requests"] += len(requests)
@@ -48,10 +57,7 @@ def availability(run, episode):
         if not one.ok:
             run.totals["failed requests"] += 1
             samples = run.observer.between(one.at - SAMPLE_EVERY_S, one.at + WITHIN_S)
-            for daemon in ("lithos", "verwalter"):  # while one is paused, the node has only the routes from before
-                for pause in run.had(f"{daemon} paused", one.node, one.at, one.at + WITHIN_S):
-                    samples += run.observer.between(pause.start - 2, pause.start)
-            if samples and (usable := set.intersection(*(can_serve(run, sample, one) for sample in samples))):
+            if usable := [web for web in run.bed.nodes if samples and _is_usable(run, samples, one, web)]:
                 yield one.at, f"{what} for {WITHIN_S:.0f} s, although it could use {', '.join(sorted(usable))}"
                 continue
         if episode.is_planned and one.at >= run.began and (one.errors or not one.ok):
@@ -109,7 +115,7 @@ def exclusivity(run, episode):
 def logged_causes(run, episode):
     events = run.bed.timeline.since(run.began)
     for at, source, text in events:
-        if text.startswith("Traceback") or "this is a bug" in text:
+        if text.startswith("Traceback") or "this is a bug" in text or (" | Traceback" in text and "lithos" in source):
             yield at, f"{source} logged an unexpected exception"
         if re.search(r"Main process exited, code=(exited|dumped)", text):
             node = source.split()[0]
