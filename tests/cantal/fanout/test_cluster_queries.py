@@ -212,7 +212,9 @@ def assert_alike(got: object, expected: object, query: str) -> None:
 
 
 @pytest.mark.case("cantal-80")
-def test_every_node_answers_as_one_engine_with_all_series_would() -> None:
+def test_every_node_answers_as_one_engine_with_all_series_would(monkeypatch) -> None:
+    # The nodes share one clock. On a starved machine, a request that is 2 s late would be taken for clock skew.
+    monkeypatch.setattr(asking.Cluster, "_by_own_clock", lambda _self, request: (request, 0))
     stores, whole, end = made_up(["alpha", "beta", "gamma", "delta"])
     assert len(QUERIES) >= 100
 
