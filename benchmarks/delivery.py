@@ -40,7 +40,7 @@ def run(size: Size) -> Iterable[Row]:
             new_s, rsync_s, sync_s, shared_s, linked_s = in_turn(
                 runs, new, image.rsync, image.sync, shared, partial(image.rsync, link=True)
             )
-            yield Row(f"{kind}, {image.shape}, to one node", new_s, "s", "rsync", rsync_s, note="goal: 1 x")
+            yield Row(f"{kind}, {image.shape}, to one node", new_s, "s", "rsync", rsync_s, at_most=1)
             yield Row("  the same", new_s, "s", "rsync and sync", rsync_s + sync_s)
             yield Row("  95 % already there", shared_s, "s", "rsync of all", rsync_s, note="goal: 0.1 x")
             yield Row("  the same", shared_s, "s", "rsync --link-dest", linked_s)
