@@ -158,6 +158,23 @@ def test_an_instance_that_is_starting_can_still_say_ready_after_a_restart_in_pla
     assert machine.wait_states(web_0="ready")["shop/web.0"].pid == pid
 
 
+def test_a_notification_that_arrives_as_the_master_reloads_is_not_lost(machine: Machine) -> None:
+    count = 40
+    machine.image("first", {"web": {**SLEEPER, "readiness": {"notify": "systemd", "deadline": 600}}})
+    machine.processes({"web": {"image": "first", "config": "/config/web.yaml", "instances": count}})
+    machine.start()
+    wait_until(lambda: sum(bool(one.pid) for one in machine.instances().values()) == count, machine.describe)
+    sockets = sorted((machine.run_dir / "notify").glob("*"))
+    for reloads in range(4):
+        machine.signal(signal.SIGHUP)
+        for place in sockets[reloads::4]:  # spread over the last moments of this master
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, contextlib.chdir(place):
+                sender.sendto(b"READY=1", "socket")
+            time.sleep(0.001)
+        machine.restarted(reloads + 2)
+    wait_until(lambda: list(machine.states().values()) == ["ready"] * count, machine.describe)
+
+
 @pytest.mark.case("lithos-52")
 def test_what_hangs_is_replaced(machine: Machine) -> None:
     entries = {}

@@ -14,8 +14,6 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import remove_tree
-
 MESSAGE_BYTES_MAX: Final = 4096
 DESCRIPTORS_MAX: Final = 253  # of one message, linux/net/scm.h
 MESSAGES_AT_ONCE: Final = 64  # a faster sender blocks in the kernel
@@ -60,12 +58,11 @@ class NotifySockets:
         return [] if held is None else _received(held)
 
     def close(self, container_id: str) -> None:
-        """Close and remove a container's socket, if it has one."""
+        """Close a container's socket, if it has one. Its directory is removed with the container's other files."""
         held = self._sockets.pop(container_id, None)
         if held is not None:
             _received(held)  # descriptors in unread messages could otherwise block the close
             held.close()
-            remove_tree(self._directory / container_id)
 
     def let_inherit(self) -> None:
         for held in self._sockets.values():

@@ -47,6 +47,7 @@ from manor.lithos.instance.start import (
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
 from manor.lithos.master.file_watcher import FileWatcher
+from manor.lithos.master.notify_reader import NotifyReader
 from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
 from manor.lithos.master.reserve import SpaceReserve
 from manor.lithos.master.threads import in_thread
@@ -60,7 +61,6 @@ STARTS_PER_CPU: Final = 4  # a start spends much of its time waiting for the ker
 START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
-NOTICES_EVERY_S: Final = 0.1  # how often one container's notifications are read
 LAST_SIGNALS_TURNS: Final = 3  # event loop iterations from a signal to its handler
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
 
@@ -92,6 +92,7 @@ class Master:
         self._metrics = metrics
         self._sockets = sockets
         self._notices = notices
+        self._notify_reader = NotifyReader(notices, self._feed)
         self._bridged = bridged
         self._check_restart = check_restart
         self._records = RecordStore(host.places.records)
@@ -153,6 +154,7 @@ class Master:
             self._spawn("", self._repeat(interval_s, "WATCHDOG=1"))
         notify("READY=1")
         await self._wait_ended()
+        await self._notify_reader.finish()
         if self._timer is not None:
             self._timer.cancel()
         self._files.close()
@@ -286,9 +288,7 @@ class Master:
                     self._records.write(record)  # now, so the next master does not count this exit again
                 self._network.record_changed(record)
                 self._files.end(record.id)
-                if (descriptor := self._notices.descriptor(record.id)) is not None:
-                    asyncio.get_running_loop().remove_reader(descriptor)
-                    in_thread(partial(self._notices.close, record.id))  # closing may block
+                self._notify_reader.end(record.id)
             case e.RunProbe():
                 self._spawn(action.record.id, self._probe(action))
             case e.Log(level, text):
@@ -421,8 +421,7 @@ class Master:
     def _watch(self, record: Record, pidfd: int) -> None:
         self._pidfds[record.id] = pidfd
         asyncio.get_running_loop().add_reader(pidfd, self._has_ended, record.id, pidfd)
-        if (descriptor := self._notices.descriptor(record.id)) is not None:
-            asyncio.get_running_loop().add_reader(descriptor, self._notified, record.id, descriptor)
+        self._notify_reader.begin(record.id)
         limits = self._limits_of(record.name)
         self._files.begin(record, limits, self._life_of(record.id), partial(self._life_changed, record.id))
 
@@ -523,21 +522,6 @@ class Master:
             done = await self._prober.run(asked)
         finally:
             self._feed(done)
-
-    def _notified(self, container_id: str, descriptor: int) -> None:
-        asyncio.get_running_loop().remove_reader(descriptor)
-        self._spawn(container_id, self._read_notifications(container_id, descriptor))
-
-    async def _read_notifications(self, container_id: str, descriptor: int) -> None:
-        """Read a container's notifications, rate-limited.
-
-        This uses a thread because closing a descriptor that came with a message can block.
-        """
-        for notice in await in_thread(partial(self._notices.receive_nowait, container_id)):
-            self._feed(e.Notified(container_id, notice))
-        await asyncio.sleep(NOTICES_EVERY_S)
-        if self._notices.descriptor(container_id) == descriptor and container_id in self._pidfds:
-            asyncio.get_running_loop().add_reader(descriptor, self._notified, container_id, descriptor)
 
 
 def describe_error(error: BaseException) -> str:
