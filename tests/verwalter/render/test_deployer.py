@@ -95,15 +95,21 @@ def test_only_what_changes_a_text_runs_commands(told: Told) -> None:
     assert told.cluster.ask("alpha", "render")[0] == 405
 
 
-def copy_and_reload(told, between):
+HANG = "test ! -e hang || { echo $PPID > renderer; while test -e hang; do sleep 0.05; done; }"
+
+
+def copy_and_reload(told, between, after="true", *, render=True):
     """A template that copies a config file, runs `between`, and records the content at each reload."""
     config = told.directory / "config"
     config.mkdir()
     copy = f"!Copy {{src: '{{{{ files.t }}}}', dest: {config}/file}}"
     reload = f"!Condition {{dirs-changed: [{config}], commands: [!Sh 'cat {config}/file >> {told.directory}/reloads']}}"
-    told.template("app/v1", copy, f"!Sh 'cd {told.directory}; {between}'", reload)
-    told.roles("app", app={"template": "app/v1", "text": "one"})
-    assert told.lines("reloads") == ["one"]
+    told.template(
+        "app/v1", copy, f"!Sh 'cd {told.directory}; {between}'", reload, f"!Sh 'cd {told.directory}; {after}'"
+    )
+    if render:
+        told.roles("app", app={"template": "app/v1", "text": "one"})
+        assert told.lines("reloads") == ["one"]
 
 
 def test_a_retry_runs_the_condition_that_a_failure_skipped_and_no_other(told):
@@ -118,9 +124,24 @@ def test_a_retry_runs_the_condition_that_a_failure_skipped_and_no_other(told):
         assert told.lines("reloads") == ["one", "two"]
 
 
-@pytest.mark.parametrize(("last", "reloads"), [("two", ["one", "two"]), ("one", ["one"])])
-def test_an_interrupted_render_is_repeated_even_if_the_schedule_has_changed_back(told, last, reloads):
-    copy_and_reload(told, "test ! -e hang || { echo $PPID > renderer; while test -e hang; do sleep 0.05; done; }")
+def test_a_condition_runs_once_per_change_while_a_later_command_fails(told):
+    copy_and_reload(told, "true", after="echo x >> tries; test ! -e broken")
+    (told.directory / "broken").touch()
+    told.roles("app", app={"template": "app/v1", "text": "two"})
+    until(lambda: len(told.lines("tries")) >= 4, "two retries")
+    assert told.lines("reloads") == ["one", "two"]
+    (told.directory / "broken").unlink()
+    told.roles("app", app={"template": "app/v1", "text": "one"})
+    until(lambda: told.lines("config/file") == ["one"] and told.cluster.status("alpha")["failed_roles"] == [])
+    assert told.lines("reloads") == ["one", "two", "one"]
+
+
+@pytest.mark.parametrize(
+    ("is_first", "last", "reloads"),
+    [(False, "two", ["one", "two"]), (False, "one", ["one", "one"]), (True, "two", ["two"])],
+)
+def test_an_interrupted_render_is_repeated_even_if_the_schedule_has_changed_back(told, is_first, last, reloads):
+    copy_and_reload(told, HANG, render=not is_first)
     (told.directory / "hang").touch()
     told.roles(app={"template": "app/v1", "text": "two"})
     (renderer,) = until(lambda: told.lines("renderer"))

@@ -61,7 +61,8 @@ class Task:
         names: what `{{ NAME }}` may stand for.
         directory: of the render file; working directory of the commands.
         output: descriptor for what is said and for the output of children.
-        before: how watched directories looked before the first command.
+        before: signatures of the watched directories from before the first command. `!Condition` updates them once
+            its commands have succeeded.
     """
 
     role: str
@@ -72,7 +73,7 @@ class Task:
     output: int
     timeout_s: float
     limits: Limits
-    before: Mapping[str, str]
+    before: dict[str, str]
 
     def say(self, text: str) -> None:
         os.write(self.output, text.encode(errors="backslashreplace") + b"\n")
@@ -366,10 +367,12 @@ class Condition(_Command, frozen=True, kw_only=True, tag="Condition"):
 
     def execute(self, task: Task) -> None:
         directories = [expand(text, task.names) for text in self.dirs_changed]
-        changed = task.dry_run or any(signature(Path(one)) != task.before[one] for one in directories)
+        found = {} if task.dry_run else {one: signature(Path(one)) for one in directories}
+        changed = task.dry_run or any(found[one] != task.before[one] for one in directories)
         task.announce("Condition", f"{{dirs-changed: {directories}}}{'' if changed else ' unchanged'}")
         for command in self.commands if changed else ():
             command.execute(task)
+        task.before.update(found)
 
 
 AnyCommand: TypeAlias = PlainCommand | Condition

@@ -33,6 +33,8 @@ from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.logs import DeploymentLogs
 from manor.verwalter.render.protocol import (
+    OTHERS,
+    PENDING,
     REMOVE_SUFFIX,
     ROLE_NAME,
     RenderRequest,
@@ -165,6 +167,8 @@ class Deployer:
         self._wanted: Envelope | None = None
         self._forced: set[str] = set()
         self._busy: dict[str, asyncio.Task[None]] = {}
+        self._rendering: dict[str, RoleWork] = {}
+        self._scheduled: set[str] = set()  # the roles to render or remove; an orphan is not retried
         self._places = asyncio.Semaphore(options.settings.render.parallel)
         self._job_places = asyncio.Semaphore(options.settings.jobs.max_parallel)
         self._templates: dict[str, tuple[str, bool]] = {}  # directory -> hash, whether it mentions `full_schedule`
@@ -252,10 +256,8 @@ class Deployer:
         if self._is_presumed_dead():
             await self._wake.wait()
             return
-        retry_ms = min(
-            (self._retry_at(role) for name, role in self.deployed.items() if not role.ok and name not in self._busy),
-            default=None,
-        )
+        idle = (self.deployed[name] for name in (self._scheduled & self.deployed.keys()) - self._busy.keys())
+        retry_ms = min((self._retry_at(role) for role in idle if not role.ok), default=None)
         timeout_s = None if retry_ms is None else max(0.05, (retry_ms - _now_ms()) / 1000)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -275,6 +277,7 @@ class Deployer:
         if self._is_presumed_dead():
             return
         works = self._works(envelope)
+        self._scheduled = {work.role for work in works}
         self._note_orphans({work.role for work in works if not work.removes})
         idle = [(work, self._asked(work.role)) for work in works if work.role not in self._busy]
         hashes = await asyncio.to_thread(lambda: [self._inputs(work, envelope, asked) for work, asked in idle])
@@ -291,7 +294,7 @@ class Deployer:
                 continue
             self._forced.discard(work.role)
             task = asyncio.create_task(self._deploy(work, envelope, run_anyway=again))
-            self._busy[work.role] = task
+            self._busy[work.role], self._rendering[work.role] = task, work
         if len(self._busy) > was_busy:
             self._write()  # before any of their commands runs
         self._start_jobs(envelope)
@@ -355,7 +358,7 @@ class Deployer:
         else:
             self._errors.set("renderer", None)
         finally:
-            del self._busy[work.role]
+            del self._busy[work.role], self._rendering[work.role]
         same = done.status == 0 and known is not None and known.ok and not run_anyway and done.text == known.text
         result = "dry-run" if self._options.dry_run else "same" if same else "done" if done.status == 0 else "failed"
         self.noted(work.role, result)
@@ -422,14 +425,21 @@ class Deployer:
         """A role that is being rendered is stored as unknown, so that the next daemon repeats interrupted commands."""
         if self._options.dry_run:  # nothing of this happened
             return
-        busy = self._busy.keys() & self.deployed.keys()
-        unknown = {name: msgspec.structs.replace(self.deployed[name], inputs="", text="") for name in busy}
+        unknown = {name: self._as_interrupted(work) for name, work in self._rendering.items()}
         try:
             self._storage.write_deployed(self.deployed | unknown)
         except StorageError as error:
             self._errors.set("disk", str(error), "deployed")
         else:
             self._errors.set("disk", None, "deployed")
+
+    def _as_interrupted(self, work: RoleWork) -> Deployed:
+        """Baselines hold only for one attempt after a success. Without one, a condition runs its commands."""
+        role = self.deployed.get(work.role) or Deployed(
+            inputs="", error="the first render was interrupted", variables=work.variables, template=work.template
+        )
+        known = role.baselines if role.text and role.boot == self._boot else {}
+        return msgspec.structs.replace(role, inputs="", text="", boot=self._boot, baselines=known | {OTHERS: PENDING})
 
     def _note_orphans(self, present: set[str]) -> None:
         orphaned = tuple(sorted(self.deployed.keys() - present))

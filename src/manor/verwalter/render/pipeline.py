@@ -13,7 +13,7 @@ import os
 import pwd
 import tempfile
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +26,15 @@ from manor.kernel.files import remove_tree
 from manor.verwalter.render.commands import AnyCommand, Task, UnknownName, expand, signature
 from manor.verwalter.render.errors import BadInput, BadTemplate, BadTemplateName, CommandFailed
 from manor.verwalter.render.limits import Limits
-from manor.verwalter.render.protocol import REMOVE_SUFFIX, RENDER_SUFFIX, ROLE_NAME, resolve_addresses, template_problem
+from manor.verwalter.render.protocol import (
+    OTHERS,
+    PENDING,
+    REMOVE_SUFFIX,
+    RENDER_SUFFIX,
+    ROLE_NAME,
+    resolve_addresses,
+    template_problem,
+)
 from manor.verwalter.render.templates import SUFFIX, ScheduleLookups, Templates, template_files
 
 SECRET_SUFFIX: Final = f".secret{SUFFIX}"
@@ -56,7 +64,7 @@ class Work:
     command_timeout_s: float = 120.0
     dry_run: bool = False
     known_text: str = ""  # hash of the last success: unchanged output runs no commands
-    # Signatures of the `dirs-changed` directories, from before any change that `!Condition` has not yet acted on.
+    # For each `!Condition` and directory: the signature that it last saw, or PENDING.
     earlier_baselines: Mapping[str, str] = field(default_factory=dict)  # after a failed or interrupted attempt
     baselines: dict[str, str] = field(default_factory=dict)  # filled in for the next attempt, even if this one fails
 
@@ -154,10 +162,12 @@ def _check(file: RenderFile, names: Mapping[str, str], limits: Limits, at: Any) 
 
 
 def _execute(work: Work, one: _Ready) -> None:
-    directories = [expand(text, one.names) for command in one.file.commands for text in command.directories()]
-    watched = {} if work.dry_run else {f"{one.name} {directory}": directory for directory in directories}
-    for key, directory in watched.items():
-        work.baselines[key] = work.earlier_baselines.get(key) or signature(Path(directory))
+    watched = [
+        {f"{one.name} {number} {path}": path for path in (expand(text, one.names) for text in command.directories())}
+        for number, command in enumerate(one.file.commands)
+    ]
+    if not work.dry_run:
+        _record_baselines(work, {key: path for paths in watched for key, path in paths.items()})
     task = Task(
         role=work.role,
         deployment=work.deployment,
@@ -167,12 +177,21 @@ def _execute(work: Work, one: _Ready) -> None:
         output=work.output,
         timeout_s=work.command_timeout_s,
         limits=work.limits,
-        before={directory: work.baselines[key] for key, directory in watched.items()},
+        before={},
     )
     task.say(f"--- {one.name}\n{one.shown}")
-    for command in one.file.commands:
-        command.execute(task)
-    work.baselines.update({key: signature(Path(directory)) for key, directory in watched.items()})
+    for command, paths in zip(one.file.commands, watched, strict=True):
+        before = {path: work.baselines.get(key, PENDING) for key, path in paths.items()}
+        command.execute(replace(task, before=before))
+        work.baselines.update({key: before[path] for key, path in paths.items()})
+
+
+def _record_baselines(work: Work, watched: Mapping[str, str]) -> None:
+    """If a directory has changed since its condition last saw it, the condition must run, whatever is written next."""
+    found = {path: signature(Path(path)) for path in set(watched.values())}
+    for key, path in watched.items():
+        earlier = work.earlier_baselines.get(key) or work.earlier_baselines.get(OTHERS)
+        work.baselines[key] = found[path] if earlier in (None, found[path]) else PENDING
 
 
 def _shown(template: str, text: str) -> str:

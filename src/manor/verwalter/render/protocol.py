@@ -14,6 +14,8 @@ from manor.verwalter.schedule import ADDRESS_OF, LITHOS, BackupJob
 
 RENDER_SUFFIX: Final = ".render.yaml"
 REMOVE_SUFFIX: Final = ".remove.yaml"
+PENDING: Final = "pending"  # a baseline that equals no signature, so the `!Condition` runs its commands
+OTHERS: Final = "*"  # key of the baseline for conditions that have none of their own
 ROLE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 TEMPLATE_DEPTH_MAX: Final = 4
 UNKNOWN_ADDRESS: Final = "127.0.0.1"  # of a daemon that has never run
