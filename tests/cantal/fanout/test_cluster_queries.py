@@ -212,9 +212,7 @@ def assert_alike(got: object, expected: object, query: str) -> None:
 
 
 @pytest.mark.case("cantal-80")
-def test_every_node_answers_as_one_engine_with_all_series_would(monkeypatch) -> None:
-    # The nodes share one clock. On a starved machine, a request that is 2 s late would be taken for clock skew.
-    monkeypatch.setattr(asking.Cluster, "_by_own_clock", lambda _self, request: (request, 0))
+def test_every_node_answers_as_one_engine_with_all_series_would() -> None:
     stores, whole, end = made_up(["alpha", "beta", "gamma", "delta"])
     assert len(QUERIES) >= 100
 
@@ -232,6 +230,19 @@ def test_every_node_answers_as_one_engine_with_all_series_would(monkeypatch) -> 
                         assert_alike(plain(outcome.answer.value), plain(expected.value), f"{query} on {node.name}")
 
     asyncio.run(ask_all())
+
+
+@pytest.mark.parametrize(("age_s", "is_skew"), [(3, False), (90, True), (-90, True)])
+def test_a_delayed_request_is_not_taken_for_clock_skew(age_s, is_skew):
+    stores, _, end = made_up(["alpha"])
+
+    async def ask():
+        async with cluster_of(stores, KEY) as (node,):
+            sent = int((time.time() - age_s) * 1000)
+            parts = (QueryPart("x", end, end, 1),)
+            return await node.cluster.answer(NodeRequest(kind="steps", parts=parts, now=sent, time_left=40_000))
+
+    assert any("the clock of alpha differs" in text for text in asyncio.run(ask()).warnings) == is_skew
 
 
 @pytest.mark.case("cantal-82")

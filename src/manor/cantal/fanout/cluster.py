@@ -344,9 +344,13 @@ class Cluster:
         return await asyncio.to_thread(lambda: _joined(question, [unpack_response(own, question), *others], missing))
 
     def _by_own_clock(self, question: NodeRequest) -> tuple[NodeRequest, int]:
-        """Shift the requested times by the clock skew between the requester and this node."""
-        skew = int(time.time() * 1000) - question.now
-        if abs(skew) <= self.identity.interval_ms or question.kind not in ("steps", "samples"):
+        """Shift the requested times by the clock skew between the requester and this node.
+
+        A request that seems no older than the requester's timeout may just have been delayed, and is not shifted.
+        """
+        skew, interval = int(time.time() * 1000) - question.now, self.identity.interval_ms
+        delay_max = max(interval, min(question.time_left / SHARE_OF_TIME, ANSWER_WITHIN_S * 1000))
+        if -interval <= skew <= delay_max or question.kind not in ("steps", "samples"):
             return question, 0
         parts = tuple(
             msgspec.structs.replace(part, start=part.start + skew, end=part.end + skew) for part in question.parts
