@@ -73,6 +73,28 @@ def test_the_leader_gets_a_release_and_an_image_that_it_missed(cluster, tmp_path
     assert_delivered(cluster, image, "v2")
 
 
+def test_a_push_just_after_an_election_reaches_every_node(cluster, tmp_path):
+    leader, _, _ = settle(cluster)
+    image = make_image(tmp_path, 5, "election")
+    responses = []
+
+    class NewLeader(Client):
+        def get(self, path, **keywords):
+            found = super().get(path, **keywords)
+            if path == "/v1/nodes" and not responses:
+                found = {
+                    name: {**one, "report": one["report"] if name == leader else None} for name, one in found.items()
+                }
+                responses.append(found)
+            return found
+
+    agent = NewLeader(f"{cluster.address[leader]}:{cluster.port}")
+    assert push(Options(image=image, sandbox="site", name="v6"), agent, LinesDisplay()) == 0
+    assert responses
+    for name in cluster.names:
+        assert build(cluster.directory / name / "images/v6") == build(image)
+
+
 def test_the_entry_node_restarts_before_every_step(cluster, tmp_path):
     _, entry, _ = settle(cluster)
     image = make_image(tmp_path, 5, "entry")

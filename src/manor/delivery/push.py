@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -39,6 +40,8 @@ from manor.http.client import Client, ClientError, NoConnection, Refused
 TRIES: Final = 3  # uploads to one node that make no progress; also nodes tried, if their disks fail
 PARALLEL: Final = 8  # nodes contacted at once
 S_PER_FILE: Final = 0.002  # allowed for a commit on a slow disk
+REPORTS_WITHIN_S: Final = 5.0
+REPORTS_POLL_S: Final = 0.2
 
 DEFAULT_TRANSPORT: Final = rsync.RsyncTransport()
 
@@ -137,7 +140,7 @@ class _Push:
 
     def run(self, release: bytes | None) -> int:
         options, display = self.options, self.display
-        nodes: Mapping[str, Any] = self.agent.get("/v1/nodes")
+        nodes = self._nodes_with_reports()
         targets = self._targets(nodes)
         asked = str(self._request(self.agent, "GET", "/v1/status")["hostname"])
         if self.manifest.version > 1:
@@ -155,6 +158,16 @@ class _Push:
             missing += [host for host in self._publish(release) if host in targets]
         display.done({"image": self.name, "id": self.manifest.id, "nodes": targets, "failed": missing})
         return 1 if missing and options.wait == "all" else 0
+
+    def _nodes_with_reports(self) -> Mapping[str, Any]:
+        """Just after an election, the leader does not yet know which nodes have the sandbox."""
+        deadline = time.monotonic() + REPORTS_WITHIN_S
+        while True:
+            nodes: Mapping[str, Any] = self.agent.get("/v1/nodes")
+            is_complete = all(one["report"] or one.get("state") != "alive" for one in nodes.values())
+            if is_complete or time.monotonic() > deadline:
+                return nodes
+            time.sleep(REPORTS_POLL_S)
 
     def _targets(self, nodes: Mapping[str, Any]) -> list[str]:
         sandbox = self.options.sandbox
