@@ -6,7 +6,7 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
@@ -141,11 +141,16 @@ class Check:
         self.book.deploy("site", "--no-follow")
         began = time.monotonic()
 
-        def is_done() -> bool:
+        def finished_role() -> Mapping[str, Any]:
             role = self.book.role("site")
-            return role["version"] != old and role["update"] is None and role["ready"] >= role["wanted"]
+            if role["update"] is not None:
+                raise NotYet(f"the update waits for {role['update'].get('waits_for')}")
+            if not role["failed_versions"] and (role["version"] == old or role["ready"] < role["wanted"]):
+                raise NotYet(f"{role['version']}, {role['ready']} of {role['wanted']} ready")
+            return role
 
-        self.wait("all workers are replaced", is_done)
+        for version, failure in self.wait("all workers are replaced", finished_role)["failed_versions"].items():
+            raise CheckFailed(f"a new release: {version} was rolled back: {failure['reason']}")
         self.figures.seconds(f"rolling update of {WORKERS_SCALED} workers", time.monotonic() - began, 25)
         self.wait("the old ones have left", lambda: len(self.workers()) == WORKERS_SCALED)
 
