@@ -19,8 +19,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks import children
-from benchmarks.cantal_scan import cpu_s
-from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
+from benchmarks.measure import Row, Size, cpu_s, find_peer, in_turn, seconds
 from benchmarks.ports import free_ports
 from manor.cantal.store.directory import StorageDirectory
 from manor.cantal.store.series import Columns, SeriesTable, labels_of

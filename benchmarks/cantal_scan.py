@@ -20,14 +20,13 @@ from typing import Any
 import numpy as np
 
 from benchmarks import children
-from benchmarks.measure import Row, Size, find_peer
+from benchmarks.measure import Row, Size, cpu_s, find_peer
 from benchmarks.ports import free_ports
 from benchmarks.rootfs import BUSYBOX
 
 PROGRAMS = 10  # processes that publish the metrics
 CHANGING = 0.3  # share of the series that change per tick
 INTERVAL_S = 2.0
-CPUCLOCK_SCHED = 2  # the clock id encoding of clock_getcpuclockid(3)
 
 
 def run(size: Size) -> Iterable[Row]:
@@ -93,11 +92,6 @@ def usual(stack: contextlib.ExitStack, directory: Path, interval_s: float, expor
         ],
     ]  # fmt: skip
     return [stack.enter_context(children.running(one, log=directory / "peers.log")).pid for one in commands]
-
-
-def cpu_s(pid: int) -> float:
-    """CPU time of all threads of a process, from its CPU clock; /proc has only 10 ms resolution."""
-    return time.clock_gettime(~pid << 3 | CPUCLOCK_SCHED)
 
 
 class Agent:

@@ -28,8 +28,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks import children
-from benchmarks.lithos_many import cpu_s
-from benchmarks.measure import Row, Size, seconds
+from benchmarks.measure import Row, Size, cpu_s, seconds
 from benchmarks.simulated_nodes import CLUSTER, LEADER, LEADER_ID, Fleet, SimulatedNode
 from manor.cli.remote import THIS_MACHINE
 from manor.http.client import Client, ClientError

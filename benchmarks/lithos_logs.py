@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import children
-from benchmarks.lithos_many import SLEEPER, cpu_s, wait_ready
+from benchmarks.lithos_many import SLEEPER, wait_ready
 from benchmarks.lithos_restart import master
-from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
+from benchmarks.measure import Row, Size, cpu_s, find_peer, in_turn, seconds
 from manor.kernel import process
 from manor.verwalter.api.log_search import LogSearch
 from manor.verwalter.api.output_page import OutputQuery

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from benchmarks import children
 from benchmarks.lithos_restart import master
-from benchmarks.measure import Row, Size, find_peer, seconds
+from benchmarks.measure import Row, Size, cpu_s, find_peer, seconds
 from benchmarks.rootfs import make_rootfs
 from benchmarks.vagga_warm_start import podman_run
 from manor.kernel import mounts
@@ -101,11 +101,6 @@ def wait_ready(directory: Path, count: int, after: int = 0) -> MasterStatus:
     found = children.wait_until(ready, f"{count} ready instances", every_s=max(0.01, count / 10_000))
     assert found is not None
     return found
-
-
-def cpu_s(pid: int) -> float:
-    """CPU time of all threads of a process, from the clock that clock_getcpuclockid(3) names."""
-    return time.clock_gettime(~pid << 3 | 2)
 
 
 def memory_bytes(pid: int) -> int:

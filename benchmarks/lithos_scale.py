@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks import children
-from benchmarks.lithos_many import MIB, SETTLED_S, SLEEPER, cpu_s, memory_bytes, wait_ready
+from benchmarks.lithos_many import MIB, SETTLED_S, SLEEPER, memory_bytes, wait_ready
 from benchmarks.lithos_restart import master
-from benchmarks.measure import Row, Size, seconds
+from benchmarks.measure import Row, Size, cpu_s, seconds
 from manor.kernel import cgroups, process
 from manor.lithos.process_config import InstanceName, InstanceStatus
 

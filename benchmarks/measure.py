@@ -9,6 +9,8 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 
+CPUCLOCK_SCHED = 2  # the clock id encoding of clock_getcpuclockid(3)
+
 
 class Size(Enum):
     SMALL = "small"  # smoke test: the figures are meaningless
@@ -74,3 +76,8 @@ def find_peer(program: str, package: str, size: Size) -> str | None:
     if found is None and size is Size.FULL:
         raise PeerMissing(f"{program} is not installed; `apt-get install {package}`")
     return found
+
+
+def cpu_s(pid: int) -> float:
+    """CPU time of all threads of a process, from its CPU clock; /proc has only 10 ms resolution."""
+    return time.clock_gettime(~pid << 3 | CPUCLOCK_SCHED)

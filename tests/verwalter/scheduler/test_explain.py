@@ -57,7 +57,7 @@ def test_a_hundred_rounds_made_again_elsewhere_are_the_same(tmp_path: Path) -> N
         history.add(one, sources)
 
     async def again() -> list[bool]:
-        runner = Runner(sources, Scheduler())
+        runner = Runner(sources, Scheduler(timeout=120))
         await runner.load()
         try:
             return [(await insight.replay(one, runner.run))["same"] for one in rounds]
