@@ -371,6 +371,7 @@ NAMES: Final[dict[str, str]] = {
     "lithos.instance.start:end_all": "kill_leftovers",
     "lithos.instance.health_checks:PLACES_OF_SANDBOX": "CONCURRENT_PROBES_PER_SANDBOX",
     "lithos.master.loop:in_words": "describe_error",
+    "lithos.master.loop:NOTICES_EVERY_S": "lithos.master.notify_reader:READ_EVERY_S",
     "lithos.commands.scan:Shown": "RunningInstance",
     "lithos.commands.options:guarded": "run_reporting_errors",
     "lithos.validation.machine_config:positioned": "locate_finding",
