@@ -1,13 +1,16 @@
 """Delivery to real daemons that crash and restart in the middle of it."""
 
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 
+from manor.cli import deploy
+from manor.cli.cached_reads import CachedReads
 from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
-from manor.delivery.push import Options, push
-from manor.http.client import Client
+from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
+from manor.http.client import Client, NoConnection
 from manor.trust.keys import generate_key
 from tests.delivery.test_push import make_image
 from tests.verwalter.cluster import Cluster, until, with_sandbox
@@ -105,6 +108,38 @@ def test_the_entry_node_restarts_before_every_step(cluster, tmp_path):
     )
     assert push_with_faults(cluster, entry, image, "v3", faults) == 0
     assert_delivered(cluster, image, "v3")
+
+
+def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_path, monkeypatch):
+    entry, _, _ = settle(cluster)
+    image, other, failed = make_image(tmp_path / "a", 5, "a"), make_image(tmp_path / "b", 5, "b"), set()
+
+    def fail_once(key):
+        if key not in failed:
+            failed.add(key)
+            raise NoConnection("Connection reset by peer")
+
+    class Restarting(Client):
+        def ask(self, method, path, *arguments, **keywords):
+            fail_once((method, path))
+            if path == "/v1/nodes":  # each image reads it again
+                failed.remove((method, path))
+            return super().ask(method, path, *arguments, **keywords)
+
+    def open_channel(_cluster):
+        fail_once("channel")
+        return agent, DEFAULT_TRANSPORT
+
+    monkeypatch.setattr(deploy, "open_upload_channel", open_channel)
+    agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
+    release = SimpleNamespace(
+        name="site", sandbox="site", version="v7", image=image, image_name="v7", other_images={"v7.other": other},
+        metadata={"daemons": {}},
+    )  # fmt: skip
+    assert isinstance(CachedReads(agent).get("/v1/roles"), dict)
+    deploy.deliver(None, release, LinesDisplay())
+    assert_delivered(cluster, image, "v7")
+    assert not deploy.differs(agent, release, {"version": "v7"})
 
 
 def test_other_nodes_restart_before_and_during_their_fetch(cluster, tmp_path):

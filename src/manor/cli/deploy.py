@@ -212,8 +212,9 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
     current = _destination(present)
     if not current:
         return True
+    path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
     try:
-        agent.send("PUT", f"/v1/delivery/runtime/{release.name}/{current}?compare=1", encode_release(release.metadata))
+        retrying(lambda: agent.send("PUT", path, encode_release(release.metadata)))
     except Refused as error:
         if error.status == 409:
             return True
@@ -254,12 +255,12 @@ def deliver_all(
 
 def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
     """Send the images, then the release: no scheduler sees a version before its images have arrived."""
-    agent, way = open_upload_channel(cluster)
+    agent, way = retrying(lambda: open_upload_channel(cluster))
     missing = undelivered_images(agent, release) if release.other_images else {}
     others = [(name, path, None) for name, path in missing.items() if name != release.image_name]
     for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):
         options = Options(
-            image=path, sandbox=release.sandbox, name=name, way=way,
+            image=path, sandbox=release.sandbox, name=name, way=way, has_responded=True,
             role=release.name, version=release.version, metadata=metadata,
         )  # fmt: skip
         if push(options, agent, display):

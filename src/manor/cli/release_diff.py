@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from manor.cli.release import Release
+from manor.delivery.retry import retrying
 from manor.delivery.source import find_source
 from manor.http.client import Client, Refused
 
 
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
     """Return the images that a node may lack. Only a name given by vagga stands for the content."""
-    reports = [node["report"] or {} for node in agent.get("/v1/nodes").values()]
+    reports = [node["report"] or {} for node in retrying(lambda: agent.get("/v1/nodes")).values()]
     held = [(report.get("sandboxes") or {}).get(release.sandbox, {}).get("images", ()) for report in reports]
     return {
         name: path

@@ -60,6 +60,7 @@ class Options:
     way: rsync.RsyncTransport = DEFAULT_TRANSPORT
     direct: bool = False
     dry_run: bool = False
+    has_responded: bool = False  # so the address is right, and even the first request waits for a restart
 
 
 def push(options: Options, agent: Client, display: Display) -> int:
@@ -161,13 +162,15 @@ class _Push:
 
     def _nodes_with_reports(self) -> Mapping[str, Any]:
         """Just after an election, the leader does not yet know which nodes have the sandbox."""
+        read = partial(self.agent.get, "/v1/nodes")
+        nodes: Mapping[str, Any] = retrying(read) if self.options.has_responded else read()
         deadline = time.monotonic() + REPORTS_WITHIN_S
-        while True:
-            nodes: Mapping[str, Any] = self.agent.get("/v1/nodes")
-            is_complete = all(one["report"] or one.get("state") != "alive" for one in nodes.values())
-            if is_complete or time.monotonic() > deadline:
-                return nodes
+        while time.monotonic() < deadline and any(
+            not one["report"] and one.get("state") == "alive" for one in nodes.values()
+        ):
             time.sleep(REPORTS_POLL_S)
+            nodes = retrying(read)
+        return nodes
 
     def _targets(self, nodes: Mapping[str, Any]) -> list[str]:
         sandbox = self.options.sandbox
