@@ -92,10 +92,10 @@ def test_a_push_just_after_an_election_reaches_every_node(cluster, tmp_path):
             return found
 
     agent = NewLeader(f"{cluster.address[leader]}:{cluster.port}")
-    assert push(Options(image=image, sandbox="site", name="v6"), agent, LinesDisplay()) == 0
+    assert push(Options(image=image, sandbox="site", name="v20"), agent, LinesDisplay()) == 0
     assert responses
     for name in cluster.names:
-        assert build(cluster.directory / name / "images/v6") == build(image)
+        assert build(cluster.directory / name / "images/v20") == build(image)
 
 
 def test_the_entry_node_restarts_before_every_step(cluster, tmp_path):
@@ -133,13 +133,13 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
     monkeypatch.setattr(deploy, "open_upload_channel", open_channel)
     agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
     release = SimpleNamespace(
-        name="site", sandbox="site", version="v7", image=image, image_name="v7", other_images={"v7.other": other},
+        name="site", sandbox="site", version="v21", image=image, image_name="v21", other_images={"v21.other": other},
         metadata={"daemons": {}},
     )  # fmt: skip
     assert isinstance(CachedReads(agent).get("/v1/roles"), dict)
     deploy.deliver(None, release, LinesDisplay())
-    assert_delivered(cluster, image, "v7")
-    assert not deploy.differs(agent, release, {"version": "v7"})
+    assert_delivered(cluster, image, "v21")
+    assert not deploy.differs(agent, release, {"version": "v21"})
 
 
 def test_other_nodes_restart_before_and_during_their_fetch(cluster, tmp_path):
