@@ -125,13 +125,14 @@ def test_a_retry_runs_the_condition_that_a_failure_skipped_and_no_other(told):
 
 
 def test_a_condition_runs_once_per_change_while_a_later_command_fails(told):
-    copy_and_reload(told, "true", after="echo x >> tries; test ! -e broken")
+    copy_and_reload(told, "true", after="cat config/file >> tries; test ! -e broken")
     (told.directory / "broken").touch()
     told.roles("app", app={"template": "app/v1", "text": "two"})
     until(lambda: len(told.lines("tries")) >= 4, "two retries")
     assert told.lines("reloads") == ["one", "two"]
     (told.directory / "broken").unlink()
     told.roles("app", app={"template": "app/v1", "text": "one"})
+    until(lambda: told.lines("tries")[-1] == "one", "the command after the condition")
     until(lambda: told.lines("config/file") == ["one"] and told.cluster.status("alpha")["failed_roles"] == [])
     assert told.lines("reloads") == ["one", "two", "one"]
 
