@@ -32,9 +32,12 @@ def client(cluster, name="alpha"):
     return Client(f"{cluster.address[name]}:{cluster.port}")
 
 
-def expect(agent, *kinds, among_others=False):
-    """Wait for these kinds of problems; return the first."""
+def expect(agent, *kinds, saying="", among_others=False):
+    """Wait for these kinds of problems; return the first. A node that has just started may give another reason."""
     seen = []
+
+    def first():
+        return next((one for one in seen if one.kind in kinds[:1] and saying in one.message), None)
 
     def matches():
         try:
@@ -42,10 +45,10 @@ def expect(agent, *kinds, among_others=False):
         except ClientError:
             return False
         found = {one.kind for one in seen}
-        return found >= set(kinds) if among_others else found == set(kinds)
+        return (found >= set(kinds) if among_others else found == set(kinds)) and (not kinds or first())
 
-    until(matches, (kinds, seen), 120)
-    return next((one for one in seen if one.kind in kinds[:1]), None)
+    until(matches, (kinds, saying, seen), 120)
+    return first()
 
 
 def test_mistakes_in_the_configuration(tmp_path):
@@ -63,8 +66,8 @@ def test_mistakes_in_the_configuration(tmp_path):
             path = tmp_path / "alpha/etc" / file
             before = path.read_text() if path.exists() else None
             cluster.write("alpha", file, text)
-            assert message in expect(agent, kind).message
-            assert message in expect(OldNode(agent.url), kind).message
+            expect(agent, kind, saying=message)
+            expect(OldNode(agent.url), kind, saying=message)
             path.unlink() if before is None else cluster.write("alpha", file, before)
             expect(agent)
         cluster.write("alpha", ROLES, SITE + "  undeployed: {}\n")
@@ -84,7 +87,7 @@ def test_all_consumers_show_the_same_problem(tmp_path, monkeypatch, capsys):
         agent = client(cluster)
         monkeypatch.setattr(clusters.Cluster, "any_agent", lambda _: agent)
         cluster.write("alpha", ROLES, SITE.replace("3,", "3, placement: {max-per-node: 1},"))
-        message = expect(agent, "unplaceable").message
+        message = expect(agent, "unplaceable", saying="2 of web cannot be placed: alpha: max-per-node").message
         assert status.main(["--cluster", "root@shop"]) == 1
         first, second, *_ = capsys.readouterr().out.splitlines()
         assert first == f"! {message}" and second.endswith("(`verwalter-ctl explain site --cluster root@shop`)")
