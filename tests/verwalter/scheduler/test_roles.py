@@ -206,6 +206,16 @@ def test_a_version_that_never_comes_up_is_turned_back() -> None:
     assert (role(round)["version"], total(round, "-a")) == ("v1", 8)
 
 
+def test_a_timeout_names_the_instance_that_was_too_slow() -> None:
+    release = "- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
+    play = simulate(site(3, update="{up-timeout: 10s}"), CLUSTER + "start-time: 30s\n", release)
+    after(play, 1)
+    assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
+    (host,) = (host for host, entries in counts(after(play, 0.1)).items() if entries.get("web-b"))
+    reason = role(after(play, 1))["failed_versions"]["v2"]["reason"]
+    assert reason == f"no progress within 10 s; waited for web of v2 (1 of 3 begun); {host}: web-b.0 is starting"
+
+
 def test_a_first_version_that_never_came_up_holds_up_no_other() -> None:
     """Its entries were kept beside the new ones, and lithos refused them all together."""
     events = "".join(

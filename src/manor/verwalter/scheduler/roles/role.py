@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -198,14 +198,24 @@ class RoleRound:
         return [self.entry(daemon, slot) for daemon in found or daemons]
 
     def trouble(self, slot: str) -> str | None:
-        """Why the slot's instances fail to start, as reported by a node."""
+        """Why the slot's instances fail to start, as reported by a node; or else which one is not ready."""
         pattern = self._instance_pattern(self.changed_daemons(slot), slot)
         for host, node in self.nodes.items():
             said = [(node.roles.get(self.name) or {}).get("error")]
             said += [one.get("error") for name, one in (node.instances or {}).items() if pattern.fullmatch(name)]
             if node.state != "dead" and (text := next(filter(None, said), None)):
                 return f"{host}: {text}"
-        return None
+        return next(self._unready(slot), None)
+
+    def _unready(self, slot: str) -> Iterator[str]:
+        for daemon in self.changed_daemons(slot) if self.sandbox is not None else ():
+            for host, count in self.placed(daemon, slot).items():
+                if (node := self.nodes.get(host)) is None or node.instances is None:
+                    continue
+                for name in self.instance_names(daemon, slot, host, count):
+                    one = node.instances.get(f"{self.sandbox}/{name}")
+                    if one is None or one["state"] != READY:
+                        yield f"{host}: {name} is {one['state'] if one else 'not reported'}"
 
     def _is_old(self, since: int, min_age: int) -> bool:
         if self.now - since >= min_age:
