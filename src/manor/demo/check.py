@@ -149,8 +149,9 @@ class Check:
                 raise NotYet(f"{role['version']}, {role['ready']} of {role['wanted']} ready")
             return role
 
-        for version, failure in self.wait("all workers are replaced", finished_role)["failed_versions"].items():
-            raise CheckFailed(f"a new release: {version} was rolled back: {failure['reason']}")
+        role, _ = wait_until("all workers are replaced", finished_role, within_s=LOAD_SECONDS_MAX)
+        if reasons := [f"{name} was rolled back: {one['reason']}" for name, one in role["failed_versions"].items()]:
+            raise CheckFailed(f"a new release: {reasons[0]}")
         self.figures.seconds(f"rolling update of {WORKERS_SCALED} workers", time.monotonic() - began, 25)
         self.wait("the old ones have left", lambda: len(self.workers()) == WORKERS_SCALED)
 

@@ -18,7 +18,7 @@ roles:
     title: Guest book
     update:
       steps: [{ run: migrate }]            # migrate before replacing the workers
-      up-timeout: 45s                      # roll back if not ready by then
+      up-timeout: 2m                       # roll back if a new worker is not ready by then
     daemons:
       web:
         instances:
