@@ -211,10 +211,19 @@ def command_results(run, episode):
                 yield one.ended, f"{name} succeeded, but no ready instance had its code"
             elif is_last and final != {one.code}:
                 yield one.ended, f"{name} succeeded last, but the cluster runs {final}"
+        elif "instances keep failing" in one.output and not _may_have_crashed(run, one.began, one.ended):
+            yield one.ended, f"{name} was rolled back for crashes, but no instance crashed"
         elif "was rolled back" in one.output and is_last and one.code in final:
             yield one.ended, f"{name} reported a rollback, but its code runs"
         elif episode.is_planned and not one.must_fail and not others:
             yield one.ended, f"{name} failed without any fault"
+
+
+def _may_have_crashed(run, start, end):
+    """Whether lithos logged a failure of the site, or a node may have lost that line."""
+    texts = [text for at, _, text in run.bed.timeline.since(start) if at <= end + WITHIN_S]
+    is_logged = any(re.search(r'ERROR.* "site/web', text) and not text.endswith("code 0") for text in texts)
+    return is_logged or any(run.had(cause, node, start, end) for cause in ("disk", "off") for node in run.bed.nodes)
 
 
 def _codes(samples):

@@ -100,10 +100,8 @@ def test_a_reverted_change_of_the_declaration_stays_reverted():
     assert "was rolled back" in role(last)["info"]["error"]
 
 
-@pytest.mark.parametrize("update", ["{}", """{health: {metric: 'increase(errors{process=~"$new"}[5m])', max: 3}}"""])
-@pytest.mark.parametrize(("crashing", "expected"), [({"site.v2"}, "v3"), ({"site.v2", "site.v3"}, "v1")])
-def test_a_release_is_judged_by_its_own_failures(update, crashing, expected):
-    play, failures = deployed(site(4, update=update)), []
+def report_failures(play, failures, crashing):
+    """Answer the health query from a list of times, to which running images in `crashing` add."""
 
     def evaluate(document):
         failures.extend([play.now] * 2 if images(play) & crashing else [])
@@ -113,6 +111,23 @@ def test_a_release_is_judged_by_its_own_failures(update, crashing, expected):
             document["metrics"]["site.health"] = [{"labels": {}, "value": sum(at > since for at in failures)}]
 
     edit_input(play, evaluate)
+
+
+@pytest.mark.parametrize(("crashing", "expected"), [(set(), "v2"), ({"site.v2"}, "v1")])
+def test_a_release_is_not_blamed_for_what_a_returning_node_ran_before_it(crashing, expected):
+    play = deployed(site(4))
+    after(play, 5)
+    report_failures(play, [play.now - 20_000] * 5, crashing)
+    release(play, "v2")
+    assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
+    assert role(settle(play))["version"] == expected
+
+
+@pytest.mark.parametrize("update", ["{}", """{health: {metric: 'increase(errors{process=~"$new"}[5m])', max: 3}}"""])
+@pytest.mark.parametrize(("crashing", "expected"), [({"site.v2"}, "v3"), ({"site.v2", "site.v3"}, "v1")])
+def test_a_release_is_judged_by_its_own_failures(update, crashing, expected):
+    play = deployed(site(4, update=update))
+    report_failures(play, [], crashing)
     for version in ("v2", "v3"):
         release(play, version)
         assert answer_to(play, role="site", action="start_update", version=version)["ok"]

@@ -2,6 +2,8 @@
 
 Entry names are reused by every second release, and metrics are labelled by entry. So range selectors on `$new` are
 shortened until they no longer reach back to the previous owner of the name: a release is judged by its own instances.
+The default query also ignores what preceded the update, because a node that was away may have run that owner since.
+A role's own query does not, because a shorter range changes the value of `rate`.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ def health_query(this: RoleRound) -> dict[str, str]:
     update, health = this.state.update, this.role.update.health
     if update is None or this.sandbox is None:
         return {}
-    text = _own_samples_only(this, health.metric if health is not None else FAILURES.format(sandbox=this.sandbox))
+    if health is not None:
+        text = _own_samples_only(this, health.metric)
+    else:
+        text = _own_samples_only(this, _shortened(FAILURES.format(sandbox=this.sandbox), this.now - update.started_ts))
     if text is None:
         return {}
     for word, slot in (("$new", update.target), ("$old", update.source)):
@@ -43,10 +48,15 @@ def _own_samples_only(this: RoleRound, query: str) -> str | None:
     if own_ms < WINDOW_MS_MIN:
         this.wake(this.now - own_ms + WINDOW_MS_MIN)
         return None
-    window_s = 1 << (own_ms // 1000).bit_length() - 1  # in powers of two: each new query is a new schedule
+    return _shortened(query, own_ms)
+
+
+def _shortened(query: str, at_most_ms: int) -> str:
+    at_most_ms = max(at_most_ms, WINDOW_MS_MIN)
+    window_s = 1 << (at_most_ms // 1000).bit_length() - 1  # in powers of two: each new query is a new schedule
 
     def shorten(found: re.Match[str]) -> str:
-        return found[0] if parse_duration(found["window"]) * 1000 <= own_ms else f"{found['selector']}{window_s}s"
+        return found[0] if parse_duration(found["window"]) * 1000 <= at_most_ms else f"{found['selector']}{window_s}s"
 
     return _NEW_RANGE.sub(shorten, query)
 
