@@ -330,7 +330,7 @@ def previous_version(name: str, role: Mapping[str, Any]) -> str:
     """The rollback target. If the scheduler names none: the source of the update, or the newest older good version."""
     if "rollback_to" in role:
         if role["rollback_to"] is None:
-            raise DeployFailed(f"{name}: no version has served before {role.get('version')}; nothing was rolled back")
+            raise DeployFailed(f"{name}: no good version served before {role.get('version')}; nothing was rolled back")
         return str(role["rollback_to"])
     if role.get("update"):
         return str(role["update"]["from"])

@@ -224,7 +224,10 @@ class Receiver:
         check_sandbox_name(sandbox)
         place = self._places(sandbox)
         if place is None:
-            raise BadUsage(f"this node has no sandbox `{sandbox}`; define it in /etc/lithos/sandboxes")
+            raise BadUsage(
+                f"this node has no sandbox `{sandbox}`, or its file is invalid; "
+                "define it in /etc/lithos/sandboxes, and run `lithos_check` there"
+            )
         check_image_name(name, place.levels)
         return place
 

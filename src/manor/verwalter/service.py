@@ -265,7 +265,7 @@ class Daemon:
         try:
             self.deployer.logs.audit(entry)
         except OSError as error:
-            self.errors.set("disk", f"{error.filename}: {error.strerror}", "audit")
+            self.errors.set("disk", f"{error.filename or self.options.log_dir}: {error.strerror}", "audit")
         else:
             self.errors.set("disk", None, "audit")
 

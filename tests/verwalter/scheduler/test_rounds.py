@@ -96,6 +96,14 @@ def test_a_leader_whose_disk_takes_no_schedule_for_a_minute_makes_room(tmp_path:
     assert not old.leads
 
 
+def test_a_full_disk_is_reported_with_a_path(tmp_path):
+    node, scheduler = leader().node, Scheduler({})
+    rounds = rounds_of(node, scheduler, tmp_path)
+    rounds.history.add = lambda *_: Path("/dev/full").write_bytes(b"x")
+    asyncio.run(run_rounds(rounds, scheduler, 2))
+    assert f"{tmp_path}: No space left on device" in node.errors.document()["disk"]
+
+
 def test_a_schedule_that_is_nested_too_deeply_fails_only_its_round(tmp_path):
     class Nesting(Scheduler):
         async def run(self, document):

@@ -212,7 +212,7 @@ def join_group(host: Host) -> None:
         elif not cgroups.groups_of().get("", "").startswith(f"/{name}/"):
             cgroups.join(f"/{name}/{OWN_GROUP_V2}", at=host.layout)
     except OSError as error:
-        raise Fatal(f"cannot join the cgroup {error.filename}: {error.strerror}") from error
+        raise Fatal(f"cannot join the cgroup {error.filename or name}: {error.strerror}") from error
 
 
 def leave_group(host: Host, *, and_remove: bool) -> None:

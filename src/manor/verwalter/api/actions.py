@@ -79,7 +79,7 @@ class ActionHandlers:
             shown = self._logs.audit_document(json.dumps(document).encode())
             self._logs.audit({"who": who, "document": shown, "result": result})
         except OSError as error:
-            self._node.errors.set("disk", f"{error.filename}: {error.strerror}", "audit")
+            self._node.errors.set("disk", f"{error.filename or self._logs.directory}: {error.strerror}", "audit")
 
     def render(self, request: Request) -> Ok:
         document = request.json() if request.body else {}

@@ -61,7 +61,7 @@ class History:
 
     def __init__(self, directory: Path, settings: HistorySettings) -> None:
         self.last: Round | None = None  # the newest, written or not
-        self._directory = directory
+        self.directory = directory
         self._settings = settings
         self._since_written = 0
         self._written: tuple[Any, ...] | None = None
@@ -75,11 +75,11 @@ class History:
         if essence == self._written and self._since_written < EVERY:
             return
         self._written, self._since_written = essence, 0
-        of_scheduler = self._directory / f"sources-{round.sources}.zst"
+        of_scheduler = self.directory / f"sources-{round.sources}.zst"
         if not of_scheduler.exists():
             self._write(of_scheduler, sources)
-        self._write(self._directory / f"{round.id}.zst", round)
-        with (self._directory / INDEX).open("ab", buffering=0) as file:
+        self._write(self.directory / f"{round.id}.zst", round)
+        with (self.directory / INDEX).open("ab", buffering=0) as file:
             file.write(msgspec.json.encode(round.summary()) + b"\n")
         self._prune()
 
@@ -90,7 +90,7 @@ class History:
     def summaries(self, count: int) -> list[dict[str, Any]]:
         """The newest rounds in short, newest first."""
         try:
-            lines = (self._directory / INDEX).read_bytes().splitlines()[-count:]
+            lines = (self.directory / INDEX).read_bytes().splitlines()[-count:]
         except OSError:
             return []
         found = []
@@ -109,14 +109,14 @@ class History:
         return found
 
     def _rounds(self) -> list[Path]:
-        return sorted((path for path in self._directory.glob("[0-9]*.zst")), reverse=True)
+        return sorted((path for path in self.directory.glob("[0-9]*.zst")), reverse=True)
 
     def _write(self, path: Path, document: msgspec.Struct) -> None:
         write_whole(path, zstandard.compress(msgspec.json.encode(document), 3), mode=0o600)
 
     def _read(self, name: str, into: type[Any]) -> Any:
         try:
-            reader = zstandard.ZstdDecompressor().stream_reader((self._directory / name).read_bytes())
+            reader = zstandard.ZstdDecompressor().stream_reader((self.directory / name).read_bytes())
             return msgspec.json.decode(reader.read(DOCUMENT_BYTES_MAX), type=into)
         except (OSError, zstandard.ZstdError, msgspec.MsgspecError):
             return None
@@ -129,11 +129,11 @@ class History:
                 left -= path.stat().st_size
                 if number >= self._settings.keep or left < 0:
                     path.unlink()
-        index = self._directory / INDEX
+        index = self.directory / INDEX
         if index.exists() and index.stat().st_size > INDEX_BYTES_MAX:
             lines = index.read_bytes().splitlines(keepends=True)
             write_whole(index, b"".join(lines[len(lines) // 2 :]))
-        schedulers = sorted(self._directory.glob("sources-*.zst"), key=lambda path: path.stat().st_mtime)
+        schedulers = sorted(self.directory.glob("sources-*.zst"), key=lambda path: path.stat().st_mtime)
         rounds = self._rounds()
         oldest = rounds[-1].stat().st_mtime if rounds else 0.0
         for path, successor in itertools.pairwise(schedulers):

@@ -437,7 +437,7 @@ class Rounds:
         try:
             await asyncio.to_thread(self.history.add, done, runner.sources)
         except OSError as error:
-            self.node.errors.set("disk", f"{error.filename}: {error.strerror}", "history")
+            self.node.errors.set("disk", f"{error.filename or self.history.directory}: {error.strerror}", "history")
         else:
             self.node.errors.set("disk", None, "history")
 

@@ -107,7 +107,7 @@ def _rollback(this: RoleRound, action: Action) -> str:
     if expected == state.version and expected != target and this.incoming_version in (None, expected):
         return f"{expected} is the current version already"
     if target is None:
-        raise ActionRefused(f"no version has served before {state.version}; start an update to a version by its name")
+        raise ActionRefused(f"no good version served before {state.version}; start an update to a version by its name")
     if expected not in (None, target):
         raise ActionRefused(f"a rollback would lead to {target} now, not to {expected}")
     for setup in this.new_slot(target).daemons.values() if state.update is None else ():
