@@ -8,25 +8,34 @@ from typing import Any
 
 import pytest
 
-from manor.delivery.errors import Busy, DeliveryError
+from manor.delivery.errors import BadUsage, Busy, DeliveryError, ImageMalformed, NameTaken
 from manor.verwalter.errors import Errors
 from manor.verwalter.images import fetch
 
 
-@pytest.mark.parametrize(("trouble", "is_told"), [(Busy("beta sends to others"), False), (DeliveryError("gone"), True)])
-def test_waiting_for_a_busy_source_is_not_a_failure(
-    monkeypatch: pytest.MonkeyPatch, trouble: DeliveryError, is_told: bool
-) -> None:
+@pytest.mark.parametrize(
+    ("trouble", "is_told"),
+    [
+        (Busy("beta sends to others"), False),
+        (DeliveryError("gone"), True),
+        (BadUsage("the sandbox's file is invalid"), True),
+        (NameTaken("other contents"), True),
+        (ImageMalformed("a device"), True),
+    ],
+)
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_failure_is_retried_and_reported_until_the_fetch_ends(monkeypatch, trouble, is_told, ends):
     clock = iter(range(10_000))  # each reading takes a second
     monkeypatch.setattr(fetch, "time", SimpleNamespace(monotonic=lambda: next(clock)))
     monkeypatch.setattr(fetch, "BACKOFF_RANGE_S", (0.0, 0.0))
-    errors, told, tries = Errors(), [], iter(range(100))
+    monkeypatch.setattr(fetch, "DISK_RETRY_S", 0.0)
+    errors, told, tries, committed = Errors(), [], iter(range(100 if ends else 10_000)), []
     members = {"beta": SimpleNamespace(id="beta", hostname="beta", address="10.0.0.2")}
     node: Any = SimpleNamespace(errors=errors, membership=SimpleNamespace(members=members))
-    parts: Any = SimpleNamespace(report_change=lambda: None)
+    parts: Any = SimpleNamespace(report_change=lambda: None, missing=list)
     parts.receiver = parts
     here = fetch.Fetcher(node, parts, parts, parts)
-    parts.begin, parts.commit = lambda *_: {"state": "wanted"}, lambda *_: None
+    parts.begin, parts.commit = lambda *_: {"state": "wanted"}, lambda *image: committed.append(image)
 
     async def ask(*_: Any) -> bytes:
         return b"manifest"
@@ -40,4 +49,5 @@ def test_waiting_for_a_busy_source_is_not_a_failure(
     monkeypatch.setattr(here, "_transfer", transfer)
     asyncio.run(here._fetch("site", "app.1", "0" * 64, {"beta"}))
     assert any(told) is is_told
-    assert "delivery" not in errors, "it is here now"
+    assert len(committed) == ends
+    assert "delivery" not in errors, "it is here now, or nobody needs it"

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 FETCH_WITHIN_S: Final = 1800.0
 REPORT_AFTER_S: Final = RESTART_WITHIN_S  # of failures: the only source may be restarting
 RANDOM_SOURCES: Final = 3  # tried per round besides the known ones; trying all would overload a large cluster
-DISK_RETRY_S: Final = 10.0  # or sooner, when the image is requested again
+DISK_RETRY_S: Final = 10.0  # also after other refusals; or sooner, when the image is requested again
 RELEASE_WITHIN_S: Final = 1.0
 BACKOFF_RANGE_S: Final = (0.1, 5.0)
 BACKOFF_FACTOR: Final = 0.1  # of the time waited so far
@@ -53,7 +53,7 @@ class Fetcher:
         errors, receiver, image = self._node.errors, self._store.receiver, f"{sandbox}/{name}"
         started = failing_since = time.monotonic()
         reason, begun = "no reachable node has it", None
-        was_refused = False  # by `begin`, because of the disk
+        was_refused = False  # by `begin`
         while time.monotonic() < started + FETCH_WITHIN_S:
             for source, address in self._sources(holders):
                 has_begun = begun is not None
@@ -71,16 +71,13 @@ class Fetcher:
                         await self._transfer(source, address, sandbox, name, begun)
                         begun = None  # if the commit fails, the next `begin` lists the corrupt objects
                         await in_delivery_thread(receiver.commit, sandbox, name, id)
-                except DiskFailed as error:
-                    errors.set("delivery", f"{image}: {error}", image)
-                    await self._wait_for_disk()
-                    begun, was_refused, failing_since = None, not has_begun, time.monotonic()
-                    break
                 except NotBegun:  # discarded while it waited for a source
                     begun = None
-                except (NameTaken, BadUsage, ImageMalformed) as error:  # another source would not help
+                except (DiskFailed, NameTaken, BadUsage, ImageMalformed) as error:  # another source would not help
                     errors.set("delivery", f"{image}: {error}", image)
-                    return
+                    await self._wait_for_repair()
+                    begun, was_refused, failing_since = None, not has_begun, time.monotonic()
+                    break
                 except Busy:
                     failing_since = time.monotonic()  # waiting for a free source is not a failure
                 except (DeliveryError, OSError) as error:
@@ -98,7 +95,7 @@ class Fetcher:
         if (sandbox, name) not in self._store.missing():  # otherwise catch-up starts the next fetch
             errors.set("delivery", None, image)
 
-    async def _wait_for_disk(self) -> None:
+    async def _wait_for_repair(self) -> None:
         self._requested.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DISK_RETRY_S):
