@@ -332,6 +332,17 @@ def test_who_may_have_said_ready_to_nobody_is_not_stopped_for_it(heard: bool) ->
         assert signals(world.tick(NOTIFY.deadline)) == [signal.SIGTERM], "the next one is heard"
 
 
+def test_a_reload_does_not_forget_that_a_notification_may_have_been_missed() -> None:
+    web = instance(readiness=NOTIFY)
+    record = living(web, ready_at=None, process_started_at=95.0)
+    for heard in (False, True):  # a new master after a crash, then its reload
+        world = World(wanted(web))
+        for action in world.tell(e.Found(record, heard=heard)):
+            record = action.record if isinstance(action, e.WriteRecord) else record
+    assert signals(world.tick(6.0)) == []
+    assert world.states() == {"shop/web.0": "ready"}
+
+
 def test_a_term_that_was_sent_is_not_sent_again_and_its_deadline_holds() -> None:
     record = living(instance(), state="stopping", term_at=95.0, term_sent_at=95.0, kill_at=105.0)
     world, actions = adopted(wanted(), record)

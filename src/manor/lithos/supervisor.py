@@ -275,7 +275,6 @@ class Supervisor:
         slot.record, slot.not_before, slot.started_before = record, record.restart_min, True
         slot.upgrading = slot.instance is not None and slot.instance.config != record.config
         slot.ever_ready = record.ready_at is not None and not slot.upgrading
-        slot.unheard = not heard
         slot.since = record.started_at if record.ready_at is None else record.ready_at
         if record.state == "starting" and record.init_pid is None:
             slot.phase = Phase.LAUNCHING
@@ -296,6 +295,9 @@ class Supervisor:
             actions.append(e.Log("warn", f'"{slot.name}": {slot.pending}'))
         if slot.phase is Phase.STARTING and (slot.instance is None or slot.instance.readiness is None):
             actions += self._became_ready(slot, now)
+        if slot.phase is Phase.STARTING and not heard:
+            slot.record = _changed(slot.record, unheard=True)  # a reload may follow
+            actions.append(e.WriteRecord(slot.record))
         return actions
 
     # --- starting -----------------------------------------------------------------------------------------------------
@@ -325,7 +327,7 @@ class Supervisor:
             return actions
         slot.step(Step.LAUNCH, now)
         slot.record = self._new_record(instance, now)
-        slot.not_before, slot.unheard = slot.record.restart_min, False
+        slot.not_before = slot.record.restart_min
         return [*actions, e.Launch(instance, slot.record)]
 
     def _awaited(self, instance: Instance, now: float) -> tuple[list[str], Actions]:
@@ -415,7 +417,7 @@ class Supervisor:
         if settled is None or record is None or slot.instance is None:
             return []
         starting, deadline_at = slot.phase is Phase.STARTING, record.process_started_at + settled.probe.deadline
-        if starting and now >= deadline_at and slot.unheard and settled.probe.notify is not None:
+        if starting and now >= deadline_at and record.unheard and settled.probe.notify is not None:
             return self._became_ready(slot, now)  # READY=1 is sent once, and may have been missed
         if starting and now >= deadline_at:
             last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
@@ -535,7 +537,7 @@ class Supervisor:
         slot.step(Step.PROCESS_CHANGED, now)
         slot.record = _changed(slot.record, ready_at=None, main_pid=event.main_pid, starts=life.starts)
         if starts > 0:
-            slot.unheard = False
+            slot.record = _changed(slot.record, unheard=False)
             slot.restarts += starts
             actions.append(e.Count(slot.name.entry, "starts", starts))
         if life.starts > life.ends:

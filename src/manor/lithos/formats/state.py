@@ -58,6 +58,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     process_started_at: float = 0.0
     restart_min: float = 0.0
     ready_at: float | None = None
+    unheard: bool = False  # it may have sent READY=1 while no master was running
     starts: int = 1
     ends: int = 0
     restart_process_only: bool = False
