@@ -443,7 +443,8 @@ def test_packets_come_back_as_they_were(message: Any) -> None:
 
 def test_packets_that_are_none() -> None:
     good = encode(packet(), KEYS)
-    for bad in (b"", b"\x01", b"x" * 600, good[:-1], good[:5] + b"x" + good[6:], encode(packet(), None)):
+    altered = good[:5] + bytes([good[5] ^ 1]) + good[6:]
+    for bad in (b"", b"\x01", b"x" * 600, good[:-1], altered, encode(packet(), None)):
         with pytest.raises(BadPacket):
             decode(bad, KEYS)
 
