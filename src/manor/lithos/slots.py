@@ -82,6 +82,7 @@ class Slot:
     upgrading: bool = False  # the container is an older one, to be replaced
     not_before: float = 0.0  # of the next start
     ever_ready: bool = False
+    unheard: bool = False  # it may have sent READY=1 while no master was running
     restarts: int = 0
     started_before: bool = False
     error: str | None = None

@@ -275,6 +275,7 @@ class Supervisor:
         slot.record, slot.not_before, slot.started_before = record, record.restart_min, True
         slot.upgrading = slot.instance is not None and slot.instance.config != record.config
         slot.ever_ready = record.ready_at is not None and not slot.upgrading
+        slot.unheard = record.unheard or not heard
         slot.since = record.started_at if record.ready_at is None else record.ready_at
         if record.state == "starting" and record.init_pid is None:
             slot.phase = Phase.LAUNCHING
@@ -327,7 +328,7 @@ class Supervisor:
             return actions
         slot.step(Step.LAUNCH, now)
         slot.record = self._new_record(instance, now)
-        slot.not_before = slot.record.restart_min
+        slot.not_before, slot.unheard = slot.record.restart_min, False
         return [*actions, e.Launch(instance, slot.record)]
 
     def _awaited(self, instance: Instance, now: float) -> tuple[list[str], Actions]:
@@ -417,7 +418,7 @@ class Supervisor:
         if settled is None or record is None or slot.instance is None:
             return []
         starting, deadline_at = slot.phase is Phase.STARTING, record.process_started_at + settled.probe.deadline
-        if starting and now >= deadline_at and record.unheard and settled.probe.notify is not None:
+        if starting and now >= deadline_at and slot.unheard and settled.probe.notify is not None:
             return self._became_ready(slot, now)  # READY=1 is sent once, and may have been missed
         if starting and now >= deadline_at:
             last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
@@ -537,7 +538,7 @@ class Supervisor:
         slot.step(Step.PROCESS_CHANGED, now)
         slot.record = _changed(slot.record, ready_at=None, main_pid=event.main_pid, starts=life.starts)
         if starts > 0:
-            slot.record = _changed(slot.record, unheard=False)
+            slot.record, slot.unheard = _changed(slot.record, unheard=False), False
             slot.restarts += starts
             actions.append(e.Count(slot.name.entry, "starts", starts))
         if life.starts > life.ends:
