@@ -147,7 +147,11 @@ test("with 100 nodes, failures come first and logs cover every node", async (t) 
   await page.locator(".tile").first().getByText("node77").waitFor()
   await page.getByRole("combobox", { name: "Sort nodes by" }).selectOption("CPU")
   await page.locator(".tile").last().getByText("node77").waitFor({ state: "attached" })
-  const loads = (await page.locator(".tile dd:nth-of-type(2)").allTextContents()).slice(0, -1).map(parseFloat)
+  // A locator finds and reads in two steps, so it could pair the old order with new values.
+  const loads = await page.evaluate(() =>
+    [...document.querySelectorAll(".tile dd:nth-of-type(2)")].slice(0, -1).map((one) => parseFloat(one.textContent)),
+  )
+  assert.equal(loads.filter(Number.isFinite).length, 99)
   assert.deepEqual(
     loads,
     loads.toSorted((a, b) => b - a),
