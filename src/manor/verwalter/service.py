@@ -352,9 +352,9 @@ class Daemon:
         for listening in self._http:
             await listening.close()
         await self.rounds.close()
-        await self.rounds.metrics.cantal.close()
-        for task in asyncio.all_tasks() - {asyncio.current_task()}:  # downloads, before their HTTP session is closed
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:  # requests, before their HTTP sessions are closed
             task.cancel()
+        await self.rounds.metrics.cantal.close()
         with contextlib.suppress(StorageError):
             self.node.write_election()
 
