@@ -20,6 +20,7 @@ from tests.chaos.faults import holding
 from tests.chaos.nodes import NotApplicable
 
 COMMAND_WITHIN_S = 300
+NICE = 10  # about a tenth of the usual weight
 BAD_YAML = b"roles: [unclosed\n"
 
 
@@ -53,6 +54,7 @@ class Operators:
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
             start_new_session=True,
         ) as process:  # fmt: skip
+            _lower_priority(process)
             timers = [_kill_later(process, COMMAND_WITHIN_S)]
             if kill_after and command.code is None:
                 timers.append(_kill_later(process, kill_after))
@@ -66,6 +68,12 @@ class Operators:
         command.status, command.ended = process.returncode, time.time()
         self._bed.timeline.add(source, f"exit status {command.status}")
         return command.status == 0
+
+
+def _lower_priority(process):
+    """Operators have their own machines. Here, each session would get as much CPU time as all nodes together."""
+    with contextlib.suppress(OSError):  # it has exited, or the kernel does not schedule by session
+        Path(f"/proc/{process.pid}/autogroup").write_text(str(NICE))
 
 
 def _kill_later(process, seconds):
