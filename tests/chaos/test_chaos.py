@@ -76,6 +76,20 @@ def test_setup_finishes_an_upgrade_that_a_power_loss_interrupted(run):
     assert "install ok installed" in node.run("dpkg", "--status", "manor")
 
 
+def test_a_booting_node_serves_while_its_cantal_is_still_starting(run):
+    node = run.bed.nodes["node3"]
+    delay = "/etc/systemd/system/cantal.service.d/slow.conf"
+    node.path(delay).parent.mkdir(exist_ok=True)
+    node.path(delay).write_text("[Service]\nExecStartPre=sh -c 'until [ -e /run/go ]; do sleep 0.2; done'\n")
+    node.run("sync", "--file-system", "/")
+    faults.power_loss(run, node, Fault("power_loss", node.name))
+    try:
+        wait_until("the cluster recovers", lambda: not list(invariants.divergence(run)), within_s=120)
+        assert "ActiveState=activating" in node.run("systemctl", "show", "cantal")
+    finally:
+        node.run("sh", "-c", f"rm {delay}; touch /run/go; sync")
+
+
 def test_the_network_and_disk_faults_have_their_effect(run):
     first, second = run.bed.nodes["node1"], run.bed.nodes["node2"]
 

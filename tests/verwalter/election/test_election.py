@@ -259,6 +259,20 @@ def test_a_leader_whose_cantal_is_silent_steps_down_until_it_is_back() -> None:
     assert len(live_until(made, 60)) == 1
 
 
+def test_a_node_follows_before_its_cantal_has_started_and_reports_it_only_after_3_s() -> None:
+    made = world(3)
+    (leader,) = live_until(made, 20)
+    machine = next(one for one in made.living() if one.id != made.leaders()[0].id)
+    machine.crash()
+    machine.stale_until = 60.0
+    machine.start()
+    for until, errors in ((22.5, {}), (23.5, {"cantal": "connection refused"})):
+        assert live_until(made, until) == [leader]
+        machine.node.cantal_failed("connection refused")
+        assert machine.node.errors.document() == errors
+    assert machine.node.election.leader == made.leaders()[0].id
+
+
 @pytest.mark.case("verwalter-71")
 def test_a_cantal_that_lists_nobody_makes_no_majority() -> None:
     made = world(5)

@@ -111,6 +111,7 @@ class Node:
         self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
         self.bad_packets: Counter[str] = Counter()
         self._disk = disk
+        self._started_at = outside.now()
         self._resign = False
         self._boot = rng.randbytes(8)
         self._seq = 0
@@ -184,7 +185,8 @@ class Node:
 
     def cantal_failed(self, reason: str) -> None:
         """Handle a missing or invalid response. The last view is kept while it is fresh."""
-        if self.membership.stale_for(self.outside.now()) >= CANTAL_DOWN_AFTER_S:
+        now = self.outside.now()
+        if min(self.membership.stale_for(now), now - self._started_at) >= CANTAL_DOWN_AFTER_S:  # it may be starting too
             self.errors.set("cantal", reason)
 
     def fetched(self, envelope: Envelope, source: NodeId) -> None:
