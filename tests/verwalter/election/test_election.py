@@ -114,7 +114,7 @@ def test_small_clusters_hold_their_promises_in_storms() -> None:
 @pytest.mark.simulate
 @pytest.mark.timeout(3600)
 def test_a_large_cluster_holds_its_promises() -> None:
-    nodes, seeds, minutes = {"test": (50, 1, 5), "few": (300, 2, 10), "full": (300, 20, 10)}[SIZE]
+    nodes, seeds, minutes = {"test": (50, 1, 5), "few": (300, 1, 10), "full": (300, 20, 10)}[SIZE]
     for seed in range(1, seeds + 1):
         outcome = run(nodes, seed, storm(nodes, seed, minutes=minutes), minutes=minutes)
         assert not outcome.problems, show(outcome)
