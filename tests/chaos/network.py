@@ -10,6 +10,8 @@ from pathlib import Path
 from manor.demo.wait import wait_until
 from tests.chaos.nodes import NotApplicable
 
+DELAYED = 1  # the mark of a packet that has passed wirefilter
+
 
 class Network:
     def __init__(self, nodes):
@@ -44,11 +46,14 @@ class Network:
                     if receiver == name
                 )
                 with contextlib.suppress(NotApplicable):
-                    _set_chain(node.pid, "chaos_loss", -10, rules)
+                    _set_chains(node.pid, "chaos_loss", {"ingress device eth0": rules})
 
     @contextlib.contextmanager
     def delaying(self, node, delay_ms):
-        """Divert what the node receives from its peers through wirefilter, between two TAP devices."""
+        """Divert what the node sends to its peers through wirefilter, between two TAP devices, and back to eth0.
+
+        Received packets would arrive on the wrong interface, where lithos drops service traffic as forged.
+        """
         boot = node.pid
         if not self._delaying[node.name].acquire(blocking=False):
             raise NotApplicable("it is delayed already")
@@ -62,25 +67,29 @@ class Network:
             wait_until(
                 "TAP devices", lambda: node.pid != boot or node.run("ip", "link").count("slow") == 2, within_s=30
             )
-            node.run("sysctl", "-q", "net.ipv4.conf.slow1.rp_filter=0")
-            node.run("ip", "-batch", "-", input=f"link set slow0 up\nlink set slow1 address {node.spec.mac} up\n")
-            _set_chain(boot, "chaos_delay", 0, f'ip saddr {{ {peers} }} fwd to "slow0"; ')
+            node.run("ip", "-batch", "-", input="link set slow0 up\nlink set slow1 up\n")
+            chains = {
+                "egress device eth0": f'ip daddr {{ {peers} }} meta mark != {DELAYED} fwd to "slow0"; ',
+                "ingress device slow1": f'ip daddr {{ {peers} }} meta mark set {DELAYED} fwd to "eth0"; ',
+            }
+            _set_chains(boot, "chaos_delay", chains)
             try:
                 yield
             finally:
                 with contextlib.suppress(NotApplicable):
-                    _set_chain(node.pid, "chaos_delay", 0, "")
+                    _set_chains(node.pid, "chaos_delay", {})
 
 
 def _enter(boot):
     return ["nsenter", f"--net=/proc/{boot}/ns/net"]
 
 
-def _set_chain(boot, table, priority, rules):
+def _set_chains(boot, table, rules_by_hook):
     script = f"table netdev {table}\ndelete table netdev {table}\n"
-    if rules:
-        hook = f"type filter hook ingress device eth0 priority {priority}"
-        script += f"table netdev {table} {{ chain received {{ {hook}; {rules} }}; }}\n"
+    for hook, rules in rules_by_hook.items():
+        if rules:
+            chain = f"chain {hook.split()[0]}_packets {{ type filter hook {hook} priority 0; {rules} }}"
+            script += f"table netdev {table} {{ {chain}; }}\n"
     done = subprocess.run([*_enter(boot), "nft", "-f", "-"], input=script, text=True, capture_output=True)
     if done.returncode:
         assert not Path(f"/proc/{boot}/ns/net").exists(), done.stderr

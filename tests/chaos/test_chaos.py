@@ -10,7 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from manor.demo.compose_example import PORT as COUNTER_PORT
 from manor.demo.wait import wait_until
+from manor.http.client import Client
 from tests.chaos import faults, invariants, operators, plan
 from tests.chaos.plan import Episode, Fault
 from tests.chaos.run import describe, start_run
@@ -99,6 +101,10 @@ def test_the_network_and_disk_faults_have_their_effect(run):
 
     with run.condition("network"), run.bed.network.delaying(second, 400):
         assert ping_ms() >= 290
+    (store,) = run.observer.sample().hosts("counter/store")
+    with run.condition("network"), run.bed.network.delaying(run.bed.nodes[store], 20):
+        for node in run.bed.nodes.values():  # a delay loses no service traffic
+            assert Client(f"{node.address}:{COUNTER_PORT}").ask("GET", "/").status == 200
     with run.condition("network"), run.bed.network.losing([("node2", "node1")]):
         assert ping_ms() is None
     with run.condition("disk", second):
