@@ -43,6 +43,7 @@ from manor.cantal.gossip.messages import (
 )
 from manor.cantal.gossip.observations import Observation
 from manor.cantal.gossip.settings import DEFAULTS
+from tests.cantal.gossip.simulated_cluster import World, address_of
 
 WALL_MS = 1_700_000_000_000
 
@@ -506,6 +507,23 @@ def test_stored_members_are_unconfirmed_until_they_answer() -> None:
     assert len(node.members) == 1
     other.answer(node, node.tick(node.wake_at), 0.1)
     assert _state(node, other) is State.ALIVE
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_three_nodes_find_each_other_within_3_s_of_a_partition(restart) -> None:
+    for seed in range(20):
+        world = World(seed=seed)
+        world.start_converged_apart(3)
+        world.network.split(*([address_of(number)] for number in range(3)))
+        if restart:
+            world.kill(1)
+            others = [world.record_of(0), world.record_of(2)]
+            world.start(1).core.restore(others, [address_of(0), address_of(2)], world.clock.now)
+            world.nodes[1].schedule()
+        world.run(20)
+        assert world.nodes[0].state_of(world.id_of(1)) is State.DEAD
+        world.network.heal()
+        world.run_until(world.all_know_all, within=3, step=0.1)
 
 
 def test_a_lonely_node_tries_its_stored_addresses_again() -> None:

@@ -83,7 +83,7 @@ class GossipSettings(msgspec.Struct, frozen=True, kw_only=True):
     updates_per_packet: Count = LIST_MAX  # as many as fit
     friends_per_packet: Count = 3
     digest_interval: Time = 30.0
-    dead_probe_interval: Time = 10.0
+    dead_probe_interval: Time = 1.0
     join_retries: Count = 5
     join_first: Time = 0.1
     join_factor: Annotated[float, Range(1, 100)] = 2.0
@@ -127,7 +127,7 @@ class GossipSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def dead_probe_chance(self, members: int) -> float:
         """Whether a node tries a dead member this time: about three a second in a whole cluster of any size."""
-        return min(1.0, 30 / max(members, 1))
+        return min(1.0, 3 * self.dead_probe_interval / max(members, 1))
 
 
 DEFAULTS: Final = GossipSettings()
