@@ -119,7 +119,10 @@ class Daemon:
             options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
         )
         self.service_map = ServiceMapWriter(
-            options.storage_dir, options.identity.hostname, self.errors, lambda: self.node.membership.alive_hostnames()
+            options.storage_dir,
+            options.identity.hostname,
+            self.errors,
+            lambda: self.node.membership.alive_hostnames(self.network.now()),
         )
 
     # election.network.Listener

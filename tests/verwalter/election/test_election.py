@@ -330,6 +330,18 @@ def test_a_node_whose_verwalter_is_away_is_unmanaged_not_dead() -> None:
     assert node.membership.state(peer, 80.0, 0.0) == "dead"
 
 
+def test_a_peer_whose_verwalter_was_just_heard_is_alive_whatever_cantal_says() -> None:
+    made = world(2)
+    live_until(made, 20)
+    membership = made.leaders()[0].node.membership
+    (peer,) = membership.members.values()
+    membership.learn([ListedPeer(peer.id, peer.hostname, peer.name, peer.address, "unconfirmed")], 30.0, 0)
+    assert membership.alive_hostnames(30.0) == set()
+    membership.hear(peer.id, 31.0)
+    assert membership.alive_hostnames(33.9) == {peer.hostname}
+    assert membership.alive_hostnames(34.1) == set()
+
+
 @pytest.mark.case("verwalter-72")
 def test_peers_that_cantal_calls_alive_respond() -> None:
     made = world(1)

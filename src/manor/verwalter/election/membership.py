@@ -138,9 +138,11 @@ class Membership:
         """Whether cantal's failure detector says so, which is long before the peer counts as unresponsive here."""
         return peer in self.listed and self.listed[peer].state == "dead"
 
-    def alive_hostnames(self) -> set[str]:
-        """The peers that cantal's failure detector last called alive."""
-        return {peer.hostname for peer in self.listed.values() if peer.state == "alive"}
+    def alive_hostnames(self, now: float) -> set[str]:
+        """The peers that cantal's failure detector last called alive, or whose verwalter was just heard."""
+        since = now - self._settings.node_suspect
+        heard = {self.members[id].hostname for id, at in self._spoke_at.items() if at > since and id in self.members}
+        return heard | {peer.hostname for peer in self.listed.values() if peer.state == "alive"}
 
     @property
     def known(self) -> frozenset[NodeId]:
