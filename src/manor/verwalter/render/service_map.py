@@ -23,7 +23,7 @@ POLL_S: Final = 0.25  # for the return of dead nodes
 class ServiceMapWriter:
     """Keeps STORAGE_DIR/services.json current. The file survives a reboot, so names resolve before an election.
 
-    A node that is dead in the schedule but known here to be alive is written as alive, so its services wait for no leader.
+    A node that is dead in the schedule but seen from here is written as alive, so its services wait for no leader.
     """
 
     def __init__(
