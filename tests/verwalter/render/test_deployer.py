@@ -221,12 +221,13 @@ def test_roles_that_leave_are_taken_away_or_told(told: Told) -> None:
     assert told.cluster.ask("alpha", "forget_role", {"role": "app"})[0] == 404
 
 
-def test_a_node_that_returns_removes_nothing_for_a_schedule_that_presumes_it_dead(told):
+@pytest.mark.parametrize("state", [{"died": {"alpha": 1}}, {"returning": ["alpha"]}])
+def test_a_node_that_returns_removes_nothing_for_a_schedule_that_presumes_it_dead(told, state):
     told.template("db/v1", f"!Sh 'echo started >> {told.directory}/events'")
     removal = f"commands: [!Sh 'echo stopped >> {told.directory}/events']"
     told.cluster.write("alpha", "templates/db/v1/x.remove.yaml", removal)
     told.roles("db", db={"template": "db/v1", "text": ""})
-    told.schedule(nodes={}, state={"_cluster": {"died": {"alpha": 1}}})
+    told.schedule(nodes={}, state={"_cluster": state})
     told.roles("db", db={"template": "db/v1", "text": "", "unread": 1})
     assert [one["result"] for one in told.deployments("db")] == ["done", "same"]
     assert told.lines("events") == ["started"]

@@ -23,6 +23,7 @@ from tests.verwalter.scheduler.simulated_cluster import (
     answer_to,
     changes,
     counts,
+    edit_input,
     role,
     simulate,
     site,
@@ -51,6 +52,24 @@ def test_instances_are_spread_and_move_only_when_a_node_is_dead() -> None:
     assert {host: sum(entries.values()) for host, entries in counts(back).items() if entries} == {
         host: sum(entries.values()) for host, entries in counts(dead).items()
     }
+
+
+def test_a_dead_node_is_returning_until_it_can_be_given_its_instances_back():
+    play, seen = simulate(site("{per-node: 1}")), {}
+    edit_input(play, lambda document: document["nodes"]["n2"].update(seen))
+    after(play, 0.1)
+    for node, returning, placed in [
+        ({"state": "unmanaged"}, None, True),
+        ({"state": "dead"}, None, False),
+        ({"state": "unmanaged"}, ["n2"], False),
+        ({"state": "suspect"}, ["n2"], False),
+        ({"report": None}, ["n2"], False),
+        ({}, None, True),
+    ]:
+        seen = node
+        round = play.round()
+        assert round.outcome.data["state"].get("_cluster", {}).get("returning") == returning, node
+        assert bool(counts(round).get("n2")) == placed, node
 
 
 def test_who_does_not_answer_is_not_asked_long_before_it_is_dead() -> None:

@@ -265,8 +265,9 @@ class Deployer:
 
     def _is_presumed_dead(self) -> bool:
         """Such a schedule is outdated, and the next one gives this node its databases back. They keep running."""
-        data = self._wanted.data if self._wanted is not None else None
-        return found_at(data, "state", "_cluster", "died", self._options.identity.hostname) is not None
+        cluster = found_at(self._wanted.data if self._wanted is not None else None, "state", "_cluster")
+        absent = (found_at(cluster, key) for key in ("died", "returning"))
+        return any(isinstance(hosts, dict | list) and self._options.identity.hostname in hosts for hosts in absent)
 
     def _retry_at(self, role: Deployed) -> int:
         settings = self._options.settings.render

@@ -155,6 +155,7 @@ class _Round:
         self.nodes = {host: node for host, node in nodes.items() if not self._is_forgotten(node)}
         for this in self.rounds.values():
             this.nodes = self.nodes
+        self._note_deaths()
         self.budget = self._budget()
         self.allocator = Allocator(
             self.rounds, self.nodes, NodeUsage(self.nodes), self.budget, self.ports, self.majority
@@ -165,12 +166,16 @@ class _Round:
             del self.cluster.forgotten[node.host]  # it is back
         return node.host in self.cluster.forgotten
 
-    def _budget(self) -> Budget:
-        """Limit rescheduling if so many nodes died together that a network partition is the likelier cause."""
+    def _note_deaths(self) -> None:
         dead = {host for host, node in self.nodes.items() if node.state == "dead"}
         for host in sorted(dead - self.cluster.died.keys()):
             self.changes.append(f"{CLUSTER}: {host} is dead")
+        back = (self.nodes[host] for host in {*self.cluster.died, *self.cluster.returning} - dead if host in self.nodes)
+        self.cluster.returning = sorted(node.host for node in back if node.state != "alive" or not node.reported)
         self.cluster.died = {host: self.cluster.died.get(host, self.now) for host in sorted(dead)}
+
+    def _budget(self) -> Budget:
+        """Limit rescheduling if so many nodes died together that a network partition is the likelier cause."""
         lately = [at for at in self.cluster.died.values() if self.now - at <= MASS_DEATH_WINDOW_MS]
         if len(lately) < 2 or len(lately) <= MASS_DEATH_SHARE * len(self.nodes):
             return Budget()

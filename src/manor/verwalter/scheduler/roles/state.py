@@ -206,6 +206,7 @@ class ClusterState(_State, kw_only=True):
     moved_ts: int = 0  # time of the last rescheduling after a mass node failure
     released: dict[str, dict[str, int]] = {}  # host name -> port -> when it became free
     volumes: dict[str, VolumePin] = {}  # by `SANDBOX/NAME`; a pin outlives its role, as the data does
+    returning: list[str] = []  # nodes that are no longer dead, but cannot be given their instances back yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -374,4 +375,5 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         moved_ts=max((state.moved_ts for state in states), default=0),
         released=released,
         volumes=_best((state.volumes for state in states), lambda one: (one.confirmed, one.ts, one.exists, one.host)),
+        returning=sorted({host for state in states for host in state.returning}),
     )
