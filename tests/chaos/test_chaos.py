@@ -78,18 +78,52 @@ def test_setup_finishes_an_upgrade_that_a_power_loss_interrupted(run):
     assert "install ok installed" in node.run("dpkg", "--status", "manor")
 
 
+@contextlib.contextmanager
+def starting_after(node, daemon, command):
+    path = f"/etc/systemd/system/{daemon}.service.d/slow.conf"
+    node.path(path).parent.mkdir(exist_ok=True)
+    node.path(path).write_text(f"[Service]\nExecStartPre=sh -c '{command}'\n")
+    node.run("sync", "--file-system", "/")
+    try:
+        yield
+    finally:
+        node.run("sh", "-c", f"rm {path}; touch /run/go; sync --file-system /; systemctl daemon-reload")
+
+
 def test_a_booting_node_serves_while_its_cantal_is_still_starting(run):
     node = run.bed.nodes["node3"]
-    delay = "/etc/systemd/system/cantal.service.d/slow.conf"
-    node.path(delay).parent.mkdir(exist_ok=True)
-    node.path(delay).write_text("[Service]\nExecStartPre=sh -c 'until [ -e /run/go ]; do sleep 0.2; done'\n")
-    node.run("sync", "--file-system", "/")
-    faults.power_loss(run, node, Fault("power_loss", node.name))
-    try:
+    with starting_after(node, "cantal", "until [ -e /run/go ]; do sleep 0.2; done"):
+        faults.power_loss(run, node, Fault("power_loss", node.name))
         wait_until("the cluster recovers", lambda: not list(invariants.divergence(run)), within_s=120)
         assert "ActiveState=activating" in node.run("systemctl", "show", "cantal")
-    finally:
-        node.run("sh", "-c", f"rm {delay}; touch /run/go; sync")
+
+
+def test_an_upgrade_restarts_no_container_if_the_daemons_start_slowly(run):
+    node, before = run.bed.nodes["node1"], run.observer.sample().instances
+    delay = "sleep 17"  # `node-dead` is 15 s
+    with starting_after(node, "cantal", delay), starting_after(node, "verwalter", delay):
+        with run.condition("upgrade"):
+            node.run("/var/lib/dpkg/info/manor.postinst", "configure", "1.0")
+        assert not run.wait_for_none(invariants.divergence, time.time() + 120)
+    assert set(run.observer.sample().instances) == set(before)
+
+
+def test_a_dead_node_whose_cantal_returns_first_keeps_its_database_and_balancer(run):
+    node, services = run.bed.nodes["node1"], ("database/postgres", "balancer/nginx")
+    before = {one for one in run.observer.sample().instances if one.service in services}
+
+    def state():
+        return run.bed.book.verwalter("node2").get("/v1/nodes")["node1"]["state"]
+
+    for command, wanted in [
+        ("stop cantal verwalter", "dead"),
+        ("start cantal", "unmanaged"),
+        ("start verwalter", "alive"),
+    ]:
+        node.run("systemctl", *command.split())
+        wait_until(f"node1 is {wanted}", lambda wanted=wanted: state() == wanted, within_s=120)
+    assert not run.wait_for_none(invariants.divergence, time.time() + 120)
+    assert {one for one in run.observer.sample().instances if one.service in services} == before
 
 
 def test_the_network_and_disk_faults_have_their_effect(run):

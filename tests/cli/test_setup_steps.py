@@ -198,7 +198,7 @@ def test_owner_and_mode_are_set_right_also_where_the_content_is(etc: Path, monke
     ("changed", "expected"),
     [
         ([], []),
-        (["manor/cluster.key"], [["restart", "cantal", "verwalter"]]),
+        (["manor/cluster.key"], [["restart", "cantal"], ["restart", "verwalter"]]),
         (["default/cantal", "lithos/sandboxes/a.yaml"], [["restart", "cantal"], ["reload-or-restart", "lithos"]]),
         (["verwalter/verwalter.yaml"], [["restart", "verwalter"]]),
         (["verwalter/scheduler/roles.yaml"], []),
@@ -209,7 +209,7 @@ def test_only_daemons_whose_files_have_changed_are_told(
 ) -> None:
     told: list[list[str]] = []
     monkeypatch.setattr(subprocess, "run", lambda words, **_: told.append(words[1:]))
-    monkeypatch.setattr(on_node, "units_in_state", lambda *_: set())
+    monkeypatch.setattr(on_node, "units_in_state", lambda *_: set(on_node.DAEMONS))
     on_node.reload_daemons(changed)
     assert told == expected
 

@@ -211,11 +211,11 @@ def reload_daemons(changed: list[str]) -> None:
         restart |= {"cantal", "verwalter"}
     if "verwalter/verwalter.yaml" in changed:
         restart.add("verwalter")
-    restart |= units_in_state("is-enabled", "enabled") - units_in_state(
-        "is-active", "active"
-    )  # in one call, so they start in parallel
+    active = units_in_state("is-active", "active")
+    restart |= units_in_state("is-enabled", "enabled") - active
+    later = restart & active & {"verwalter"}  # a node is declared dead only while cantal and verwalter are both silent
     reload = {tool for tool in ("lithos", "cantal") if any(path.startswith(f"{tool}/") for path in changed)} - restart
-    for action, names in (("restart", restart), ("reload-or-restart", reload)):
+    for action, names in (("restart", restart - later), ("restart", later), ("reload-or-restart", reload)):
         if names:
             subprocess.run(["systemctl", action, *sorted(names)], check=True, stdout=subprocess.DEVNULL)
 

@@ -241,7 +241,7 @@ class Check:
         package = find_packages()[0].path
         for name in self.cluster.names:
             shutil.copyfile(package, self.cluster.file(name, "/var/tmp/manor.deb"))
-            self.cluster.run(name, "dpkg", "--install", "/var/tmp/manor.deb", timeout_s=WITHIN_S)
+            self.cluster.run(name, "dpkg", "--install", "/var/tmp/manor.deb", timeout_s=LOAD_SECONDS_MAX)
             self.wait("one leader", self.book.leader)
 
     def pids(self) -> dict[str, Any]:
