@@ -13,9 +13,12 @@ demo: deb docs/_build/index.html setup
 deb: web
 	@.venv/bin/manor package
 
+# ARGS may select tests from only one of the two runs; pytest's status 5 means that it selected none.
+test: MAY_BE_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 test:
 	@scripts/setup demo test
-	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not slow" $(ARGS)
+	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not (slow or serial)" $(ARGS) $(MAY_BE_EMPTY)
+	.venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY)
 
 test-quick: venv
 	.venv/bin/python -m pytest -q -n auto --dist worksteal -m "not (system or slow or simulate)" $(ARGS)

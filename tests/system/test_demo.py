@@ -31,7 +31,7 @@ def what_is_left() -> list[str]:
     return found
 
 
-@pytest.mark.longest
+@pytest.mark.serial
 @pytest.mark.timeout(2400)
 @pytest.mark.case("manor-03", "manor-04", "manor-05", "manor-06", "manor-07", "verwalter-77")
 def test_the_tutorials_job_from_building_to_broken_networks() -> None:
