@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import random
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,12 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from manor.kernel.namespaces import in_network_namespace
+from tests.ports import free_port
 
 AGENT = str(Path(sys.executable).with_name("cantal-agent"))
 DEADLINE_S = 120.0
 ANSWER_WITHIN_S = 60.0
-PORTS = range(20_000, 32_000)
-_KEPT: list[socket.socket] = []
 INTERVAL_S = 1.0  # a series counts as lost after five: on a busy machine that must not be too soon
 BEHIND = """
 import sys, time
@@ -33,24 +30,6 @@ time.time_ns = lambda: int(time.time() * 1e9)
 from manor.cantal.agent import main
 sys.exit(main())
 """
-
-
-def free_port(host: str = "127.0.0.1") -> int:
-    """A port that is free for TCP and UDP, and stays so until it is used.
-
-    It is none of those that the kernel gives to whoever connects, and a name that lasts as long as this process keeps
-    other tests away.
-    """
-    for port in random.sample(PORTS, 100):
-        mine = socket.socket(socket.AF_UNIX)
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp, contextlib.suppress(OSError):
-            mine.bind(f"\0manor-tests.port-{port}")
-            tcp.bind((host, port))
-            udp.bind((host, port))
-            _KEPT.append(mine)
-            return port
-        mine.close()
-    raise AssertionError("no free port")
 
 
 def wait_until(condition: Callable[[], Any], within: float = DEADLINE_S, what: str = "") -> Any:
@@ -83,7 +62,7 @@ class Agent:
     ) -> None:
         """`namespace`: path of the network namespace it runs in and is asked in; `behind_s`: how wrong its clock is."""
         self.host = host
-        self.port = port or free_port(host)
+        self.port = port or free_port()
         self.id = f"{number:032x}"
         self.directory = directory
         self.log = directory / f"agent-{number}.log"

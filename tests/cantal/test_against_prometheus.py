@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import Agent, free_port, running, wait_until
+from tests.cantal.agent_runner import Agent, running, wait_until
+from tests.ports import free_port
 
 pytestmark = pytest.mark.system
 

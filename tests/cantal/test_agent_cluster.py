@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import Agent, free_port, introduce, running, wait_until
+from tests.cantal.agent_runner import Agent, introduce, running, wait_until
+from tests.ports import free_port
 
 pytestmark = pytest.mark.system
 

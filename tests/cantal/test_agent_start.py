@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, free_port, own_network_namespace, running, wait_until
+from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, own_network_namespace, running, wait_until
+from tests.ports import free_port
 
 pytestmark = pytest.mark.system
 

@@ -15,15 +15,8 @@ import pytest
 from manor.cantal.cli_client import format_series, table
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.trust.tokens import make_token
-from tests.cantal.agent_runner import (
-    DEADLINE_S,
-    Agent,
-    free_port,
-    introduce,
-    own_network_namespace,
-    running,
-    wait_until,
-)
+from tests.cantal.agent_runner import DEADLINE_S, Agent, introduce, own_network_namespace, running, wait_until
+from tests.ports import free_port
 
 CANTAL = str(Path(sys.executable).with_name("cantal"))
 pytestmark = [pytest.mark.system, pytest.mark.case("cantal-86")]

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from manor.demo import proxy
-from tests.cantal.agent_runner import free_port
+from tests.ports import free_port
 
 
 class Nodes:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -44,16 +42,6 @@ def wait_until(
             raise AssertionError(f"waited {patience_s:g} s in vain for: {what if isinstance(what, str) else what()}")
         time.sleep(0.02)
     return answer
-
-
-def free_port() -> int:
-    """Nobody else takes it before it is used: the kernel takes higher ones, and each worker has numbers of its own."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    while True:
-        port = random.randrange(20_000 + worker % 16, 32_000, 16)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("0.0.0.0", port))
-            return port
 
 
 class Machine:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from manor.verwalter.fake_cantal import fake_id
+from tests.ports import PORTS
 
 DEADLINE_S = 60.0  # generous: the machine may be busy with other tests
 # A busy machine may hold up a daemon for seconds: no plot but that of an election depends on who leads then.
@@ -48,8 +49,9 @@ def until(holds: Callable[..., Any], what: str = "", deadline_s: float = DEADLIN
 
 def free_block(count: int) -> tuple[list[str], int]:
     """Addresses of 127.0.0.0/8, and a port that is free on all of them, as are the two behind it."""
+    pick = random.SystemRandom().randint  # Python schedulers seed the global generator alike in all workers
     while True:
-        block, port = f"127.{random.randint(1, 250)}.{random.randint(1, 250)}", random.randint(20_000, 30_000)
+        block, port = f"127.{pick(1, 250)}.{pick(1, 250)}", pick(10_000, PORTS.start - 3)
         addresses = [f"{block}.{place}" for place in range(1, count + 1)]
         with contextlib.ExitStack() as stack:
             try:

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from manor.http.client import Client
-from tests.cantal.agent_runner import free_port, wait_until
+from tests.cantal.agent_runner import wait_until
+from tests.ports import free_port
 
 BIN = Path(sys.executable).parent
 DEADLINE_S = 120.0

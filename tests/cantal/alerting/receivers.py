@@ -9,7 +9,8 @@ import subprocess
 import threading
 import urllib.request
 
-from tests.cantal.agent_runner import free_port, wait_until
+from tests.cantal.agent_runner import wait_until
+from tests.ports import free_port
 
 
 class _Smtp(socketserver.StreamRequestHandler):

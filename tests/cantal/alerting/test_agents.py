@@ -6,10 +6,11 @@ import signal
 import pytest
 
 from manor.cantal.command import main
-from tests.cantal.agent_runner import Agent, free_port, introduce, running, wait_until
+from tests.cantal.agent_runner import Agent, introduce, running, wait_until
 from tests.cantal.alerting.receivers import alertmanager, mail_server
 from tests.cantal.integrations.test_integrations import target  # noqa: F401
 from tests.cantal.sources.test_containers import put
+from tests.ports import free_port
 
 pytestmark = pytest.mark.system
 

@@ -27,8 +27,9 @@ from manor.cantal.integrations.scrape import Target as Scraped
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
 from manor.cantal.sources.readers import Tick
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
-from tests.cantal.agent_runner import AGENT, Agent, free_port, running, wait_until
+from tests.cantal.agent_runner import AGENT, Agent, running, wait_until
 from tests.cantal.fanout.cluster_of_stores import filled
+from tests.ports import free_port
 
 pytestmark = pytest.mark.system
 

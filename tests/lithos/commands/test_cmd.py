@@ -21,7 +21,8 @@ from manor.kernel import mounts
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.start import is_alive
 from manor.lithos.process_config import Places, read_master
-from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, free_port, shell, wait_until
+from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell, wait_until
+from tests.ports import free_port
 
 PATH = {"PATH": "/bin"}
 TERMINAL_SCRIPT = """

@@ -26,7 +26,8 @@ from manor.lithos.instance.health_checks import CONCURRENT_PROBES_PER_SANDBOX, P
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.master.threads import in_thread
 from tests.lithos.desired_state import instance
-from tests.lithos.machine import SLEEPER, Machine, free_port, shell, wait_until
+from tests.lithos.machine import SLEEPER, Machine, shell, wait_until
+from tests.ports import free_port
 
 WITH_PATH = {"environ": {"PATH": "/bin"}}
 

@@ -12,7 +12,8 @@ from manor.lithos.instance import http_check
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.master.threads import in_thread
 from tests.lithos.desired_state import instance
-from tests.lithos.machine import PATIENCE_S, free_port
+from tests.lithos.machine import PATIENCE_S
+from tests.ports import free_port
 
 OK = b"HTTP/1.1 200 OK\r\n"
 

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.lithos.machine import PATIENCE_S, Machine, free_port, shell, wait_until
+from tests.lithos.machine import PATIENCE_S, Machine, shell, wait_until
+from tests.ports import free_port
 
 
 def server(port: int, fd: int = 3, **options: Any) -> dict[str, Any]:

@@ -19,7 +19,8 @@ from typing import Any
 import pytest
 
 from manor.kernel import cgroups, mounts, process
-from tests.lithos.machine import Machine, free_port, shell, wait_until
+from tests.lithos.machine import Machine, shell, wait_until
+from tests.ports import free_port
 
 SIZE = os.environ.get("MANOR_SIMULATE", "")
 EVENTS = {"full": 200, "few": 60}.get(SIZE, 12)

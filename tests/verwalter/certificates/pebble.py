@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from manor.http.client import Client
 from manor.verwalter.certificates.pem import generate_key
-from tests.cantal.agent_runner import free_port
+from tests.ports import free_port
 from tests.verwalter.cluster import until
 
 
