@@ -11,10 +11,11 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.cli import SUBCOMMANDS, clusters, logs, project, status, tunnel
+from manor.cli import SUBCOMMANDS, logs, project, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.config.errors import ManorError
 from manor.http.client import Client, NoConnection, Refused
+from manor.provision import clusters
 
 
 def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.CaptureFixture[str]) -> None:

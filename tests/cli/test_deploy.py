@@ -14,12 +14,13 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 import pytest
 
-from manor.cli import build_images, clusters, deploy, logs, project
+from manor.cli import build_images, deploy, logs, project
 from manor.cli.clusters import Cluster, ClusterFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import read_release
 from manor.http.client import Client, NoConnection, Refused
+from manor.provision import clusters
 from manor.verwalter.models import Problem, Problems
 
 

@@ -9,9 +9,9 @@ from typing import Final
 
 from manor.cli.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
 from manor.cli.packages import Package
-from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
+from manor.provision.errors import SetupFailed as SetupFailed
 
 CLOCK_WARNING_S: Final = 2.0
 CLOCK_REFUSED_S: Final = 60.0
@@ -43,10 +43,6 @@ for file in /proc/net/tcp /proc/net/tcp6; do
     awk 'NR > 1 && $4 == "0A" { n = split($2, part, ":"); print "listening=" part[n] }' $file 2>/dev/null || true
 done
 """
-
-
-class SetupFailed(ManorError):
-    """`manor setup` cannot continue; the message names the host, the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

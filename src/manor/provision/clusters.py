@@ -1,0 +1,205 @@
+"""The clusters that `manor setup` has saved on this machine, and connections to their nodes.
+
+~/.config/manor/clusters/NAME/      readable by its owner only
+    cluster.yaml                    the hosts and the ssh command
+    cluster.key  tokens.yaml  token the cluster key, the token file of the nodes, and this machine's token
+    keys/SANDBOX.key                the age key that decrypts a sandbox's secrets
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.kernel.files import write_whole
+from manor.ports import CANTAL_PORT as CANTAL_PORT
+from manor.ports import VERWALTER_PORT as VERWALTER_PORT
+from manor.provision.remote import THIS_MACHINE as THIS_MACHINE
+from manor.provision.remote import Remote as Remote
+from manor.provision.remote import RemoteFailed as RemoteFailed
+from manor.trust.requests import sign_as_this_machine
+from manor.verwalter.ctl.session import read_token
+
+DEFAULT: Final = "default"
+SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"
+LED_AGAIN_WITHIN_S: Final = 60.0
+ASK_AGAIN_S: Final = 0.5
+QUICK_S: Final = 5.0  # timeout of the first attempt, so that a dead node causes little delay
+LEADERLESS_MAX: Final = 3
+BACK_WITHIN_S: Final = 60.0
+NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")  # valid for both daemons, and safe as a directory name
+
+
+class NoCluster(ManorError):
+    """No cluster of this name is saved."""
+
+    exit_status = 2
+
+
+class WireguardPeer(msgspec.Struct, frozen=True, kw_only=True):
+    """A node in the mesh of `manor setup --encrypt`."""
+
+    address: str  # inside the mesh
+    public_key: str
+    endpoint: str  # ADDRESS:PORT at which the other nodes reach it
+
+
+class Host(msgspec.Struct, frozen=True, kw_only=True):
+    """One node. `login` is the ssh destination: an alias, HOST or USER@HOST."""
+
+    login: str
+    name: str  # its host name, which is its key in schedules
+    address: str  # at which the other nodes reach it
+    options: dict[str, str] = {}  # file in /etc/default -> the OPTIONS that setup wrote there
+    wireguard: WireguardPeer | None = None
+
+
+class ClusterFile(msgspec.Struct, kw_only=True):
+    """The content of cluster.yaml."""
+
+    hosts: tuple[Host, ...] = ()
+    ssh: str = "ssh"
+    etc: str | None = None  # the directory of `--etc`, absolute
+    default_sandbox: bool = False  # whether setup writes it to the nodes
+    wireguard_network: str | None = None  # set by `--encrypt`
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """A saved cluster."""
+
+    name: str
+    directory: Path
+    file: ClusterFile
+
+    @classmethod
+    def of_host(cls, login: str) -> Cluster:
+        """Return an unsaved cluster with one known node: an ssh destination, or THIS_MACHINE."""
+        host = Host(login=login, name=login.partition("@")[2] or login, address="")
+        return cls(login, Path("/nonexistent"), ClusterFile(hosts=(host,), ssh=os.environ.get(SSH_VARIABLE, "ssh")))
+
+    @classmethod
+    def open(cls, name: str, *, create: bool = False) -> Cluster:
+        if create and not NAME.fullmatch(name):
+            raise ManorError(f"invalid cluster name `{name}`; use at most 64 letters, digits, `_`, `.` and `-`")
+        directory = home() / "clusters" / name
+        try:
+            text = (directory / "cluster.yaml").read_bytes()
+        except FileNotFoundError:
+            if not create:
+                raise NoCluster(
+                    f"unknown cluster `{name}`; create it with `manor setup HOST... --cluster {name}`"
+                ) from None
+            return cls(name, directory, ClusterFile(ssh=os.environ.get(SSH_VARIABLE, "ssh")))
+        try:
+            return cls(name, directory, msgspec.yaml.decode(text, type=ClusterFile))
+        except msgspec.MsgspecError as error:
+            raise ManorError(
+                f"{directory / 'cluster.yaml'}:1:1: {error}; fix it, or delete it and run `manor setup HOST...`"
+            ) from error
+
+    def save(self) -> None:
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(self.directory / "cluster.yaml", msgspec.yaml.encode(self.file), mode=0o600, durable=True)
+
+    def secret(self, name: str, make: Any) -> str:
+        """Return a secret file's text, creating it with `make()` on first use."""
+        path = self.directory / name
+        if not path.exists():
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_whole(path, make().encode(), mode=0o600, durable=True)
+        return path.read_text()
+
+    @property
+    def token(self) -> str | None:
+        """The saved API token, or else the user's default one."""
+        path = self.directory / "token"
+        return path.read_text().strip() if path.exists() else read_token(None)
+
+    def remote(self, host: Host | str) -> Remote:
+        return Remote(host if isinstance(host, str) else host.login, shlex.split(self.file.ssh))
+
+    def agent(self, host: Host, port: int = VERWALTER_PORT, *, answer_within_s: float = 30.0) -> Client:
+        """Return an HTTP client for verwalter or cantal on one node, tunnelled through ssh."""
+        if host.login == THIS_MACHINE:
+            signer = None if self.token else sign_as_this_machine()
+            return Client(f"127.0.0.1:{port}", self.token, signer, port, answer_within_s)
+        return Client(
+            f"127.0.0.1:{port}",
+            token=self.token,
+            default_port=port,
+            answer_within_s=answer_within_s,
+            through=host.login,
+            ssh=tuple(shlex.split(self.file.ssh)),
+        )
+
+    def any_agent(self, port: int = VERWALTER_PORT) -> Client:
+        """Return a client for the first node that responds, trying all with a short timeout first.
+
+        A verwalter without a leader may be in the minority of a network partition, so a few others are tried too.
+        """
+        failures: list[str] = []
+        leaderless: list[Client] = []
+        for is_quick in (True, False) if len(self.file.hosts) > 1 else (False,):
+            failures.clear()
+            for host in self.file.hosts:
+                client = self.agent(host, port)
+                try:
+                    path = "/v1/status" if is_quick and port == VERWALTER_PORT else "/v1/health"
+                    status = (replace(client, answer_within_s=QUICK_S) if is_quick else client).get(path)
+                    if isinstance(status, dict) and status.get("leader", "") is None:
+                        leaderless.append(client)
+                        if len(leaderless) < LEADERLESS_MAX:
+                            continue
+                except NoConnection as error:
+                    failures.append(f"{host.login}: {error}")
+                    continue
+                except ClientError:
+                    pass  # any response means that the node is up
+                return client
+            if leaderless:
+                return leaderless[0]
+        raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
+
+    def another_agent(self) -> Client:
+        """Fail over after losing a node. Waits up to a minute, because all may be restarting."""
+        deadline = time.monotonic() + BACK_WITHIN_S
+        while True:
+            try:
+                return self.any_agent()
+            except NoConnection:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(ASK_AGAIN_S)
+
+
+def home() -> Path:
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "manor"
+
+
+def kept() -> Iterator[str]:
+    """List the names of the saved clusters."""
+    for path in sorted((home() / "clusters").glob("*/cluster.yaml")):
+        yield path.parent.name
+
+
+def act(agent: Client, **action: Any) -> dict[str, Any]:
+    """Send an action to the scheduler and return its response, retrying during a leader election."""
+    deadline = time.monotonic() + LED_AGAIN_WITHIN_S
+    while True:
+        try:
+            return agent.send("POST", "/v1/action", action) or {}
+        except Refused as error:
+            if error.status != 503 or time.monotonic() > deadline:
+                raise
+        time.sleep(ASK_AGAIN_S)

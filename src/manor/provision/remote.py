@@ -1,0 +1,92 @@
+"""Run commands as root on a node, over SSH."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Final
+
+from manor.config.errors import ManorError, shortened
+from manor.config.programs import require_programs
+from manor.http.ssh import PRINT_MARKER, SKIP_GREETING, for_any_shell, session_command, strip_greeting
+
+COMMAND_TIMEOUT_S: Final = 600.0
+ERROR_CHARACTERS_MAX: Final = 300
+THIS_MACHINE: Final = "this machine"  # in place of a login: run without ssh
+SSH_FAILED: Final = 255
+CONNECTIONS_AT_ONCE: Final = 8  # a jump host's sshd drops unauthenticated connections from the tenth on
+
+
+class RemoteFailed(ManorError):
+    """A remote command failed or timed out, or the host is unreachable."""
+
+
+def as_root(words: str) -> str:
+    """Wrap a POSIX command line so that it runs as root, through sudo if necessary."""
+    return f'exec $([ "$(id -u)" = 0 ] || echo sudo -n) {words}'
+
+
+@dataclass(frozen=True, slots=True)
+class Remote:
+    """A machine reached by ssh. Commands run as root there, through `sudo -n` if the login is another user."""
+
+    login: str
+    ssh: Sequence[str] = ("ssh",)
+
+    def command(self, words: str, *options: str) -> list[str]:
+        """Return the local command that runs a POSIX command line there. `options` are ssh's.
+
+        Unless they request a terminal, standard output has only the command's own output.
+        """
+        if self.login == THIS_MACHINE or any(re.fullmatch(r"-q?t+q?", option) for option in options):
+            return self._shell(as_root(words), options)
+        return [*SKIP_GREETING, *self._shell(PRINT_MARKER + as_root(words), options)]
+
+    def run(self, script: str, *arguments: str, data: bytes = b"", timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+        """Run a shell script with arguments and return its standard output. Raises RemoteFailed."""
+        # sudo drops SSH_CONNECTION, and keeps a restrictive umask.
+        shell = shlex.join(["sh", "-euc", f"SSH_CONNECTION=$1; shift; umask 022\n{script}", "sh"])
+        command = self._shell(PRINT_MARKER + as_root(f'{shell} "${{SSH_CONNECTION:-}}" {shlex.join(arguments)}'))
+        try:
+            done = subprocess.run(command, input=data, capture_output=True, timeout=timeout_s)
+        except subprocess.TimeoutExpired as error:
+            raise RemoteFailed(f"{self.login}: timed out after {timeout_s:.0f} s") from error
+        if done.returncode != 0:
+            raise RemoteFailed(self._describe(done))
+        return strip_greeting(done.stdout).decode(errors="replace")
+
+    def _shell(self, script: str, options: Sequence[str] = ()) -> list[str]:
+        if self.login == THIS_MACHINE:
+            return ["sh", "-c", script]
+        require_programs(self.ssh[0])
+        return [*session_command(self.ssh, self.login), *(options or ("-T",)), "--", self.login, for_any_shell(script)]
+
+    def _describe(self, done: subprocess.CompletedProcess[bytes]) -> str:
+        lines = (done.stderr or strip_greeting(done.stdout)).decode(errors="replace").strip().splitlines()
+        last = shortened(lines[-1].strip(), ERROR_CHARACTERS_MAX) if lines else "no message"
+        remedy = "; log in as root, or as a user with passwordless sudo" if re.search(r"\bsudo(-rs)?: ", last) else ""
+        return f"{self.login}: {last} (exit status {done.returncode}){remedy}"
+
+    def connect(self, *, prompt: bool) -> str | None:
+        """Open the shared connection, and return the error if that fails. `prompt` lets ssh use the terminal."""
+        # Unlike BatchMode, having no terminal also silences the ssh that ProxyJump starts.
+        done = subprocess.run(
+            self._shell("true"), stdin=subprocess.DEVNULL, capture_output=True, start_new_session=not prompt,
+            env=None if prompt else os.environ | {"SSH_ASKPASS_REQUIRE": "never"},
+        )  # fmt: skip
+        return self._describe(done) if done.returncode == SSH_FAILED else None
+
+
+def connect_all(remotes: Sequence[Remote]) -> list[str]:
+    """Connect in parallel, then one at a time to hosts that prompt for a host key or password. Returns the errors."""
+    with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
+        errors = list(pool.map(lambda remote: remote.connect(prompt=False), remotes))
+    for index, error in enumerate(errors):
+        if error is not None and "ssh: connect to host" not in error:
+            errors[index] = remotes[index].connect(prompt=True)
+    return [error for error in errors if error is not None]
