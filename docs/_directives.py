@@ -27,6 +27,7 @@ from docutils.statemachine import StringList
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
+from manor.compose.keys import ROWS, Treatment
 from manor.config.units import ParseIn, format_duration, parse_size
 
 
@@ -70,9 +71,29 @@ class Options(SphinxDirective):
         told = [option for option in options if any(f"{option}.".startswith(f"{one}.") for one in named)]
         if missing := [one for one in options if not any(f"{other}.".startswith(f"{one}.") for other in told)]:
             raise self.error(f"{name}: no row describes {', '.join(missing)}")
-        place = nodes.container()
-        self.state.nested_parse(StringList(table, self.arguments[0]), self.content_offset, place)
-        return place.children
+        return parsed(self, table)
+
+
+class ComposeKeys(SphinxDirective):
+    """The Compose keys with the named treatments."""
+
+    required_arguments = 1
+    final_argument_whitespace = True
+
+    def run(self) -> list[nodes.Node]:
+        treatments = [Treatment[name] for name in self.arguments[0].split()]
+        table = ["| Key | In manor |", "|---|---|"]
+        for row in ROWS:
+            if row.treatment in treatments:
+                note = " (not in `manor up`)" if row.treatment is Treatment.CLUSTER_ONLY else ""
+                table.append(f"| {', '.join(f'`{key}`' for key in row.keys.split())} | {row.text}{note} |")
+        return parsed(self, table)
+
+
+def parsed(directive: SphinxDirective, lines: list[str]) -> list[nodes.Node]:
+    place = nodes.container()
+    directive.state.nested_parse(StringList(lines, directive.arguments[0]), directive.content_offset, place)
+    return place.children
 
 
 PLAIN = ("none", "required")
@@ -117,4 +138,5 @@ def larger(size: str, unit: str) -> str:
 def setup(app: Sphinx) -> dict[str, bool]:
     app.add_directive("help", Help)
     app.add_directive("options", Options)
+    app.add_directive("compose-keys", ComposeKeys)
     return {"parallel_read_safe": True}

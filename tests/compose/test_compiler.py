@@ -2,16 +2,18 @@
 
 import subprocess
 
+import msgspec
 import pyrage
 import pytest
 
-from manor.compose import support
+from manor.compose import keys, support
 from manor.compose.compiler import compile_project, explain_finding
 from manor.compose.encryption import Encryptor
 from manor.compose.orphans import find_orphans, keep_orphans, volume_conflicts
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
+from manor.compose.spec import Build, ServiceSpec
 from manor.config.dialect import LITHOS, VAGGA
 from manor.config.errors import ConfigError
 from manor.config.loader import load
@@ -218,7 +220,36 @@ def test_a_removed_service_stays_and_keeps_its_volume_to_itself():
     assert "share the volume `data`" in next(volume_conflicts(release, current, orphans))
 
 
-def test_the_reference_lists_every_key():
+def spec_fields(struct, above=""):
+    for field in msgspec.structs.fields(struct):
+        inner = Build if field.name == "build" else type(field.default)
+        yield above + field.name
+        if issubclass(inner, msgspec.Struct):
+            yield from spec_fields(inner, f"{above}{field.name}.")
+
+
+def test_every_supported_key_has_a_field_and_one_row():
+    assert support.SUPPORTED - set(spec_fields(ServiceSpec)) == {"env_file"}  # the parser folds it into `environment`
+    assert sum(len(row.keys.split()) for row in keys.ROWS) == len(keys.KEYS)
+
+
+def test_the_spec_keeps_what_was_written(directory):
+    spec = Compiled(directory, """
+services:
+  a:
+    image: a
+    deploy:
+    environment: {WRITTEN: x, FILLED: "${KEY}", UNSET: }
+    healthcheck: {start_interval: 250ms}
+    cpu_quota: 25000
+    mem_limit: 0
+    ulimits: {nofile: {soft: 1, hard: 2}}
+""").project.spec.services["a"]  # fmt: skip
+    assert {name: value.literal for name, value in spec.variables.items()} == {"WRITTEN": True, "FILLED": False}
+    assert (spec.healthcheck.start_interval, spec.ulimits["nofile"].hard) == (0.25, 2)
+    assert (spec.limits.cpus, spec.limits.memory) == (0.25, None)
+
+
+def test_the_reference_lists_every_extension():
     page = (ROOT / "docs/reference/compose.md").read_text()
-    keys = {*support.SUPPORTED, *support.HARMLESS, *support.WARNED, *support.REMEDIES, *support.EXTENSIONS}
-    assert sorted(key for key in keys if f"{key.rpartition('.')[2]}`" not in page) == []
+    assert [key for key in support.EXTENSIONS if f"`{key}`" not in page] == []

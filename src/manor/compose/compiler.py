@@ -73,7 +73,7 @@ class NativeProject:
 
 def compile_project(project: Project, target: Target, diagnostics: Diagnostics) -> NativeProject:
     """Raises ConfigError with all errors, including those that `diagnostics` already holds."""
-    if not 1 <= len(project.data["services"]) <= SERVICES_MAX:
+    if not 1 <= len(project.spec.services) <= SERVICES_MAX:
         diagnostics.error(project.at("services"), f"a project needs 1 to {SERVICES_MAX} services; check `--profile`")
         diagnostics.raise_errors()
     if "x-manor" in project.data:
@@ -112,7 +112,7 @@ def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
 
 def explain_finding(project: Project, process: str, finding: Finding) -> str:
     """Restate what lithos says about a generated config, at the Compose key that it comes from."""
-    name = process if process in project.data["services"] else process.removesuffix("-before-deploy")
+    name = process if process in project.spec.services else process.removesuffix("-before-deploy")
     text, native_remedy, _ = finding.text.partition("; to keep it, add `volumes:")
     if native_remedy:
         text += f"; to keep it, add `{name}-data:{finding.path[-1]}` to `volumes`, and declare that volume"
@@ -120,7 +120,7 @@ def explain_finding(project: Project, process: str, finding: Finding) -> str:
 
 
 def _dependency_order(project: Project) -> list[str]:
-    graph = {name: sorted(one.get("depends_on", ())) for name, one in sorted(project.data["services"].items())}
+    graph = {name: sorted(service.depends_on) for name, service in sorted(project.spec.services.items())}
     try:
         return [name for name in graphlib.TopologicalSorter(graph).static_order() if name in graph]
     except graphlib.CycleError:  # the parser has reported it

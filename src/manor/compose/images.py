@@ -8,9 +8,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.service import Service
+from manor.compose.spec import Build
 from manor.compose.yaml_output import Tagged, given
 from manor.config.dialect import MIB
 from manor.config.errors import ManorError
@@ -26,27 +29,28 @@ _COPIES_CONTEXT: Final = re.compile(r"(?im)^[ \t]*(COPY|ADD)\s+(--(?!from)\S+\s+
 def project_root(project: Project) -> Path:
     """Return the directory that vagga works in: the project's, or the parent that holds all its build contexts."""
     directories = [str(project.directory)]
-    for service in project.data["services"].values():
-        if (build := service.get("build")) and os.path.isabs(build["context"]):
-            directories += [build["context"], os.path.dirname(_dockerfile(build))]
+    for service in project.spec.services.values():
+        if (build := service.build) and os.path.isabs(build.context):
+            directories += [build.context, os.path.dirname(_dockerfile(build))]
     return Path(os.path.commonpath(directories))
 
 
 def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, Data], dict[str, str]]:
     """Return one container for each distinct image or build, and the container's name for each service."""
     services = sorted(services, key=lambda service: service.name)
-    builders = {one.get("image"): one for one in services if one.get("build") and one.get("image")}
+    builders = {one.spec.image: one for one in services if one.spec.build and one.spec.image}
     containers: dict[str, Data] = {}
     names, by_step = {}, dict[str, str]()
     for service in services:
-        image = service.get("image") or ""
-        source = service if service.get("build") else builders.get(image)  # another service may build its image
-        if source is None and image.startswith(VAGGA_PREFIX):
+        image = service.spec.image
+        source = service if service.spec.build else builders.get(image, service)  # another service may build its image
+        build = source.spec.build
+        if build is None and image.startswith(VAGGA_PREFIX):
             if not (root / "vagga.yaml").exists():
                 service.error(("image",), f"`{image}` needs {shown_path(root / 'vagga.yaml')}; run `vagga _new`")
             names[service.name] = image.removeprefix(VAGGA_PREFIX)
             continue
-        step = _pull(service, image, root) if source is None else _build(source, root)
+        step = _pull(service, image, root) if build is None else _build(source, build, root)
         name = names[service.name] = by_step.setdefault(repr(step), f"{service.project.name}-{service.name}-base")
         containers[name] = {"setup": [step], "auto-clean": True}
     return containers, names
@@ -64,32 +68,32 @@ def _pull(service: Service, image: str, root: Path) -> Tagged:
     return Tagged("Image", given({"reference": reference, "architecture": service.target.architecture}))
 
 
-def _build(service: Service, root: Path) -> Tagged:
-    build = service.data["build"]
-    inline = build.get("dockerfile_inline")
-    if not os.path.isabs(build["context"]):
+def _build(service: Service, build: Build, root: Path) -> Tagged:
+    inline = build.dockerfile_inline
+    if not os.path.isabs(build.context):
         service.error(("build",), "a remote build context is not supported; clone it into the project")
     elif inline is None and not os.path.isfile(_dockerfile(build)):
         service.error(("build",), f"{shown_path(_dockerfile(build))} does not exist; check `context` and `dockerfile`")
     options = {
         "path": None if inline else os.path.relpath(root / _dockerfile(build), root),
         "text": inline,
-        "context": os.path.relpath(root / build["context"], root),
-        "target": build.get("target") or None,
-        "args": build.get("args"),
+        "context": os.path.relpath(root / build.context, root),
+        "target": build.target or None,
+        "args": build.args,
         "architecture": service.target.architecture,
     }
     return Tagged("Dockerfile", given(options))
 
 
-def copies_dotenv(build: Data) -> bool:
+def copies_dotenv(build: Build | Data) -> bool:
     """Whether a `COPY . …` would put .env into the image."""
-    context, dockerfile = Path(build["context"]), _dockerfile(build)
+    build = build if isinstance(build, Build) else msgspec.convert(dict(build), Build)
+    context, dockerfile = Path(build.context), _dockerfile(build)
     ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
     try:
         return bool(
             (context / ".env").is_file()
-            and _COPIES_CONTEXT.search(build.get("dockerfile_inline") or _read(Path(dockerfile)))
+            and _COPIES_CONTEXT.search(build.dockerfile_inline or _read(Path(dockerfile)))
             and DockerIgnore(_read(ignore) if ignore else "").takes(".env", is_directory=False)
         )
     except (OSError, ManorError):  # the build reports it
@@ -100,5 +104,5 @@ def _read(file: Path) -> str:
     return read_at_most(file, MIB).decode("utf-8-sig", errors="replace")
 
 
-def _dockerfile(build: Data) -> str:
-    return str(os.path.normpath(os.path.join(build["context"], build.get("dockerfile", "Dockerfile"))))
+def _dockerfile(build: Build) -> str:
+    return str(os.path.normpath(os.path.join(build.context, build.dockerfile)))

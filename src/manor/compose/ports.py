@@ -21,8 +21,8 @@ def listening_ports(service: Service) -> list[str]:
 
 
 def _declared(service: Service) -> list[str]:
-    ports = [f"{port['target']}/{port['protocol']}" for port in service.data.get("ports", ())]
-    for index, text in enumerate(service.data.get("expose", ())[: PORTS_MAX + 1]):
+    ports = [f"{port.target}/{port.protocol}" for port in service.spec.ports]
+    for index, text in enumerate(service.spec.expose[: PORTS_MAX + 1]):
         numbers, _, protocol = text.partition("/")
         try:
             ports += [f"{port}/{protocol or 'tcp'}" for port in parse_port_range(numbers)[: PORTS_MAX + 1]]
@@ -62,9 +62,9 @@ def published_ports(service: Service) -> list[str]:
 
 def _published_ports(service: Service) -> dict[KeyPath, str]:
     found: dict[KeyPath, str] = {}
-    for index, port in enumerate(service.data.get("ports", ())[:PORTS_MAX]):
-        path, target = ("ports", index), port["target"]
-        published, address = port.get("published", "").partition("-")[0], port.get("host_ip", "0.0.0.0")
+    for index, port in enumerate(service.spec.ports[:PORTS_MAX]):
+        path, target = ("ports", index), port.target
+        published, address = port.published.partition("-")[0], port.host_ip or "0.0.0.0"
         if published in ("", "0"):
             service.warn(path, f"manor picks no random port, so {target} stays private; write `{target}:{target}`")
             continue
@@ -77,7 +77,7 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
         if published in ("80", "443") and service.extension.get("domains"):
             service.warn(path, f"port {published} serves this service under its `domains` only; remove this line")
             continue
-        found[path] = f"{prefix}{published}:{target}/{port['protocol']}".removesuffix("/tcp")
+        found[path] = f"{prefix}{published}:{target}/{port.protocol}".removesuffix("/tcp")
     return found
 
 
@@ -99,11 +99,11 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
 
 def aliases(service: Service) -> list[str]:
     """Return the other names under which Docker would resolve the service."""
-    names = {service.get("container_name"), service.get("hostname")}
-    for attachment in service.data.get("networks", {}).values():
-        names.update((attachment or {}).get("aliases", ()))
-    others = service.project.data["services"]
-    links = (link.partition(":") for other in others.values() for link in other.get("links", ()))
+    names = {service.spec.container_name, service.spec.hostname}
+    for attachment in service.spec.networks.values():
+        names.update(attachment.aliases)
+    others = service.project.spec.services
+    links = (link.partition(":") for other in others.values() for link in other.links)
     names.update(alias for linked, _, alias in links if linked == service.name)
     return sorted(name for name in names if name and name not in others)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from manor.compose import ports
-from manor.compose.container import NO_HEALTH_CHECK, extension_command
+from manor.compose.container import extension_command
 from manor.compose.mounts import volume_name
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Service, Target
@@ -18,16 +18,13 @@ UP_TIMEOUT_S: Final = 120
 
 
 def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
-    reserved = {
-        "cpu": service.get("deploy.resources.reservations.cpus"),
-        "memory": service.get("mem_reservation", "deploy.resources.reservations.memory"),
-    }
+    reserved = service.spec.reservations
     options = {
         "instances": _instances(service),
         "after": awaited_daemons(service, services),
         "placement": _placement(service),
-        "resources": given(reserved),
-        "update-order": service.get("deploy.update_config.order"),
+        "resources": given({"cpu": reserved.cpus, "memory": reserved.memory}),
+        "update-order": service.spec.deploy.update_config.order,
         "aliases": ports.aliases(service),
         "publish": ports.published_ports(service),
         "domains": ports.domains(service),
@@ -43,8 +40,8 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
         service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
     options = {
         "schedule": service.extension.get("schedule"),
-        "timezone": (service.get("environment.TZ") or None) if "schedule" in service.extension else None,
-        "on": "each" if service.get("deploy.mode") in ("global", "global-job") else None,
+        "timezone": (service.spec.environment.get("TZ") or None) if "schedule" in service.extension else None,
+        "on": "each" if service.spec.deploy.mode in ("global", "global-job") else None,
         "before-deploy": service.runs_before_deploy or None,
         "after": awaited_daemons(service, services) if service.runs_before_deploy else None,
     }
@@ -52,53 +49,51 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
 
 
 def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
-    names = service.data.get("depends_on", ())
+    names = service.spec.depends_on
     return sorted(name for name in names if name in services and not services[name].is_command)
 
 
 def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
     """A project updates as a whole, so the most cautious `update_config` applies. `commands` run first, in order."""
     services = list(services)
-
-    def values(*keys: str) -> list[Any]:
-        return [value for service in services for key in keys if (value := service.get(key))]
-
-    for service in services:
-        if service.get("deploy.update_config.failure_action") not in (None, "rollback", "pause"):
+    updates = [service.spec.deploy.update_config for service in services]
+    for service, update in zip(services, updates, strict=True):
+        if update.failure_action not in (None, "rollback", "pause"):
             path = ("deploy", "update_config", "failure_action")
             service.error(path, "a failed update cannot continue; write `rollback` or `pause`")
-    min_age = max(values("deploy.update_config.delay", "deploy.update_config.monitor"), default=None)
-    all_at_once = any(service.get("deploy.update_config.parallelism") == 0 for service in services)
-    slowest = max(values("healthcheck.start_period"), default=0) + max(values("stop_grace_period"), default=0)
+    min_age = max((max(update.delay or 0, update.monitor or 0) for update in updates), default=0) or None
+    batches = [update.parallelism for update in updates]
+    slowest = max((service.spec.healthcheck.start_period or 0 for service in services), default=0)
+    slowest += max((service.spec.stop_grace_period or 0 for service in services), default=0)
     options = {
         "steps": [{"run": name} for name in commands],
-        "batch": min(values("deploy.update_config.parallelism"), default="100%" if all_at_once else None),
+        "batch": min(filter(None, batches), default="100%" if 0 in batches else None),
         "min-age": min_age,
         "up-timeout": round(UP_TIMEOUT_S + slowest + (min_age or 0)),
-        "on-failure": "pause" if "pause" in values("deploy.update_config.failure_action") else None,
+        "on-failure": "pause" if any(update.failure_action == "pause" for update in updates) else None,
     }
     return given(options)
 
 
 def is_paced_by_readiness(service: Service) -> bool:
     """Whether the service has several instances, and a check that tells when the next may be replaced."""
-    test = service.get("healthcheck.test")
-    if _instances(service) in (None, 0, 1) or service.get("healthcheck.disable") or test == NO_HEALTH_CHECK["test"]:
+    check = service.spec.healthcheck
+    if _instances(service) in (None, 0, 1) or check.is_disabled:
         return False
-    return bool(test) or any(port.endswith("/tcp") for port in ports.listening_ports(service))
+    return bool(check.test) or any(port.endswith("/tcp") for port in ports.listening_ports(service))
 
 
 def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) -> Data:
     """Check the top-level volumes, and return their backups."""
     backups = {}
-    for key, volume in project.data["volumes"].items():
+    for key, volume in project.spec.volumes.items():
         name, at = volume_name(project, key), project.at("volumes", key)
-        if volume.get("driver", "local") != "local" or volume.get("driver_opts"):
+        if volume.driver != "local" or volume.driver_opts:
             diagnostics.error(at, "volume drivers are not supported; mount the storage on the nodes as a host path")
-        if volume.get("external") and target.volumes is not None and name not in target.volumes:
+        if volume.external and target.volumes is not None and name not in target.volumes:
             diagnostics.error(at, f"the project has no volume `{name}` yet; remove `external` to create it")
         try:
-            match volume.get("x-manor"):
+            match volume.extension:
                 case None:
                     pass
                 case {"backup": dict(backup), **others} if not others:
@@ -113,11 +108,11 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
 
 
 def _instances(service: Service) -> Any:
-    mode, rules = service.get("deploy.mode") or "replicated", service.extension.get("autoscale")
+    mode, rules = service.spec.deploy.mode, service.extension.get("autoscale")
     if mode not in ("replicated", "global"):
         service.error(("deploy", "mode"), f"the mode `{mode}` is not supported; write `replicated` or `global`")
     if rules is None:
-        return {"per-node": 1} if mode == "global" else service.get("deploy.replicas", "scale")
+        return {"per-node": 1} if mode == "global" else service.spec.replicas
     if bounds := re.fullmatch("([1-9][0-9]{0,5}) *- *([0-9]{1,6})", str(rules)):
         rules = {"min": int(bounds[1]), "max": int(bounds[2])}
     if not isinstance(rules, dict) or mode == "global":
@@ -125,15 +120,15 @@ def _instances(service: Service) -> Any:
         return None
     if "metric" not in rules:
         selector = f'sandbox="{service.project.name}",process=~"{service.name.replace(".", "[.]")}-[ab]"'
-        cores = service.get("cpus", "deploy.resources.limits.cpus") or 1
+        cores = service.spec.limits.cpus or 1
         metric = f"sum(rate(container_cpu_usage_seconds_total{{{selector}}}[30s]))"
         rules = {"metric": metric, "target": round(CPU_TARGET * cores, 3)} | rules
     return {"autoscale": rules}
 
 
 def _placement(service: Service) -> Data:
-    placement, require = service.get("deploy.placement") or {}, []
-    for index, constraint in enumerate(placement.get("constraints", ())):
+    placement, require = service.spec.deploy.placement, []
+    for index, constraint in enumerate(placement.constraints):
         path = ("deploy", "placement", "constraints", index)
         if found := re.fullmatch(r"node\.(?:hostname|labels\.([^\s=!~]+))\s*([=!])=\s*(.+)", constraint.strip()):
             require.append(f"{found[2].strip('=')}{found[1] or 'host'}={found[3]}")
@@ -141,6 +136,6 @@ def _placement(service: Service) -> Data:
             service.warn(path, "this constraint is ignored, because all nodes are alike; use `node.labels.NAME`")
         else:
             service.error(path, "unsupported constraint; write `node.labels.NAME == VALUE` or `node.hostname == NAME`")
-    spread = [one["spread"].removeprefix("node.labels.") for one in placement.get("preferences", ()) if "spread" in one]
-    per_node = placement.get("max_replicas_per_node") or None
+    spread = [one.spread.removeprefix("node.labels.") for one in placement.preferences if one.spread]
+    per_node = placement.max_replicas_per_node or None
     return given({"require": require, "spread": spread and [*spread, "host"], "max-per-node": per_node})

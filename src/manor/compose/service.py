@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
+from manor.compose.spec import Condition, ServiceSpec
 from manor.verwalter.ingress.routes import Route
 
 NOT_ENCRYPTED_YET: Final = "(encrypted by manor deploy)"
@@ -38,7 +39,12 @@ class Service:
     target: Target = field(default_factory=Target)
 
     @property
+    def spec(self) -> ServiceSpec:
+        return self.project.spec.services[self.name]
+
+    @property
     def data(self) -> Data:
+        """All keys as they were parsed, to report those that `spec` leaves out."""
         data: Data = self.project.data["services"][self.name]
         return data
 
@@ -52,10 +58,10 @@ class Service:
         return found if isinstance(found, dict) else {}
 
     @cached_property
-    def awaited_as(self) -> set[str]:
+    def awaited_as(self) -> set[Condition]:
         """The conditions under which other services depend on this one."""
-        dependencies = (other.get("depends_on", {}).get(self.name) for other in self.project.data["services"].values())
-        return {dependency["condition"] for dependency in dependencies if dependency}
+        dependencies = (other.depends_on.get(self.name) for other in self.project.spec.services.values())
+        return {dependency.condition for dependency in dependencies if dependency}
 
     @property
     def runs_before_deploy(self) -> bool:

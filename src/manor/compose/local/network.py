@@ -50,16 +50,18 @@ def assign_addresses(services: Sequence[Service]) -> dict[str, str]:
 def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, str]:
     """Return a service's /etc/hosts and /etc/resolv.conf."""
     addresses = assign_addresses(services)
-    hosts = [("localhost", "127.0.0.1"), *(entry.split("=", 1) for entry in service.get("extra_hosts") or ())]
+    hosts = [("localhost", "127.0.0.1"), *(entry.partition("=")[::2] for entry in service.spec.extra_hosts)]
     for other in services:
-        aliases = [alias for one in (other.get("networks") or {}).values() for alias in (one or {}).get("aliases", ())]
-        links = [link.partition(":")[2] for link in service.get("links") or () if link.startswith(f"{other.name}:")]
-        names = [other.name, other.get("hostname"), other.get("container_name"), *aliases, *links]
+        aliases = [alias for one in other.spec.networks.values() for alias in one.aliases]
+        links = [link.partition(":")[2] for link in service.spec.links if link.startswith(f"{other.name}:")]
+        names = [other.name, other.spec.hostname, other.spec.container_name, *aliases, *links]
         hosts += [(name, addresses[other.name]) for name in names if name]
     hosts.append(("host.docker.internal", "host-gateway"))
-    resolver = [("nameserver", server) for server in service.get("dns") or [str(NAME_SERVER)]]
-    resolver += [("search", *domains)] if (domains := service.get("dns_search")) else []
-    entries = [(str(GATEWAY) if address == "host-gateway" else address, name) for name, address in hosts]
+    resolver: list[tuple[str, ...]] = [("nameserver", server) for server in service.spec.dns or [str(NAME_SERVER)]]
+    resolver += [("search", *domains)] if (domains := service.spec.dns_search) else []
+    entries: list[tuple[str, ...]] = [
+        (str(GATEWAY) if address == "host-gateway" else address, name) for name, address in hosts
+    ]
     for word in (word for row in (*entries, *resolver) for word in row if not re.fullmatch(r"[\w.:-]+", word)):
         service.error((), f"{word!r} is not a host name or address; use letters, digits, `.` and `-`")
     files = {"/etc/hosts": entries, "/etc/resolv.conf": resolver}
@@ -68,11 +70,11 @@ def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, s
 
 def publish_ports(service: Service) -> Iterator[PublishedPort]:
     """Open the service's ports, on loopback unless the file names an address."""
-    for index, port in enumerate(service.get("ports") or ()):
-        if port["protocol"] != "tcp":
+    for index, port in enumerate(service.spec.ports):
+        if port.protocol != "tcp":
             service.warn(("ports", index), "`manor up` publishes only TCP ports; other services can reach this one")
             continue
-        host, published = port.get("host_ip", "127.0.0.1"), port.get("published") or "0"
+        host, published = port.host_ip or "127.0.0.1", port.published or "0"
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             number = parse_port_range(published)[0]
@@ -87,7 +89,7 @@ def publish_ports(service: Service) -> Iterator[PublishedPort]:
             cause = os.strerror(error.errno or 0)
             service.error(("ports", index), f"cannot listen on {host}:{published}: {cause}; free or change the port")
         else:
-            yield PublishedPort(listener, service.name, port["target"])
+            yield PublishedPort(listener, service.name, port.target)
 
 
 def with_network(

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from manor.compose.compiler import SERVICES_MAX
 from manor.compose.container import extension_command, image_overrides
 from manor.compose.images import base_containers, project_root
+from manor.compose.keys import Treatment, keys_treated
 from manor.compose.local.network import assign_addresses, publish_ports, resolver_files, with_network
 from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Process, Supervisor
 from manor.compose.local.volumes import LocalMounts, volume_directory
@@ -48,9 +49,7 @@ from manor.vagga.warm_start.runner import lock_in_use
 if TYPE_CHECKING:
     from manor.vagga.warm_start.runner import CommandPlan
 
-NOT_ENFORCED: Final = (
-    "read_only", "cap_add", "cap_drop", "ulimits", "mem_limit", "cpus", "cpu_shares", "pids_limit", "deploy.resources",
-)  # fmt: skip
+NOT_ENFORCED: Final = tuple(keys_treated(Treatment.CLUSTER_ONLY))
 CHECK_INTERVAL_MAX_S: Final = 5.0  # Docker's `start_interval`
 
 
@@ -104,18 +103,16 @@ def _exclusive(project: Project) -> Iterator[None]:
 
 def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) -> list[Service]:
     """Choose and check the services, and sort them by their dependencies."""
-    known = {str(name): Service(str(name), project, diagnostics) for name in project.data["services"]}
+    known = {str(name): Service(str(name), project, diagnostics) for name in project.spec.services}
     for name in (name for name in names if name not in known):
         raise ManorError(f"there is no active service `{name}`; {suggest(name, known)}")
     pending = list(names) or [
-        name
-        for name, one in known.items()
-        if "schedule" not in one.extension and one.get("scale", "deploy.replicas") != 0
+        name for name, one in known.items() if "schedule" not in one.extension and one.spec.replicas != 0
     ]
     graph: dict[str, list[str]] = {}
     while pending:
         if (name := pending.pop()) not in graph:
-            graph[name] = [other for other in known[name].get("depends_on") or () if other in known]
+            graph[name] = [other for other in known[name].spec.depends_on if other in known]
             pending += graph[name]
     if not 1 <= len(graph) <= SERVICES_MAX:
         raise ManorError(f"{len(graph)} services are selected, and 1 to {SERVICES_MAX} can run; check `--profile`")
@@ -130,7 +127,7 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
 def _load_images(project: Project, services: Sequence[Service]) -> tuple[Images, dict[str, str]]:
     """Load the services' containers on top of the project's vagga.yaml. Returns each service's container too."""
     root, diagnostics = project_root(project), services[0].diagnostics
-    everything = [Service(str(name), project, diagnostics) for name in project.data["services"]]
+    everything = [Service(str(name), project, diagnostics) for name in project.spec.services]
     known_errors = len(diagnostics.errors)
     containers, names = base_containers(everything, root)
     if len(diagnostics.errors) > known_errors:
@@ -154,14 +151,13 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
     if not config.command():
         service.error((), f"the image of `{service.name}` has no default command; set `command`")
         return
-    hostname = service.get("hostname") or service.name
-    environment = {name: value for name, value in (service.get("environment") or {}).items() if value is not None}
+    hostname = service.spec.hostname or service.name
     groups = [*resolve_user(image.root, config.user).groups]
     groups += [resolve_user(image.root, f":{name}").gid for name in overrides.groups]
     command = Command(
         container=image.name,
         run=(IMAGE_COMMAND,),
-        environ={"HOSTNAME": hostname, **environment},
+        environ={"HOSTNAME": hostname, **service.spec.variables},
         supplementary_gids=tuple(groups),
         volumes=mounts.prepare(image.root, config.volumes or (), images.maps(image.name)),
     )
@@ -173,9 +169,9 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
             lock_in_use(path)
         return planned
 
-    awaited = {name: how for name, how in (service.get("depends_on") or {}).items() if name in selected}
-    depends_on = {name: how["condition"] for name, how in awaited.items()}
-    optional = frozenset(name for name, how in awaited.items() if not how["required"])
+    awaited = {name: how for name, how in service.spec.depends_on.items() if name in selected}
+    depends_on: dict[str, str] = {name: how.condition for name, how in awaited.items()}
+    optional = frozenset(name for name, how in awaited.items() if not how.required)
     if "before-deploy" in service.extension:
         try:
             first = plan(replace(config, cmd=extension_command(service.extension["before-deploy"])))
@@ -185,7 +181,7 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         name = f"{service.name}:before"
         yield Process(name=name, service=service.name, plan=first, depends_on=depends_on, optional=optional)
         depends_on = {name: COMPLETED}
-    grace_s = service.get("stop_grace_period")
+    grace_s = service.spec.stop_grace_period
     yield Process(
         name=service.name,
         service=service.name,
@@ -193,7 +189,7 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         depends_on=depends_on,
         optional=optional,
         health_check=_health_check(service, config) if HEALTHY in service.awaited_as else None,
-        restart="no" if service.is_command else service.get("restart") or "no",
+        restart="no" if service.is_command else service.spec.restart or "no",
         stop_signal=_stop_signal(service, config.stop_signal or "TERM"),
         grace_s=Process.grace_s if grace_s is None else grace_s,
     )

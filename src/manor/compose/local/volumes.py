@@ -13,9 +13,8 @@ import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from manor.compose.mounts import SHM_BYTES, TIME_ZONE_FILES, TMPFS_BYTES
-from manor.compose.parser.model import Data
-from manor.compose.parser.resolve import lookup
+from manor.compose import spec
+from manor.compose.mounts import SHM_BYTES, TIME_ZONE_FILES, TMPFS_BYTES, file_uses
 from manor.compose.service import KeyPath, Service
 from manor.config.errors import ManorError
 from manor.container.plan import Mount
@@ -51,47 +50,45 @@ class LocalMounts:
 
     def __init__(self, service: Service, project: Project, scratch: Path, files: dict[str, str]) -> None:
         self._service, self._project, self._scratch = service, project, scratch
-        self._volumes: dict[str, Volume] = {"/dev/shm": Tmpfs(size=int(service.get("shm_size") or SHM_BYTES))}
-        self._stored: dict[str, Data] = {}
+        self._volumes: dict[str, Volume] = {"/dev/shm": Tmpfs(size=service.spec.shm_size or SHM_BYTES)}
+        self._stored: dict[str, spec.Mount] = {}
         self._missing: list[Path] = []
         for target, text in files.items():
             self._add_file(target, text.encode(), 0o644)
-        for index, mount in enumerate(service.get("volumes") or ()):
-            self._add_mount(("volumes", index), _absolute(mount["target"]), mount)
-        for text in service.get("tmpfs") or ():
+        for index, mount in enumerate(service.spec.volumes):
+            self._add_mount(("volumes", index), _absolute(mount.target), mount)
+        for text in service.spec.tmpfs:
             self._volumes[_absolute(text.partition(":")[0])] = Tmpfs(size=TMPFS_BYTES)
-        for kind, directory in (("secrets", "/run/secrets"), ("configs", "/")):
-            for index, use in enumerate(service.get(kind) or ()):
-                content = self._content((kind, index), service.project.data[kind][use["source"]])
-                self._add_file(os.path.join(directory, use.get("target") or use["source"]), content, use.get("mode", 0))
+        for key, target, use, declared in file_uses(service):
+            self._add_file(target, self._content(key, declared), use.mode)
 
     def prepare(self, image: Path, declared: Iterable[str], maps: Maps) -> dict[str, Volume]:
         """Create what is missing, with a volume for each path that the image declares, and return all mounts."""
         for path in self._missing:
             os.close(rooted_paths.make_directories_inside(self._project.root, path))
         volumes = {_resolve(image, target): volume for target, volume in self._volumes.items()}
-        stored: dict[str, Data] = {_resolve(image, _absolute(target)): {} for target in declared}
+        stored = {_resolve(image, _absolute(target)): spec.Mount(type="volume", target=target) for target in declared}
         stored |= {_resolve(image, target): mount for target, mount in self._stored.items()}
         seeds = {}
         for target, mount in stored.items():
             if target not in volumes:
                 anonymous = f"{self._service.name}+{hashlib.sha256(os.fsencode(target)).hexdigest()[:12]}"
-                place = volume_directory(self._service.project.name) / (mount.get("source") or anonymous)
-                volumes[target] = _OwnPath(path=place, read_only=mount.get("read_only", False))
-                seeds[place] = None if lookup(mount, "volume.nocopy") else target
+                place = volume_directory(self._service.project.name) / (mount.source or anonymous)
+                volumes[target] = _OwnPath(path=place, read_only=mount.read_only)
+                seeds[place] = None if mount.volume.nocopy else target
         if seeds:
             run_in_user_namespace(maps, lambda _: _seed_volumes(image, seeds))
         return volumes
 
-    def _add_mount(self, key: KeyPath, target: str, mount: Data) -> None:
-        if mount["type"] == "tmpfs":
-            self._volumes[target] = Tmpfs(size=int(lookup(mount, "tmpfs.size") or TMPFS_BYTES))
-        elif mount["type"] == "bind":
-            if mount["source"] not in TIME_ZONE_FILES and (path := self._allowed(key, mount["source"])):
-                self._volumes[target] = (BindRO if mount.get("read_only") else BindRW)(path=path)
-                if path.startswith("/work/") and not os.path.lexists(mount["source"]):
+    def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
+        if mount.type == "tmpfs":
+            self._volumes[target] = Tmpfs(size=mount.tmpfs.size or TMPFS_BYTES)
+        elif mount.type == "bind":
+            if mount.source not in TIME_ZONE_FILES and (path := self._allowed(key, mount.source)):
+                self._volumes[target] = (BindRO if mount.read_only else BindRW)(path=path)
+                if path.startswith("/work/") and not os.path.lexists(mount.source):
                     self._missing.append(Path(path).relative_to("/work"))
-        elif mount["type"] != "volume" or lookup(mount, "volume.subpath") or mount.get("source", "").startswith("."):
+        elif mount.type != "volume" or mount.volume.subpath or mount.source.startswith("."):
             self._service.error(key, "this mount is not supported; use a path or a whole named volume")
         else:
             self._stored[target] = mount
@@ -109,14 +106,14 @@ class LocalMounts:
         self._service.error(key, f"{source} is outside of the project; {remedy}")
         return None
 
-    def _content(self, key: KeyPath, declared: Data) -> bytes:
-        if "file" in declared:
+    def _content(self, key: KeyPath, declared: spec.FileSpec) -> bytes:
+        if declared.file is not None:
             try:
-                return Path(declared["file"]).read_bytes() if self._allowed(key, declared["file"]) else b""
+                return Path(declared.file).read_bytes() if self._allowed(key, declared.file) else b""
             except OSError as error:
-                self._service.error(key, f"cannot read {declared['file']}: {error.strerror}; create it")
+                self._service.error(key, f"cannot read {declared.file}: {error.strerror}; create it")
                 return b""
-        text = declared.get("content", self._service.project.variables.get(declared.get("environment", "")))
+        text = self._service.project.variables.get(declared.environment) if declared.environment else declared.content
         if text is None:
             self._service.error(key, "this has no local value; give it a `file`, or set its variable in .env")
         return os.fsencode(text or "")

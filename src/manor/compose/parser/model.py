@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
+from manor.compose.spec import ProjectSpec, project_spec
 from manor.config.errors import ConfigError, Position, Problem
 
 PROBLEMS_MAX: Final = 200
@@ -72,6 +74,11 @@ class Project:
     file: str  # the first file, as messages name it
     data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
     variables: dict[str, str]  # the environment and `.env`
+
+    @cached_property
+    def spec(self) -> ProjectSpec:
+        """`data` as structs, which is what the compilers read."""
+        return project_spec(self.data)
 
     def at(self, *path: str | int) -> Position:
         """Return where a key or list item was written; for a default, where its parent was."""

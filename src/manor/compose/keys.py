@@ -1,0 +1,119 @@
+"""What manor does with each key of a service. Validation, `manor up` and the reference page all read this table.
+
+A key covers the keys below it, unless they have a row of their own. A key that no row covers is refused.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from typing import Final
+
+
+class Treatment(enum.Enum):
+    SUPPORTED = enum.auto()
+    CLUSTER_ONLY = enum.auto()  # supported, but `manor up` does not enforce it and says so
+    HARMLESS = enum.auto()  # ignored silently
+    WARNED = enum.auto()
+    REFUSED = enum.auto()
+
+
+@dataclass(frozen=True)
+class Row:
+    """Related keys. `text` is their meaning if they are supported, else the reason or remedy that users are told."""
+
+    treatment: Treatment
+    keys: str  # dotted paths, separated by spaces
+    text: str
+
+
+def _rows(treatment: Treatment, texts: dict[str, str]) -> list[Row]:
+    return [Row(treatment, keys, text) for keys, text in texts.items()]
+
+
+_SUPPORTED: Final = {
+    "image": (
+        "pulled by the deploying machine with your registry logins, for the nodes' architecture. "
+        "Also `vagga:NAME` (a container of `vagga.yaml`) and `oci:DIRECTORY`."
+    ),
+    "build.context build.dockerfile build.dockerfile_inline build.target build.args": "built by rootless buildah",
+    "profiles": "the service is deployed only with `--profile`",
+    "command entrypoint working_dir user group_add stop_signal stop_grace_period": "override the image",
+    "environment env_file secrets configs": (
+        "encrypted for the nodes. Values in `command`, `healthcheck`, build arguments and `PATH` are not."
+    ),
+    "healthcheck": (
+        "readiness and liveness: an unhealthy instance is restarted, a starting one after 10 minutes at the earliest. "
+        "An update waits 2 minutes plus `start_period` for it. Without one, a service is ready when its first port "
+        "accepts connections; `disable: true` turns that off too."
+    ),
+    "depends_on": (
+        "order of the first start. A service awaited with `service_completed_successfully` runs once per deployment, "
+        "before anything is replaced."
+    ),
+    "ports": "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback",
+    "expose": "ports that other services can reach, besides those of `ports` and of the image",
+    "networks links hostname container_name": (
+        "[names for the service](networking.md). An external network connects projects whose sandboxes allow it."
+    ),
+    "extra_hosts dns dns_search": "as in Docker",
+    "volumes tmpfs shm_size": "see [Volumes](#volumes)",
+    "scale deploy.mode deploy.replicas": "instance count; `global` is one per node",
+    "deploy.placement": (
+        "constraints on `node.labels.NAME` and `node.hostname`, spread preferences, `max_replicas_per_node`"
+    ),
+    "mem_reservation deploy.resources.reservations.cpus deploy.resources.reservations.memory": "used for placement",
+    "deploy.update_config": "`order` is per service; of the other options, the project's most cautious value applies",
+}
+_CLUSTER_ONLY: Final = {
+    "read_only": "only volumes and tmpfs mounts are writable",
+    "deploy.resources.limits mem_limit cpus cpu_quota cpu_period cpu_shares pids_limit ulimits": (
+        "limits, within those of the sandbox"
+    ),
+    "cap_drop cap_add": "within Docker's default capabilities, or what the sandbox allows",
+}
+_HARMLESS: Final = {
+    "attach develop stdin_open tty": "they concern a developer's terminal",
+    "logging": "manor collects and rotates all logs",
+    "platform pull_policy": "images are pulled for the nodes' architecture, and again with `--pull`",
+    "init restart": "every service has an init, and is restarted when it exits",
+}
+_WARNED: Final = {
+    "labels annotations label_file deploy.labels build.labels": "nothing in manor reads labels",
+    "build.cache_from build.cache_to": "vagga has its own build cache",
+    "build.pull build.no_cache": "run `manor deploy --pull` to refresh base images",
+    "build.tags build.provenance build.sbom": "images are not pushed to a registry",
+    "build.platforms": "images are built for the nodes' architecture",
+    "build.network": "builds use this machine's network",
+    "build.secrets": "set `build-secrets` in vagga's settings",
+    "build.ssh": "set `forward-ssh-agent` in vagga's settings",
+    "deploy.restart_policy": "a service that exits is always restarted",
+    "deploy.rollback_config deploy.update_config.max_failure_ratio": "a failed update rolls back all services",
+    "memswap_limit mem_swappiness oom_score_adj oom_kill_disable": "only `mem_limit` applies",
+    "domainname dns_opt mac_address": "services are addressed by their names",
+}
+_REFUSED: Final = {
+    "network_mode": "publish what must be reachable with `ports`, and reach other services by name",
+    "privileged pid ipc uts userns_mode cgroup": "a deployment cannot leave its sandbox, so remove it",
+    "devices gpus deploy.resources.reservations.devices": "containers get no devices, so run it outside manor",
+    "sysctls": "set kernel parameters on the nodes (binding a low port needs none)",
+    "security_opt": "an administrator can set `seccomp-profile` in the project's sandbox",
+    "volumes_from": "mount the same named volume in both services",
+    "cpu_count cpu_percent cpuset": "use `cpus`",
+    "post_start pre_start pre_stop": "use `x-manor.before-deploy`, or the entrypoint",
+    "external_links": "join an external network and use the name SERVICE.PROJECT",
+}
+
+ROWS: Final = (
+    *_rows(Treatment.SUPPORTED, _SUPPORTED),
+    *_rows(Treatment.CLUSTER_ONLY, _CLUSTER_ONLY),
+    *_rows(Treatment.HARMLESS, _HARMLESS),
+    *_rows(Treatment.WARNED, _WARNED),
+    *_rows(Treatment.REFUSED, _REFUSED),
+)
+KEYS: Final = {key: row for row in ROWS for key in row.keys.split()}
+
+
+def keys_treated(*treatments: Treatment) -> dict[str, str]:
+    """Return the keys with one of these treatments, and their texts."""
+    return {key: row.text for key, row in KEYS.items() if row.treatment in treatments}

@@ -1,0 +1,275 @@
+"""A resolved Compose project as structs. Fields have the names of Compose's keys, in their long form.
+
+Only keys that a compiler reads have a field; `keys.py` says what happens to the others. Sizes are bytes, durations are
+seconds, and paths on this machine are absolute.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Literal
+
+import msgspec
+
+Condition = Literal["service_started", "service_healthy", "service_completed_successfully"]
+
+NO_TEST: Final = ["NONE"]
+
+
+class _Section(msgspec.Struct, frozen=True):
+    """A mapping of a Compose file."""
+
+
+class Build(_Section, frozen=True, kw_only=True):
+    context: str = "."  # a directory, or a URL
+    dockerfile: str = "Dockerfile"
+    dockerfile_inline: str | None = None
+    target: str | None = None
+    args: dict[str, str] = {}
+
+
+class Healthcheck(_Section, frozen=True, kw_only=True):
+    """What is None is inherited from the image."""
+
+    test: list[str] | None = None
+    interval: float | None = None
+    timeout: float | None = None
+    start_period: float | None = None
+    start_interval: float | None = None
+    retries: int | None = None
+    disable: bool = False
+
+    @property
+    def is_disabled(self) -> bool:
+        return self.disable or (self.test or [])[:1] == NO_TEST
+
+
+class Dependency(_Section, frozen=True, kw_only=True):
+    condition: Condition = "service_started"
+    required: bool = True
+    restart: bool = False
+
+
+class Port(_Section, frozen=True, kw_only=True):
+    target: int
+    published: str = ""  # a number or a range; empty or "0" means any
+    protocol: str = "tcp"
+    host_ip: str | None = None
+
+
+class Attachment(_Section, frozen=True, kw_only=True):
+    """A service's place in one network."""
+
+    aliases: list[str] = []
+
+
+class VolumeOptions(_Section, frozen=True, kw_only=True):
+    nocopy: bool = False
+    subpath: str | None = None
+
+
+class TmpfsOptions(_Section, frozen=True, kw_only=True):
+    size: int | None = None
+    mode: int | None = None
+
+
+class Mount(_Section, frozen=True, kw_only=True):
+    """An entry of a service's `volumes`."""
+
+    type: str
+    target: str
+    source: str = ""  # a path for `bind`; for `volume` its key, or empty if it is anonymous
+    read_only: bool = False
+    volume: VolumeOptions = VolumeOptions()
+    tmpfs: TmpfsOptions = TmpfsOptions()
+
+
+class FileUse(_Section, frozen=True, kw_only=True):
+    """An entry of a service's `secrets` or `configs`."""
+
+    source: str
+    target: str | None = None
+    uid: str | None = None
+    gid: str | None = None
+    mode: int = 0o444
+
+
+class Ulimit(_Section, frozen=True, kw_only=True):
+    soft: int
+    hard: int
+
+
+class Amounts(_Section, frozen=True, kw_only=True):
+    cpus: float | None = None
+    memory: int | None = None
+    pids: int | None = None
+
+
+class Resources(_Section, frozen=True, kw_only=True):
+    limits: Amounts = Amounts()
+    reservations: Amounts = Amounts()
+
+
+class Preference(_Section, frozen=True, kw_only=True):
+    spread: str | None = None
+
+
+class Placement(_Section, frozen=True, kw_only=True):
+    constraints: list[str] = []
+    preferences: list[Preference] = []
+    max_replicas_per_node: int | None = None
+
+
+class UpdateConfig(_Section, frozen=True, kw_only=True):
+    order: str | None = None
+    parallelism: int | None = None
+    delay: float | None = None
+    monitor: float | None = None
+    failure_action: str | None = None
+
+
+class RestartPolicy(_Section, frozen=True, kw_only=True):
+    condition: str | None = None
+    max_attempts: int | None = None
+
+
+class Deploy(_Section, frozen=True, kw_only=True):
+    mode: str = "replicated"
+    replicas: int | None = None
+    resources: Resources = Resources()
+    placement: Placement = Placement()
+    update_config: UpdateConfig = UpdateConfig()
+    restart_policy: RestartPolicy = RestartPolicy()
+
+
+class ServiceSpec(_Section, frozen=True, kw_only=True):
+    """One service. `env_file` is already part of `environment`."""
+
+    image: str = ""
+    build: Build | None = None
+    profiles: list[str] = []
+
+    command: list[str] | None = None
+    entrypoint: list[str] | None = None
+    working_dir: str | None = None
+    user: str | None = None
+    group_add: list[str] = []
+    environment: dict[str, str | None] = {}
+    init: bool | None = None
+    restart: str | None = None
+    stop_signal: str | None = None
+    stop_grace_period: float | None = None
+    healthcheck: Healthcheck = Healthcheck()
+    depends_on: dict[str, Dependency] = {}
+
+    hostname: str | None = None
+    container_name: str | None = None
+    ports: list[Port] = []
+    expose: list[str] = []
+    networks: dict[str, Attachment] = {}
+    links: list[str] = []
+    extra_hosts: list[str] = []  # NAME=ADDRESS
+    dns: list[str] = []
+    dns_search: list[str] = []
+
+    volumes: list[Mount] = []
+    tmpfs: list[str] = []
+    shm_size: int | None = None
+    secrets: list[FileUse] = []
+    configs: list[FileUse] = []
+    read_only: bool = False
+
+    cap_add: list[str] = []
+    cap_drop: list[str] = []
+    sysctls: dict[str, str] = {}
+    ulimits: dict[str, int | Ulimit] = {}
+    cpu_shares: int | None = None
+    cpu_quota: int | None = None
+    cpu_period: int | None = None
+    deploy: Deploy = Deploy()
+
+    # Synonyms of keys in `deploy`. Read them through the properties below.
+    scale: int | None = None
+    cpus: float | None = None
+    mem_limit: int | None = None
+    mem_reservation: int | None = None
+    pids_limit: int | None = None
+
+    @property
+    def replicas(self) -> int | None:
+        return self.deploy.replicas if self.scale is None else self.scale
+
+    @property
+    def limits(self) -> Amounts:
+        """None means no limit, which a file can also write as 0 or -1."""
+        limits = self.deploy.resources.limits
+        quota = self.cpu_quota and self.cpu_quota / (self.cpu_period or 100_000)
+        return Amounts(
+            cpus=max(self.cpus or limits.cpus or quota or 0, 0) or None,
+            memory=max(self.mem_limit or limits.memory or 0, 0) or None,
+            pids=max(self.pids_limit or limits.pids or 0, 0) or None,
+        )
+
+    @property
+    def reservations(self) -> Amounts:
+        reserved = self.deploy.resources.reservations
+        memory = reserved.memory if self.mem_reservation is None else self.mem_reservation
+        return Amounts(cpus=reserved.cpus, memory=memory)
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The variables of `environment` that have a value."""
+        return {name: value for name, value in self.environment.items() if value is not None}
+
+
+class NetworkSpec(_Section, frozen=True, kw_only=True):
+    name: str = ""
+    external: bool = False
+    internal: bool = False
+
+
+class VolumeSpec(_Section, frozen=True, kw_only=True):
+    name: str = ""
+    external: bool = False
+    driver: str = "local"
+    driver_opts: dict[str, str] = {}
+    extension: Any = msgspec.field(default=None, name="x-manor")
+
+
+class FileSpec(_Section, frozen=True, kw_only=True):
+    """A top-level secret or config."""
+
+    file: str | None = None
+    content: str | None = None
+    environment: str | None = None
+    external: bool = False
+    driver: str | None = None
+    template_driver: str | None = None
+
+
+class ProjectSpec(_Section, frozen=True, kw_only=True):
+    """The active services, and the resources that they use."""
+
+    services: dict[str, ServiceSpec] = {}
+    networks: dict[str, NetworkSpec] = {}
+    volumes: dict[str, VolumeSpec] = {}
+    secrets: dict[str, FileSpec] = {}
+    configs: dict[str, FileSpec] = {}
+
+
+def project_spec(data: dict[str, Any]) -> ProjectSpec:
+    """Convert the parser's data, which it has validated. String values stay `Located`."""
+    services = {}
+    for name, service in data["services"].items():
+        networks = {key: attachment or {} for key, attachment in service.get("networks", {}).items()}
+        services[name] = service | {"networks": networks, "deploy": service.get("deploy") or {}}
+    return msgspec.convert(_plain(data | {"services": services}), ProjectSpec)
+
+
+def _plain(value: Any) -> Any:
+    """Replace the parser's subclasses of keys, numbers and mappings, which msgspec does not accept."""
+    if isinstance(value, dict):
+        return {str(key): _plain(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [_plain(inner) for inner in value]
+    kind = next((kind for kind in (bool, int, float) if isinstance(value, kind)), None)
+    return kind(value) if kind else value
