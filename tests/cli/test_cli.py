@@ -149,8 +149,7 @@ def test_whoever_watches_or_follows_goes_on_with_another_node(
     """Just when one goes down somebody looks."""
     agents = [Client("a"), Client("b"), Client("b")]
     monkeypatch.setattr(Cluster, "any_agent", lambda _: agents.pop(0))
-    for command in (status, logs):
-        monkeypatch.setattr(command, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
+    monkeypatch.setattr(project, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
     monkeypatch.setattr(status, "REFRESH_S", 0.0)
     asked: list[str] = []
 

@@ -43,7 +43,7 @@ def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path)
     responses = {"/v1/schedule": {"schedule": SCHEDULE}, "/v1/status": {"hostname": "b"}}
     monkeypatch.setattr(Cluster, "any_agent", lambda _: responses)
-    monkeypatch.setattr(manor_exec, "choose_cluster", lambda _: Cluster.of_host(THIS_MACHINE))
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster.of_host(THIS_MACHINE))
 
     assert manor_exec.main(["store/web", "--", "sh", "-c", 'echo $LITHOS_NAME "$0"; exit 7', "it's  $HOME"]) == 7
     assert capfd.readouterr().out == "shop/web-b.0 it's  $HOME\n"

@@ -72,7 +72,7 @@ def run(nodes, monkeypatch, capsys):
         out, err = capsys.readouterr()
         return [json.loads(line)["text"] for line in out.splitlines()], err
 
-    monkeypatch.setattr(logs, "choose_cluster", lambda _: None)
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: None)
     monkeypatch.setattr(logs, "tunnel", lambda _: contextlib.nullcontext(SimpleNamespace(get=get)))
     return run
 

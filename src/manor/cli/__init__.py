@@ -8,6 +8,9 @@ from importlib import import_module
 from typing import Final
 
 USAGE: Final = 2
+_LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
+    flag: flag for flag in ("--project-name", "--file", "--env-file", "--profile", "--cluster")
+}
 
 SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, summary
     "init": ("manor.cli.init:main", "write a compose.yaml for the project in this directory"),
@@ -41,13 +44,25 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         print(f"manor {VERSION}")
         return 0
-    name, *rest = words
+    name, *rest = _with_command_first(words)
     if name not in SUBCOMMANDS:
         print(f"manor: unknown subcommand `{name}`; known are {', '.join(SUBCOMMANDS)}", file=sys.stderr)
         return USAGE
     module, _, function = SUBCOMMANDS[name][0].partition(":")
     status: int = getattr(import_module(module), function)(rest)
     return status
+
+
+def _with_command_first(words: list[str]) -> list[str]:
+    """Move common options behind the command's name: `manor -p staging logs` is `manor logs -p staging`."""
+    options, rest = [], list(words)
+    while rest and rest[0].startswith("-"):
+        word = rest.pop(0)
+        flag, equals, value = word.partition("=") if word.startswith("--") else (word[:2], word[2:], word[2:])
+        if flag not in _LEADING_OPTIONS or not rest:
+            return words
+        options.append(f"{_LEADING_OPTIONS[flag]}={value.removeprefix('=') if equals else rest.pop(0)}")
+    return [rest[0], *options, *rest[1:]] if rest else words
 
 
 def verwalter_ctl() -> int:

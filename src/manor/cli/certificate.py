@@ -2,45 +2,29 @@
 
 from __future__ import annotations
 
-import argparse
-import sys
 import time
-from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from manor.cli.project import choose_cluster
+from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.http.client import Refused
-from manor.verwalter.ctl.session import print_json
-from manor.verwalter.ctl.tables import print_table, span_ms
+from manor.verwalter.ctl.tables import span_ms
 from manor.verwalter.models import CertificateInfo
 
 FILE_BYTES_MAX: Final = 30_000
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    parser = _parser()
-    options = parser.parse_intermixed_args(argv)
+def _run(context: Context) -> None:
+    options = context.options
     if len(options.arguments) not in {"list": (0,), "add": (1, 2)}.get(options.action, (1,)):
-        parser.error("expected `list`, `add CHAIN [KEY]`, `remove DOMAIN` or `renew DOMAIN`")
-    try:
-        certificates = _request(options)
-    except ManorError as error:
-        print(f"manor certificate: {error}", file=sys.stderr)
-        return error.exit_status
-    if options.json:
-        print_json(certificates)
-    else:
-        print_table(("DOMAIN", "ROLE", "SOURCE", "EXPIRES", "STATE"), [_row(one) for one in certificates])
-    return 0
+        context.usage_error("expected `list`, `add CHAIN [KEY]`, `remove DOMAIN` or `renew DOMAIN`")
+    certificates = _request(context)
+    context.print_listing(certificates, ("DOMAIN", "ROLE", "SOURCE", "EXPIRES", "STATE"), list(map(_row, certificates)))
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="manor certificate", description="Manage the TLS certificates of the ingress."
-    )
+def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add(
         "action",
@@ -50,18 +34,16 @@ def _parser() -> argparse.ArgumentParser:
         help="what to do (default: list)",
     )
     add("arguments", nargs="*", metavar="ARG", help="for `add`, PEM files with the chain and the key; else a domain")
-    add("--json", action="store_true", help="print JSON instead of a table")
-    add("--cluster", metavar="NAME", help="cluster to use (default: from manor.yaml, else `default`)")
-    return parser
 
 
-def _request(options: argparse.Namespace) -> list[CertificateInfo]:
+def _request(context: Context) -> list[CertificateInfo]:
+    options = context.options
     method, path, body = "GET", "/v1/certificates", None
     if options.action != "list":
         method, path, body = "POST", f"{path}/{options.action}", {"domain": options.arguments[0]}
     if options.action == "add":
         body = {"secret_pem": "\n".join(_read(Path(name)) for name in options.arguments)}
-    agent = choose_cluster(options.cluster).any_agent()
+    agent = context.agent
     try:
         found: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
     except Refused as error:
@@ -97,3 +79,13 @@ def _row(one: CertificateInfo) -> tuple[str, ...]:
         state = "valid" if one.not_after > now else "expired"
     expires = "-" if one.not_after is None else str(datetime.fromtimestamp(one.not_after / 1000, UTC).date())
     return one.domain, one.role or "-", one.source or "-", expires, state
+
+
+main = Command(
+    "certificate",
+    "Manage the TLS certificates of the ingress.",
+    _run,
+    _arguments,
+    json="print JSON instead of a table",
+    intermixed=True,
+)

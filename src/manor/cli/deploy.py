@@ -28,9 +28,11 @@ from manor.cli.published_routes import check_routes, site_urls
 from manor.cli.push import open_upload_channel
 from manor.cli.release import DeployFailed, Release, declare_role, release_of
 from manor.cli.release_diff import describe_changes, undelivered_images
+from manor.cli.runner import INTERRUPTED as INTERRUPTED
+from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.delivery.names import check_role_version
-from manor.delivery.progress import Display, open_display
+from manor.delivery.progress import Display
 from manor.delivery.push import Options, encode_release, push
 from manor.delivery.retry import retrying
 from manor.http.client import Client, ClientError, NoConnection, Refused
@@ -47,43 +49,18 @@ LEADER_WITHIN_S: Final = 180.0
 ROLLBACK_WITHIN_S: Final = 180.0
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 LAST_LINES: Final = 10
-INTERRUPTED: Final = 130
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    options = _parser().parse_args(argv)
-    display = open_display(as_json=options.json)
-    try:
-        return deploy(options, display)
-    except ManorError as error:
-        print(f"manor deploy: {error}", file=sys.stderr)
-        return error.exit_status
-    except KeyboardInterrupt:
-        print("manor deploy: interrupted; the update continues, run the same command to follow it", file=sys.stderr)
-        return INTERRUPTED
-    finally:
-        display.close()
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="manor deploy", description="Build, deliver and roll out what changed, and follow it."
-    )
+def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("roles", metavar="ROLE", nargs="*", help=f"roles to deploy (default: all roles of {FILE})")
     add("--version", metavar="V", help="name of the new release, such as v1.4.0 (default: vYYYYMMDD.N)")
     add("--no-build", action="store_true", help="deploy the images as last built")
     add("--no-follow", action="store_true", help="exit once the updates have started")
     add("--rollback", action="store_true", help="roll back to the version that served before, or undo a running update")
-    add("--cluster", metavar="NAME", help=f"a stored cluster or USER@HOST (default: from {FILE})")
-    add("--json", action="store_true", help="print progress as JSON, one object per line")
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add("--dry-run", action="store_true", help="list what would be built, sent and replaced, and change nothing")
     add = parser.add_argument_group("Compose projects").add_argument
-    add("-f", "--file", type=Path, action="append", default=[], help="Compose file; repeat to merge several")
-    add("-p", "--project-name", metavar="NAME", help="name of the role (default: `name`, or the directory's)")
-    add("--profile", action="append", default=[], help="also deploy the services of this profile; repeatable")
-    add("--env-file", metavar="FILE", type=Path, action="append", default=[], help="read variables here, not in .env")
     add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")
     add(
         "--show",
@@ -92,7 +69,12 @@ def _parser() -> argparse.ArgumentParser:
         choices=("native", "compose"),
         help="print the generated native files, or the resolved Compose file as JSON, and exit",
     )
-    return parser
+
+
+def _run(context: Context) -> int:
+    options = context.options
+    options.file, options.env_file, options.profile = options.compose_files, options.env_files, options.profiles
+    return deploy(options, context.display)
 
 
 def deploy(options: argparse.Namespace, display: Display) -> int:
@@ -492,3 +474,14 @@ def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: s
         found = [one for lines in pool.map(ask, itertools.product(role.get("nodes") or (), entries)) for one in lines]
     found.sort(key=lambda one: one[1].at)
     return "".join(f"\n    {node} {line.instance}: {line.shown}" for node, line in found[-LAST_LINES:])
+
+
+main = Command(
+    "deploy",
+    "Build, deliver and roll out what changed, and follow it.",
+    _run,
+    _arguments,
+    project=True,
+    json="print progress as JSON, one object per line",
+    interrupted="the update continues, run the same command to follow it",
+)

@@ -6,10 +6,10 @@ import argparse
 import shlex
 import subprocess
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from manor.cli.project import add_cluster_option, choose_cluster, resolve_service
+from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.verwalter.schedule import count_of, entries, found_at
 
@@ -25,10 +25,8 @@ exit 1
 """
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run a program in a running instance of a service, with its user and environment, and exit with its status."""
-    parser = argparse.ArgumentParser(prog="manor exec", description=main.__doc__)
-    parser.add_argument("service", metavar="SERVICE", help="a service (daemon), or ROLE/SERVICE")
+def _arguments(parser: Parser) -> None:
+    parser.add_argument("service", metavar="SERVICE", help="a service of this project, or PROJECT/SERVICE")
     parser.add_argument(
         "words", metavar="PROGRAM", nargs=argparse.REMAINDER, help="program and arguments (default: a shell)"
     )
@@ -38,26 +36,23 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--index", type=int, metavar="N", help="use instance N on that node (default: the first running)"
     )
-    add_cluster_option(parser)
-    options = parser.parse_args(argv)
-    try:
-        cluster = choose_cluster(options.cluster)
-        agent = cluster.any_agent()
-        envelope = agent.get("/v1/schedule")
-        schedule = envelope.get("schedule") or envelope.get("data") or {}
-        # The one host of an unsaved cluster has no address, and is known by its ssh name only.
-        hosts = {one.name if one.address else agent.get("/v1/status")["hostname"]: one for one in cluster.file.hosts}
-        reachable = [name for name in hosts if options.node in (None, name)]
-        node, instances = choose_instances(
-            schedule, *resolve_service(options.service, schedule), reachable, options.index
-        )
-        words = shlex.join(["sh", "-c", _SCRIPT, " ".join(instances), *(options.words or SHELL)])
-        command = cluster.remote(hosts[node]).command(
-            words, "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
-        )
-    except ManorError as error:
-        print(f"manor exec: {error}", file=sys.stderr)
-        return error.exit_status
+
+
+def _run(context: Context) -> int:
+    options = context.options
+    if options.words and options.words[0].startswith("-"):
+        context.usage_error(f"options such as {options.words[0]} go before the service's name")
+    cluster, agent = context.cluster, context.agent
+    envelope = agent.get("/v1/schedule")
+    schedule = envelope.get("schedule") or envelope.get("data") or {}
+    # The one host of an unsaved cluster has no address, and is known by its ssh name only.
+    hosts = {one.name if one.address else agent.get("/v1/status")["hostname"]: one for one in cluster.file.hosts}
+    reachable = [name for name in hosts if options.node in (None, name)]
+    node, instances = choose_instances(
+        schedule, *context.project.service(options.service, schedule), reachable, options.index
+    )
+    words = shlex.join(["sh", "-c", _SCRIPT, " ".join(instances), *(options.words or SHELL)])
+    command = cluster.remote(hosts[node]).command(words, "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T")
     return subprocess.run(command).returncode
 
 
@@ -80,3 +75,12 @@ def choose_instances(
     if chosen is None:
         raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")
     return chosen, placed[chosen]
+
+
+main = Command(
+    "exec",
+    "Run a program in a running instance of a service, with its user and environment, and exit with its status.",
+    _run,
+    _arguments,
+    project=True,
+)

@@ -2,48 +2,19 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 import time
-from collections.abc import Callable, Sequence
 from typing import Final
 
 from manor.cli.clusters import act
-from manor.cli.project import add_cluster_option, choose_cluster, resolve_service
+from manor.cli.runner import INTERRUPTED as INTERRUPTED
+from manor.cli.runner import Command, Context
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
 
 POLL_S: Final = 0.5
 STOP_WITHIN_S: Final = 300.0
-INTERRUPTED: Final = 130
-
-
-def restart(argv: Sequence[str] | None = None) -> int:
-    """Replace the instances of a service with new ones, in its usual update order."""
-    parser = argparse.ArgumentParser(prog="manor restart", description=restart.__doc__)
-    parser.add_argument("name", metavar="SERVICE", help="a service of this project, or ROLE/SERVICE")
-    return _main(parser, argv, _restart)
-
-
-def remove(argv: Sequence[str] | None = None) -> int:
-    """Stop all services and cron jobs of a project. Its volumes are kept, and `manor deploy` starts it again."""
-    parser = argparse.ArgumentParser(prog="manor remove", description=remove.__doc__)
-    parser.add_argument("name", metavar="PROJECT", help="the name of the project, or role")
-    return _main(parser, argv, _remove)
-
-
-def _main(parser: argparse.ArgumentParser, argv: Sequence[str] | None, run: Callable[[Client, str], None]) -> int:
-    add_cluster_option(parser)
-    options = parser.parse_args(argv)
-    try:
-        run(choose_cluster(options.cluster).any_agent(), options.name)
-    except ManorError as error:
-        print(f"{parser.prog}: {error}", file=sys.stderr)
-        return error.exit_status
-    except KeyboardInterrupt:
-        return INTERRUPTED
-    return 0
 
 
 def _send(agent: Client, role: str, **action: str) -> None:
@@ -52,8 +23,9 @@ def _send(agent: Client, role: str, **action: str) -> None:
         raise ManorError(answer.get("error") or "the cluster's scheduler does not support this")
 
 
-def _restart(agent: Client, service: str) -> None:
-    role, daemon = resolve_service(service)
+def _restart(context: Context) -> None:
+    role, daemon = context.project.service(context.options.name)
+    agent = context.agent
     _send(agent, role, action="restart", daemon=daemon)
     shown = None
     while update := (found := retrying(lambda: agent.get("/v1/roles"))[role]).get("update"):
@@ -67,7 +39,8 @@ def _restart(agent: Client, service: str) -> None:
     print(f"{role}/{daemon} is restarted")
 
 
-def _remove(agent: Client, role: str) -> None:
+def _remove(context: Context) -> None:
+    agent, role = context.agent, context.options.name
     _send(agent, role, action="remove")
     prefix, deadline = f"{agent.get('/v1/roles')[role]['sandbox']}/", time.monotonic() + STOP_WITHIN_S
     while running := [
@@ -80,3 +53,18 @@ def _remove(agent: Client, role: str) -> None:
             raise ManorError(f"{role} is removed, but still runs on {', '.join(running)}; see `manor status`")
         time.sleep(POLL_S)
     print(f"{role} is removed; its volumes are kept (`manor volumes`)")
+
+
+restart = Command(
+    "restart",
+    "Replace the instances of a service with new ones, in its usual update order.",
+    _restart,
+    lambda parser: parser.add_argument("name", metavar="SERVICE", help="a service of this project, or PROJECT/SERVICE"),
+    project=True,
+)
+remove = Command(
+    "remove",
+    "Stop all services and cron jobs of a project. Its volumes are kept, and `manor deploy` starts it again.",
+    _remove,
+    lambda parser: parser.add_argument("name", metavar="PROJECT", help="the name of the project, or role"),
+)

@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from manor.cli.project import add_cluster_option, choose_cluster, local_services
+from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
 from manor.cli.tunnel import tunnel
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
@@ -41,12 +41,11 @@ DEFAULT_LINES: Final = 100
 COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 
 
-def logs(argv: Sequence[str] | None = None) -> int:
-    """Show the output of a role's instances and jobs from all nodes, merged by time."""
-    options, query = _parse_options(argv)
+def _run(context: Context) -> None:
+    options, query = context.options, _query(context)
     role = options.role.partition("/")[0]
     try:
-        cluster = choose_cluster(options.cluster)
+        cluster = context.cluster
         preload_msgspec_types()
         with contextlib.ExitStack() as connection:
             agent = connection.enter_context(tunnel(cluster))
@@ -66,18 +65,11 @@ def logs(argv: Sequence[str] | None = None) -> int:
             _report_omissions(nodes, query)
             if options.follow:
                 _follow(agent, nodes, options, reconnect)
-    except ManorError as error:
-        _warn(str(error))
-        return error.exit_status
-    except KeyboardInterrupt:
-        return 130
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-    return 0
+        discard_closed_stdout()
 
 
-def _parse_options(argv: Sequence[str] | None) -> tuple[argparse.Namespace, OutputQuery]:
-    parser = argparse.ArgumentParser(prog="manor logs", description=logs.__doc__)
+def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("role", metavar="ROLE[/PROCESS]", help="a role, or one daemon, command or instance of it, such as site/web-a.0")
     add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
@@ -90,21 +82,24 @@ def _parse_options(argv: Sequence[str] | None) -> tuple[argparse.Namespace, Outp
     add("-i", "--ignore-case", action="store_true", help="make --grep case-insensitive")
     add("-C", dest="context", metavar="N", type=int, default=0, help="show N lines of context around each match")
     add("-t", "--timestamps", action="store_true", help="start each line with its time")
-    add("--json", action="store_true", help="print one JSON object per line")
-    add_cluster_option(parser)
-    options = parser.parse_args(argv)
-    if (local := local_services()) and options.role != local[0] and options.role in local[1]:
+
+
+def _query(context: Context) -> OutputQuery:
+    options = context.options
+    if options.project_name is not None and options.role.partition("/")[0] != options.project_name:
+        options.role = "/".join(context.project.service(options.role))
+    elif (local := context.project.local_services()) and options.role != local[0] and options.role in local[1]:
         options.role = f"{local[0]}/{options.role}"  # a service of the Compose project here
     if not 0 <= options.context <= CONTEXT_MAX:
-        parser.error(f"-C takes a number from 0 to {CONTEXT_MAX}")
+        context.usage_error(f"-C takes a number from 0 to {CONTEXT_MAX}")
     if options.lines is not None and options.lines < 0:
-        parser.error("--lines cannot be negative")
+        context.usage_error("--lines cannot be negative")
     if options.until and options.follow:
-        parser.error("--until cannot be combined with --follow")
+        context.usage_error("--until cannot be combined with --follow")
     if options.until and options.since and options.until < options.since:
-        parser.error("--until is earlier than --since")
+        context.usage_error("--until is earlier than --since")
     last = None if options.since else DEFAULT_LINES
-    return options, OutputQuery(
+    return OutputQuery(
         process=options.role.partition("/")[2],
         since=options.since or 0,
         until=options.until or 0,
@@ -254,3 +249,13 @@ def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
 
 def _warn(text: str) -> None:
     sys.stderr.write(f"manor logs: {text}\n")
+
+
+logs = Command(
+    "logs",
+    "Show the output of a role's instances and jobs from all nodes, merged by time.",
+    _run,
+    _arguments,
+    project=True,
+    json="print one JSON object per line",
+)

@@ -1,20 +1,26 @@
-"""manor.yaml, stored next to vagga.yaml: which roles a project deploys, and to which cluster."""
+"""Which cluster, project and service a command acts on: from its options, manor.yaml and the Compose file."""
 
 from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
-from manor.config.errors import ManorError
+from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load
 from manor.verwalter.schedule import entries
+
+if TYPE_CHECKING:
+    from manor.compose.parser.loader import Selection
+    from manor.compose.parser.model import Project as ComposeProject
 
 FILE: Final = "manor.yaml"
 OF_A_NODE: Final = Path("/run/verwalter")  # exists on machines that have the package
@@ -85,43 +91,126 @@ def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole
     return {name: role for name, role in project.roles.items() if not names or name in names}
 
 
-def local_services() -> tuple[str, list[str]] | None:
-    """Return the only role of the project in the working directory, and its services if it is a Compose project."""
-    if (found := find_project(Path.cwd())) and (roles := found[1].roles):
-        return (next(iter(roles)), []) if len(roles) == 1 else None
-    from manor.compose.parser.loader import Selection, load_project
-    from manor.compose.parser.model import Diagnostics
+@dataclass(frozen=True, kw_only=True)
+class ProjectSelection:
+    """The options that select a project, applied to the working directory and the environment."""
 
-    try:
-        project = load_project(Path.cwd(), os.environ, Selection(profiles=["*"]), Diagnostics())
-    except (ManorError, OSError):  # a broken file must not keep anybody from reading logs
-        return None
-    return project.name, list(project.data["services"])
+    chosen_name: str | None = None
+    files: Sequence[Path] = ()
+    env_files: Sequence[Path] = ()
+    profiles: Sequence[str] = ()
+
+    @classmethod
+    def from_options(cls, options: argparse.Namespace) -> ProjectSelection:
+        return cls(
+            chosen_name=options.project_name,
+            files=options.compose_files,
+            env_files=options.env_files,
+            profiles=options.profiles,
+        )
+
+    def for_loader(self, *, local: bool = False, scheduled: bool = True) -> Selection:
+        """The same choice, as `load_project` takes it."""
+        from manor.compose.parser.loader import Selection
+
+        return Selection(
+            files=self.files,
+            env_files=self.env_files,
+            profiles=self.profiles,
+            name=self.chosen_name,
+            local=local,
+            scheduled=scheduled,
+        )
+
+    @cached_property
+    def roles(self) -> list[str]:
+        """The selected roles: one for a Compose project, those of manor.yaml, or none outside a project."""
+        if self.chosen_name is not None:
+            return [self.chosen_name]
+        return self._native_roles or ([self.compose_name] if self.compose_name else [])
+
+    @property
+    def compose_name(self) -> str | None:
+        """The selected project's name, unless it is a native one, whose sandbox may be named differently."""
+        if self.chosen_name is not None or self._native_roles:
+            return self.chosen_name
+        return self.compose.name if self.compose else os.environ.get("COMPOSE_PROJECT_NAME") or None
+
+    @property
+    def name(self) -> str:
+        """The one selected project. Raises NoProject."""
+        if not self.roles:
+            raise NoProject("compose.yaml not found in this directory or its parents; name the project with -p")
+        if len(self.roles) > 1:
+            raise NoProject(f"manor.yaml has several roles; choose one with -p: {', '.join(self.roles)}")
+        return self.roles[0]
+
+    @cached_property
+    def compose(self) -> ComposeProject | None:
+        """The Compose project with the services of all profiles, or None if there is none.
+
+        Errors in services are ignored, so that a broken file keeps nobody from reading logs. Errors that leave the
+        project's name in doubt are raised, because a guess could select production.
+        """
+        from manor.compose.parser.loader import NoComposeFile, Selection, load_project
+        from manor.compose.parser.model import Diagnostics
+
+        if self._native_roles:
+            return None
+        diagnostics = Diagnostics()
+        selection = Selection(files=self.files, env_files=self.env_files, profiles=["*"], name=self.chosen_name)
+        try:
+            project = load_project(Path.cwd(), os.environ, selection, diagnostics)
+        except NoComposeFile:
+            if self.env_files:
+                raise
+            return None
+        env_files = {path.resolve() for path in self.env_files or [project.directory / ".env"]}
+        if errors := [error for error in diagnostics.errors if Path(error.at.file).resolve() in env_files]:
+            raise ConfigError(errors)
+        return project
+
+    @cached_property
+    def _native_roles(self) -> list[str]:
+        found = None if self.files else find_project(Path.cwd())
+        return list(found[1].roles) if found else []
+
+    def local_services(self) -> tuple[str, list[str]] | None:
+        """The only selected project and the services of its Compose file, or None if there is no such project."""
+        try:
+            return self.name, list(self.compose.data["services"]) if self.compose else []
+        except (ManorError, OSError):
+            return None
+
+    def service(self, text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
+        """Resolve `[PROJECT/]SERVICE` to project and service.
+
+        With a schedule, the service must be in it, and outside a project a bare name only has to be unique.
+        """
+        role, _, service = text.rpartition("/")
+        if role and self.chosen_name not in (None, role):
+            raise NoProject(f"`{text}` is not in the project `{self.chosen_name}` that -p names")
+        roles = [role] if role else self.roles
+        if schedule is None:
+            if len(roles) != 1:
+                raise NoProject(f"cannot tell which project `{text}` belongs to; add -p PROJECT")
+            return roles[0], service
+        known = sorted({(owner, str(entry.get("daemon") or name)) for owner, _, name, entry in entries(schedule)})
+        found = [(owner, name) for owner, name in known if name == service and (not roles or owner in roles)]
+        if len(found) != 1:
+            names = ", ".join(map("/".join, found or known)) or "none"
+            raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
+        return found[0]
+
+
+def local_services() -> tuple[str, list[str]] | None:
+    """Kept for existing callers: see `ProjectSelection.local_services`."""
+    return ProjectSelection().local_services()
 
 
 def resolve_service(text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
-    """Resolve `[ROLE/]SERVICE` to role and daemon. Inside a project, a bare name means one of its own.
-
-    With a schedule, the service must be in it, and a bare name only has to be unique.
-    """
-    role, _, service = text.rpartition("/")
-    roles = [role] if role else _local_roles()
-    if schedule is None:
-        if len(roles) != 1:
-            raise NoProject(f"no project here says which role `{text}` belongs to; write ROLE/{text}")
-        return roles[0], service
-    known = sorted({(owner, str(entry.get("daemon") or name)) for owner, _, name, entry in entries(schedule)})
-    found = [one for one in known if one[1] == service and (not roles or one[0] in roles)]
-    if len(found) != 1:
-        names = ", ".join(map("/".join, found or known)) or "none"
-        raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
-    return found[0]
-
-
-def _local_roles() -> list[str]:
-    if (found := find_project(Path.cwd())) and found[1].roles:
-        return list(found[1].roles)
-    return [local[0]] if (local := local_services()) else []
+    """Kept for existing callers: see `ProjectSelection.service`."""
+    return ProjectSelection().service(text, schedule)
 
 
 def add_cluster_option(parser: argparse.ArgumentParser) -> None:

@@ -3,48 +3,32 @@
 from __future__ import annotations
 
 import argparse
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.clusters import Cluster, NoCluster
-from manor.cli.project import add_cluster_option, choose_cluster
-from manor.config.errors import ManorError
+from manor.cli.project import choose_cluster
+from manor.cli.runner import INTERRUPTED as INTERRUPTED
+from manor.cli.runner import Command, Context, Parser
 from manor.config.units import parse_duration, parse_size
-from manor.delivery.progress import open_display
 from manor.delivery.push import Options, push
 from manor.delivery.rsync import RsyncTransport
 from manor.http.client import Client
 from manor.verwalter.ctl.session import URL, read_token
 
-INTERRUPTED: Final = 130
 COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
 EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    arguments = _parser().parse_args(argv)
-    display = None
-    try:
-        agent, way = _way(arguments)
-        display = open_display(as_json=arguments.json)
-        return push(_options(arguments, way), agent, display)
-    except ManorError as error:
-        print(f"manor push: {error}", file=sys.stderr)
-        return error.exit_status
-    except KeyboardInterrupt:
-        print("manor push: interrupted; run the same command to resume", file=sys.stderr)
-        return INTERRUPTED
-    finally:
-        if display is not None:
-            display.close()
+def _run(context: Context) -> int:
+    agent, way = _way(context.options)
+    return push(_options(context.options, way), agent, context.display)
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="manor push", description="Upload an image to the nodes.", epilog=EPILOG)
+def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("image", metavar="IMAGE", type=Path, help="a directory, or `.vagga/NAME`")
     add("--sandbox", required=True, metavar="S", help="lithos sandbox that receives the image")
@@ -53,7 +37,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--role", metavar="R", help="role to publish the release for")
     add("--version", metavar="V", help="version of the release")
     add("--metadata", metavar="FILE", type=Path, help="release file to publish; needs --role and --version")
-    add_cluster_option(parser)
     add("--url", metavar="URL", help="API address of any node, instead of a saved cluster")
     add("--token-file", metavar="F", type=Path, help="file with a deployer token (default: ~/.config/manor/token)")
     add("--wait", choices=("all", "majority", "none"), default="all", help="nodes to wait for (default: %(default)s)")
@@ -65,8 +48,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--direct", action="store_true", help="upload to every node, instead of letting nodes copy from each other")
     add("--limit", metavar="RATE", type=_checked(parse_size), help="bandwidth limit in bytes per second, such as 10Mi")
     add("--dry-run", action="store_true", help="only show what would be delivered where")
-    add("--json", action="store_true", help="print progress as one JSON object per line")
-    return parser
 
 
 def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
@@ -115,3 +96,14 @@ def _checked(parse: Callable[[str], Any]) -> Callable[[str], Any]:
             raise argparse.ArgumentTypeError(str(error)) from error
 
     return checked
+
+
+main = Command(
+    "push",
+    "Upload an image to the nodes.",
+    _run,
+    _arguments,
+    json="print progress as one JSON object per line",
+    interrupted="run the same command to resume",
+    epilog=EPILOG,
+)

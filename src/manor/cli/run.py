@@ -6,11 +6,10 @@ import argparse
 import shlex
 import subprocess
 import sys
-from collections.abc import Sequence
 from typing import Final
 
 from manor.cli.clusters import Cluster, Host
-from manor.cli.project import add_cluster_option, choose_cluster
+from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 
 # Runs on the node. An older lithos_cmd rejects --tee.
@@ -21,20 +20,15 @@ exec lithos_cmd "$@"
 """
 
 
-def run(argv: Sequence[str] | None = None) -> int:
-    """Run a command of a role's image on a node, print its output and exit with its status."""
-    parser = argparse.ArgumentParser(prog="manor run", description=run.__doc__)
+def _arguments(parser: Parser) -> None:
     parser.add_argument("role", metavar="ROLE", help="role whose current version to use")
     parser.add_argument("command", metavar="COMMAND", help="a command that the image declares with `kind: Command`")
     parser.add_argument("arguments", metavar="ARG", nargs=argparse.REMAINDER, help="arguments appended to the command")
-    add_cluster_option(parser)
-    options = parser.parse_args(argv)
-    try:
-        cluster = choose_cluster(options.cluster)
-        host, sandbox = _host_with(cluster, options.role, options.command)
-    except ManorError as error:
-        print(f"manor run: {error}", file=sys.stderr)
-        return error.exit_status
+
+
+def _run(context: Context) -> int:
+    options, cluster = context.options, context.cluster
+    host, sandbox = _host_with(cluster, options.role, options.command)
     words = shlex.join(["sh", "-c", _SCRIPT, options.role, sandbox, options.command, *options.arguments])
     terminal = "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
     return subprocess.run(cluster.remote(host).command(words, terminal)).returncode
@@ -56,3 +50,8 @@ def _host_with(cluster: Cluster, role: str, command: str) -> tuple[Host, str]:
     if role not in (schedule.get("roles") or {}):
         raise ManorError(f"unknown role `{role}`; the roles are {', '.join(schedule.get('roles') or {}) or 'none'}")
     raise ManorError(f"`{role}` has no command `{command}`; it has {', '.join(sorted(known)) or 'none'}")
+
+
+run = Command(
+    "run", "Run a command of a role's image on a node, print its output and exit with its status.", _run, _arguments
+)

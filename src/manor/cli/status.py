@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 import time
@@ -12,8 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.cli.clusters import Cluster
-from manor.cli.project import choose_cluster
-from manor.config.errors import ManorError, visible
+from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import visible
 from manor.http.client import Client, NoConnection, Refused
 from manor.verwalter.ctl.tables import plain
 from manor.verwalter.health import usage
@@ -26,19 +25,14 @@ REFRESH_S: Final = 2.0
 QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        prog="manor status",
-        description="Show the cluster's problems, nodes and roles.",
-        epilog="Exit status: 0 healthy, 1 at least one problem, 2 usage, 3 no node reachable, 5 not authorised.",
-    )
+def _arguments(parser: Parser) -> None:
     parser.add_argument("--watch", action="store_true", help="refresh every 2 s until Ctrl-C")
-    parser.add_argument("--json", action="store_true", help="print one JSON document instead of tables")
-    parser.add_argument("--cluster", metavar="NAME", help="cluster to show (default: from manor.yaml, else `default`)")
-    options = parser.parse_args(argv)
+
+
+def _run(context: Context) -> int:
+    options = context.options
     try:
-        cluster = choose_cluster(options.cluster)
-        agent = cluster.any_agent()
+        cluster, agent = context.cluster, context.agent
         while True:
             try:
                 found = fetch_overview(cluster, agent, brief=not options.json)
@@ -55,9 +49,6 @@ def main(argv: Sequence[str] | None = None) -> int:
             if not options.watch:
                 return 1 if found["problems"] else 0
             time.sleep(REFRESH_S)
-    except ManorError as error:
-        print(f"manor status: {error}", file=sys.stderr)
-        return error.exit_status
     except KeyboardInterrupt:
         return 0
 
@@ -135,3 +126,13 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
             text = f"{update.step or ''} to {update.to}" if is_forward else f"rolling back to {update.from_}"
         rows.append((name, role.version or "-", f"{'?' if from_follower else role.ready}/{role.wanted}", text))
     yield from plain(("ROLE", "VERSION", "READY", "UPDATE"), rows).splitlines()
+
+
+main = Command(
+    "status",
+    "Show the cluster's problems, nodes and roles.",
+    _run,
+    _arguments,
+    json="print one JSON document instead of tables",
+    epilog="Exit status: 0 healthy, 1 at least one problem, 2 usage, 3 no node reachable, 5 not authorised.",
+)

@@ -10,15 +10,16 @@ import shlex
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final
 
 import msgspec
 
-from manor.cli.project import choose_cluster
+from manor.cli.runner import INTERRUPTED as INTERRUPTED
+from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
@@ -27,7 +28,6 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Slot, StoredBackup
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
-INTERRUPTED: Final = 130
 
 
 @dataclass
@@ -38,58 +38,6 @@ class VolumeInfo:
     users: list[str] = field(default_factory=list)
     backups: list[StoredBackup] = field(default_factory=list)
     size: int | None = None  # bytes on disk
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    options = _parser().parse_args(argv)
-    try:
-        cluster = choose_cluster(getattr(options, "cluster", None))
-        preload_msgspec_types()
-        options.run(Volumes(Transfer(cluster, cluster.any_agent(), lambda text: print(text, file=sys.stderr))), options)
-    except (ManorError, OSError) as error:
-        print(f"manor volumes: {error}", file=sys.stderr)
-        return error.exit_status if isinstance(error, ManorError) else 1
-    except (KeyboardInterrupt, EOFError):
-        print("manor volumes: interrupted; it is safe to repeat the command", file=sys.stderr)
-        return INTERRUPTED
-    return 0
-
-
-def _parser() -> argparse.ArgumentParser:
-    common = argparse.ArgumentParser(add_help=False)
-    common.add_argument(
-        "--cluster", metavar="NAME", default=argparse.SUPPRESS, help="cluster to use (default: from manor.yaml)"
-    )
-    parser = argparse.ArgumentParser(
-        "manor volumes", description="List named volumes, or manage one.", parents=[common]
-    )
-    parser.add_argument("--json", action="store_true", help="print the list as JSON")
-    parser.set_defaults(run=Volumes.show)
-    commands = parser.add_subparsers(metavar="COMMAND")
-
-    def command(run: Any, summary: str) -> Any:
-        made = commands.add_parser(run.__name__, help=summary, description=summary, parents=[common])
-        made.add_argument("name", metavar="NAME", help="PROJECT/VOLUME, or VOLUME if that is unique")
-        made.set_defaults(run=run)
-        return made
-
-    save = command(Volumes.save, "write a consistent copy: by its backup command, or else while its users stop")
-    save.add_argument(
-        "file", metavar="FILE", nargs="?", type=Path, help="a new file (default: PROJECT-VOLUME-TIME.EXT)"
-    )
-    how = save.add_mutually_exclusive_group()
-    how.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
-    how.add_argument("--last-backup", action="store_true", help="download the newest scheduled backup instead")
-    load = command(Volumes.load, "replace its content with an archive; the old content is kept on the node")
-    load.add_argument("file", metavar="FILE", type=Path, help="a tar or tar.gz of the volume's top directory")
-    load.add_argument("--node", help="restore it on this node, because its own is dead")
-    command(Volumes.move, "copy it live, stop its users, copy the rest").add_argument(
-        "node", metavar="NODE", help="the node to move the volume to"
-    )
-    remove = command(Volumes.remove, "delete an unused volume, or a stale copy")
-    remove.add_argument("--node", help="delete only the copy on this node")
-    remove.add_argument("--yes", action="store_true", help="do not ask for confirmation")
-    return parser
 
 
 class Volumes:
@@ -239,3 +187,71 @@ def _new_file(path: Path) -> Iterator[IO[bytes]]:
         os.rename(partial, path)
     finally:
         Path(partial).unlink(missing_ok=True)
+
+
+def _with_volumes(method: Callable[[Volumes, argparse.Namespace], None]) -> Callable[[Context], None]:
+    def run(context: Context) -> None:
+        transfer = Transfer(context.cluster, context.agent, lambda text: print(text, file=sys.stderr))
+        preload_msgspec_types()
+        options = context.options
+        if "name" in options and (options.project_name or ("/" not in options.name and context.project.compose_name)):
+            options.name = "/".join(context.project.service(options.name))
+        method(Volumes(transfer), options)
+
+    return run
+
+
+def _name_argument(parser: Parser) -> None:
+    parser.add_argument("name", metavar="NAME", help="PROJECT/VOLUME, or VOLUME of this project")
+
+
+def _save_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    text = "a new file (default: PROJECT-VOLUME-TIME.EXT)"
+    parser.add_argument("file", metavar="FILE", nargs="?", type=Path, help=text)
+    how = parser.add_mutually_exclusive_group()
+    how.add_argument("--archive", action="store_true", help="write a tar.gz even if there is a backup command")
+    how.add_argument("--last-backup", action="store_true", help="download the newest scheduled backup instead")
+
+
+def _load_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    parser.add_argument("file", metavar="FILE", type=Path, help="a tar or tar.gz of the volume's top directory")
+    parser.add_argument("--node", help="restore it on this node, because its own is dead")
+
+
+def _move_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    parser.add_argument("node", metavar="NODE", help="the node to move the volume to")
+
+
+def _remove_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    parser.add_argument("--node", help="delete only the copy on this node")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
+main = Command(
+    "volumes",
+    "List named volumes, or manage one.",
+    _with_volumes(Volumes.show),
+    project=True,
+    json="print the list as JSON",
+    interrupted="it is safe to repeat the command",
+    subcommands=[
+        Command(
+            "save",
+            "write a consistent copy: by its backup command, or else while its users stop",
+            _with_volumes(Volumes.save),
+            _save_arguments,
+        ),
+        Command(
+            "load",
+            "replace its content with an archive; the old content is kept on the node",
+            _with_volumes(Volumes.load),
+            _load_arguments,
+        ),
+        Command("move", "copy it live, stop its users, copy the rest", _with_volumes(Volumes.move), _move_arguments),
+        Command("remove", "delete an unused volume, or a stale copy", _with_volumes(Volumes.remove), _remove_arguments),
+    ],
+)

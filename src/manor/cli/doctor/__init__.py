@@ -7,28 +7,22 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import asdict
 
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.machine import CHECKS
-from manor.config.errors import ManorError
+from manor.cli.runner import Command, Context, Parser
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        prog="manor doctor", description="Check machines and suggest a fix for each problem."
-    )
-    parser.add_argument("hosts", metavar="HOST", nargs="*", help="SSH destinations to check (default: this machine)")
-    parser.add_argument("--cluster", metavar="NAME", help="check all hosts of this cluster")
-    parser.add_argument("--json", action="store_true", help="print the findings as a JSON list")
-    arguments = parser.parse_args(argv)
-    try:
-        findings = list(_findings(arguments))
-    except ManorError as error:
-        print(f"manor doctor: {error}", file=sys.stderr)
-        return error.exit_status
+def _arguments(parser: Parser) -> None:
+    text = "SSH destinations to check (default: this machine, or all hosts of --cluster)"
+    parser.add_argument("hosts", metavar="HOST", nargs="*", help=text)
+
+
+def _run(context: Context) -> int:
+    arguments = context.options
+    findings = list(_findings(arguments))
     if arguments.json:
         print(json.dumps([asdict(finding) | {"verdict": finding.verdict.value} for finding in findings]))
     else:
@@ -36,7 +30,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for finding in findings:
             print(f"{finding.verdict.value:<8} {finding.what:<{width}} {finding.text}")
     if any(finding.verdict is Verdict.LACKING for finding in findings):
-        print("manor doctor: a required check failed", file=sys.stderr)
+        context.warn("a required check failed")
         return 1
     return 0
 
@@ -51,3 +45,12 @@ def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:
 
     cluster = Cluster.open(arguments.cluster or DEFAULT, create=bool(arguments.hosts))
     yield from check_cluster(cluster, [cluster.remote(host) for host in arguments.hosts or cluster.file.hosts])
+
+
+main = Command(
+    "doctor",
+    "Check machines and suggest a fix for each problem.",
+    _run,
+    _arguments,
+    json="print the findings as a JSON list",
+)

@@ -1,0 +1,185 @@
+"""The runner of every `manor` command: it owns the common options, error messages and exit statuses.
+
+A command module defines `main = Command(...)`. Its `run` function gets a `Context`, and raises ManorError to fail.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import select
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from manor.config.errors import ManorError
+
+if TYPE_CHECKING:  # commands that need no cluster start without these imports
+    from manor.cli.clusters import Cluster
+    from manor.cli.project import ProjectSelection
+    from manor.delivery.progress import Display
+    from manor.http.client import Client
+
+FAILED: Final = 1
+INTERRUPTED: Final = 130
+BROKEN_PIPE: Final = 141
+
+Parser = argparse.ArgumentParser
+
+
+class Context:
+    """One invocation of a command. The cluster, the project and the display are opened on first use."""
+
+    def __init__(self, parser: Parser, options: argparse.Namespace, cleanup: contextlib.ExitStack) -> None:
+        self.options = options
+        self._parser, self._cleanup = parser, cleanup
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The cluster named by `--cluster`, else by manor.yaml, else `default`."""
+        from manor.cli.project import choose_cluster
+
+        return choose_cluster(self.options.cluster)
+
+    @cached_property
+    def agent(self) -> Client:
+        """An API client for a node that responds."""
+        return self.cluster.any_agent()
+
+    @cached_property
+    def project(self) -> ProjectSelection:
+        """The project chosen by `-p`, `-f`, `--env-file`, `COMPOSE_*` and the working directory."""
+        from manor.cli.project import ProjectSelection
+
+        return ProjectSelection.from_options(self.options)
+
+    @cached_property
+    def display(self) -> Display:
+        """Progress output: live rows on a terminal, lines in a pipe, or JSON with `--json`."""
+        from manor.delivery.progress import open_display
+
+        return self._cleanup.enter_context(contextlib.closing(open_display(as_json=self.options.json)))
+
+    def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+        """Print `document` with `--json`, and otherwise a table."""
+        from manor.verwalter.ctl.session import print_json
+        from manor.verwalter.ctl.tables import print_table
+
+        if self.options.json:
+            print_json(document)
+        else:
+            print_table(header, rows)
+
+    def warn(self, text: str) -> None:
+        print(f"{self._parser.prog}: {text}", file=sys.stderr)
+
+    def usage_error(self, text: str) -> NoReturn:
+        """Reject the command line, with exit status 2."""
+        self._parser.error(text)
+
+
+@dataclass(frozen=True)
+class Command:
+    """A command of `manor`, or a subcommand of one. Call it with the arguments to get its exit status."""
+
+    name: str
+    description: str
+    run: Callable[[Context], int | None] | None = None  # with subcommands: what runs when none is named
+    arguments: Callable[[Parser], object] | None = None  # adds its own options
+    subcommands: Sequence[Command] = ()  # they also take the common options of their parent
+    aliases: Sequence[str] = ()  # of a subcommand
+    cluster: bool = True  # takes --cluster
+    project: bool = False  # takes -p, -f, --env-file and --profile
+    json: str | None = None  # the help of --json, if it takes that
+    interrupted: str | None = None  # advice to print after Ctrl-C
+    epilog: str | None = None
+    intermixed: bool = False  # options may stand between the values of a positional list
+
+    def __call__(self, argv: Sequence[str] | None = None) -> int:
+        parser = self.parser()
+        options = parser.parse_intermixed_args(argv) if self.intermixed else parser.parse_args(argv)
+        for name in ("compose_files", "env_files", "profiles"):
+            setattr(options, name, getattr(options, name) + vars(options).pop(f"later_{name}", []))
+        chosen, chosen_parser = vars(options).pop("chosen_command", (self, parser))
+        if chosen.run is None:
+            parser.error(f"expected one of: {', '.join(command.name for command in self.subcommands)}")
+        try:
+            with contextlib.ExitStack() as cleanup:
+                status: int = chosen.run(Context(chosen_parser, options, cleanup)) or 0
+            sys.stdout.flush()
+        except ManorError as error:
+            print(f"{parser.prog}: {error}", file=sys.stderr)
+            return error.exit_status
+        except OSError as error:
+            if isinstance(error, BrokenPipeError) and discard_closed_stdout():
+                return BROKEN_PIPE
+            path = f"{error.filename}: " if error.filename else ""
+            print(f"{parser.prog}: {path}{error.strerror or error}", file=sys.stderr)
+            return FAILED
+        except (KeyboardInterrupt, EOFError):
+            if advice := chosen.interrupted or self.interrupted:
+                print(f"{parser.prog}: interrupted; {advice}", file=sys.stderr)
+            return INTERRUPTED
+        return status
+
+    def parser(self) -> Parser:
+        parser = Parser(prog=f"manor {self.name}", description=self.description, epilog=self.epilog)
+        parser.set_defaults(json=False, cluster=None, project_name=None, compose_files=[], env_files=[], profiles=[])
+        self._add_options(parser, None)
+        if self.subcommands:
+            subparsers = parser.add_subparsers(metavar="COMMAND")
+            for command in self.subcommands:
+                text = command.description
+                subparser = subparsers.add_parser(
+                    command.name, aliases=command.aliases, help=text, description=text, epilog=command.epilog
+                )
+                subparser.set_defaults(chosen_command=(command, subparser))
+                command._add_options(subparser, self)
+        return parser
+
+    def _add_options(self, parser: Parser, parent: Command | None) -> None:
+        if self.arguments is not None:
+            self.arguments(parser)
+        add = parser.add_argument
+        unset = argparse.SUPPRESS  # a subcommand must not reset an option that was given before its name
+        if self.json is not None:
+            add("--json", action="store_true", default=unset, help=self.json)
+        if self.cluster and (parent is None or parent.cluster):
+            text = "a saved cluster or USER@HOST (default: from manor.yaml, else `default`)"
+            add("--cluster", metavar="NAME", default=unset, help=text)
+        if self.project or (parent is not None and parent.project):
+            _add_project_options(parser, "" if parent is None else "later_")
+
+
+def _add_project_options(parser: Parser, prefix: str) -> None:
+    add = parser.add_argument_group("project selection").add_argument
+    text = "project name (default: COMPOSE_PROJECT_NAME, else `name` in the file, else the directory's)"
+    add("-p", "--project-name", metavar="NAME", type=_project_name, default=argparse.SUPPRESS, help=text)
+
+    def add_list(name: str, flags: Sequence[str], metavar: str, convert: Callable[[str], object], text: str) -> None:
+        add(*flags, dest=prefix + name, metavar=metavar, type=convert, action="append", default=[], help=text)
+
+    file_flags = ["--file"] if "-f" in parser._option_string_actions else ["-f", "--file"]  # `logs -f` follows
+    add_list("compose_files", file_flags, "FILE", Path, "Compose file; repeat to merge several (default: COMPOSE_FILE)")
+    add_list("env_files", ["--env-file"], "FILE", Path, "read variables from this file instead of .env; repeatable")
+    add_list("profiles", ["--profile"], "NAME", str, "enable the services of this profile; repeatable")
+
+
+def _project_name(text: str) -> str:
+    if not text:  # `-p "$STAGE"` with an unset variable must not select the default project
+        raise argparse.ArgumentTypeError("the project name is empty")
+    return text
+
+
+def discard_closed_stdout() -> bool:
+    """If the reader of standard output has gone, send further output to /dev/null and return True."""
+    poll = select.poll()
+    poll.register(1, select.POLLERR)
+    if not poll.poll(0):
+        return False
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+    return True
