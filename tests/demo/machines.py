@@ -19,10 +19,12 @@ def label() -> str:
 
 
 @contextlib.contextmanager
-def machines(count: int, directory: Path | None = None, kept: Mapping[str, Path] = {}) -> Iterator[Cluster]:
+def machines(
+    count: int, directory: Path | None = None, kept: Mapping[str, Path] = {}, base: Path | None = None
+) -> Iterator[Cluster]:
     """Yield a cluster of `count` booted nodes. `kept`: as for `Cluster.create`."""
     place = directory or Path(f"/var/lib/manor-test-cluster-{os.getpid()}")
-    base = base_tree(CACHE, lambda line: None)
+    base = base or base_tree(CACHE, lambda line: None)
     cluster = Cluster.create(place, label=label(), count=count, kept=kept)
     try:
         for name in cluster.names:
