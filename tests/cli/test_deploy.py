@@ -14,13 +14,16 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 import pytest
 
-from manor.cli import build_images, deploy, logs, project
+from manor.cli import deploy, project
 from manor.cli.clusters import Cluster, ClusterFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import read_release
+from manor.deployment import build_images, follow, last_lines, updates
+from manor.deployment.release import DeployFailed
 from manor.http.client import Client, NoConnection, Refused
 from manor.provision import clusters
+from manor.verwalter.api.output_page import OutputPage
 from manor.verwalter.models import Problem, Problems
 
 
@@ -29,7 +32,7 @@ def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
     answers = [role, role, {"version": "v1", "versions": ["v2", "v1"]}]
     agent = cast(Client, SimpleNamespace(get=lambda _: {"site": answers.pop(0)}))
     release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v2")
-    assert deploy.seen_release(agent, release)["versions"] == ["v2", "v1"]
+    assert updates.seen_release(agent, release)["versions"] == ["v2", "v1"]
     assert answers == []
 
 
@@ -43,34 +46,34 @@ def test_versions_count_up_within_a_day() -> None:
 @pytest.mark.parametrize(
     ("role", "expected"),
     [
-        ({}, deploy.Progress("waits for v2 to begin")),
-        ({"version": "v2", "ready": 1, "wanted": 4}, deploy.Progress("1 of 4 ready", 25)),
+        ({}, follow.Progress("waits for v2 to begin")),
+        ({"version": "v2", "ready": 1, "wanted": 4}, follow.Progress("1 of 4 ready", 25)),
         (
             {"version": "v2", "ready": 0, "wanted": 4, "failed": {"a": "no user id"}},
-            deploy.Progress("0 of 4 ready; a: no user id", 0),
+            follow.Progress("0 of 4 ready; a: no user id", 0),
         ),
-        ({"version": "v2", "ready": 4, "wanted": 4}, deploy.Progress("v2, 4 of 4 ready", 100, done=True)),
+        ({"version": "v2", "ready": 4, "wanted": 4}, follow.Progress("v2, 4 of 4 ready", 100, done=True)),
         (
             {
                 "version": "v1",
                 "update": {"from": "v1", "to": "v2", "step": "share 20%", "waits_for": "hold until 9:17"},
             },
-            deploy.Progress("share 20% to v2, waits for hold until 9:17"),
+            follow.Progress("share 20% to v2, waits for hold until 9:17"),
         ),
     ],
 )
-def test_progress_in_words(role: Mapping[str, Any], expected: deploy.Progress) -> None:
-    assert deploy.progress(role, "v2") == expected
+def test_progress_in_words(role: Mapping[str, Any], expected: follow.Progress) -> None:
+    assert follow.progress(role, "v2") == expected
 
 
 def test_an_update_that_turns_back_has_failed() -> None:
     role = {"version": "v1", "update": {"from": "v1", "to": "v2", "direction": "backward", "reason": "4 failures"}}
-    assert deploy.progress(role, "v2").failure == "v2 was rolled back: 4 failures"
+    assert follow.progress(role, "v2").failure == "v2 was rolled back: 4 failures"
 
 
 def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "ASK_AGAIN_S", 0.0)
-    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    monkeypatch.setattr(follow, "POLL_S", 0.0)
     others: list[NoConnection | Client] = [NoConnection("all restart"), Client("b")]
 
     def any_agent(_: Cluster) -> Client:
@@ -89,16 +92,16 @@ def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: p
     monkeypatch.setattr(Cluster, "any_agent", any_agent)
     monkeypatch.setattr(Client, "get", get)
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
-    assert deploy.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
     others[:] = [NoConnection("for good")] * 3
     monkeypatch.setattr(clusters, "BACK_WITHIN_S", 0.0)
     with pytest.raises(NoConnection, match="for good"):
-        deploy.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True)
+        follow.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True)
 
 
 def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_path: Path) -> None:
     role = project.ProjectRole(image="./image")
-    with pytest.raises(deploy.DeployFailed, match="there is no /config/"):
+    with pytest.raises(DeployFailed, match="there is no /config/"):
         (tmp_path / "image/config").mkdir(parents=True)
         deploy.release_of(tmp_path, "site", role)
     for name, kind in {"web": "Daemon", "clean": "Command"}.items():
@@ -110,7 +113,7 @@ def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_pa
 
 
 def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch, capsys):
-    monkeypatch.setattr(deploy, "FIRST_RELEASE_WITHIN_S", 0.0)
+    monkeypatch.setattr(follow, "FIRST_RELEASE_WITHIN_S", 0.0)
     role = {"nodes": [], "failed": {"node1": "`lithos_switch`: exit status 1; no such image"}}
     problems = [
         Problem(kind="x", severity="critical", role=name, since=0, message=f"{name} fails", remedy="fix it")
@@ -119,8 +122,8 @@ def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch,
     responses = {"/v1/roles": {"site": role}, "/v1/problems": Problems(at=0, problems=problems)}
     monkeypatch.setattr(Client, "get", lambda _, path, *_into: responses[path])
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
-    with pytest.raises(deploy.DeployFailed) as caught:
-        deploy.follow_all(cluster, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True)
+    with pytest.raises(DeployFailed) as caught:
+        follow.follow_all(cluster, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True)
     assert str(caught.value).splitlines() == ["site: does not come up", "    site fails; fix it"]
     assert "site: waits for v1 to begin; node1: `lithos_switch`: exit" in capsys.readouterr().out
 
@@ -132,21 +135,21 @@ def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
         polls.append(None)
         return {"site": {"version": "v1", "ready": len(polls), "wanted": 5}}
 
-    monkeypatch.setattr(deploy, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), sleep=lambda _: None))
-    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(follow, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), sleep=lambda _: None))
+    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", get)
-    assert deploy.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
     assert len(polls) == 5
 
 
 def test_the_output_of_a_failing_first_migration_is_shown_once_while_it_is_retried(monkeypatch, capsys):
     ready = {"version": "v1", "ready": 1, "wanted": 1}
     states = [ready | {"waits_for": "migrate, which failed: exit status 1"}] * 2 + [ready]
-    monkeypatch.setattr(deploy, "POLL_S", 0.0)
-    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(deploy, "last_log_lines", lambda *_: "\n    wrong password")
+    monkeypatch.setattr(follow, "POLL_S", 0.0)
+    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(follow, "last_log_lines", lambda *_: "\n    wrong password")
     monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
-    assert deploy.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
     assert capsys.readouterr().out.count("wrong password") == 1
 
 
@@ -174,11 +177,11 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
         {"version": "v1", "ready": 4, "wanted": 4, "failed_versions": {"v2": {}}},
     ]
     said: list[Any] = []
-    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", lambda *_: {"site": answers.pop(0)})
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
-    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    monkeypatch.setattr(follow, "POLL_S", 0.0)
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
     found = Path(), project.Project(roles={"site": project.ProjectRole(image="")})
     monkeypatch.setattr(deploy, "find_project", lambda _: found)
@@ -213,17 +216,17 @@ def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeyp
     """Others of the role go on writing, and the update may be over before anybody asks."""
     why = {"reason": "migrate failed: exit status 1", "entries": ["migrate"]}
     role = {"version": "v1", "nodes": ["a", "b"], "failed_versions": {"v2": why}}
-    assert deploy.progress(role, "v2").failure == "v2 was rolled back: migrate failed: exit status 1"
+    assert follow.progress(role, "v2").failure == "v2 was rolled back: migrate failed: exit status 1"
     said = {"a": [(2, "Traceback"), (2, "RuntimeError: \x1b[2Jno such table")], "b": [(1, "older")]}
 
-    def get(_agent: Client, path: str, into: type[logs.OutputPage]) -> logs.OutputPage:
+    def get(_agent: Client, path: str, into: type[OutputPage]) -> OutputPage:
         question = dict(parse_qsl(urlsplit(path).query))
         assert (urlsplit(path).path, question["process"]) == ("/v1/logs/output/site", "migrate")
         lines = [{"at": at, "instance": "site/cmd.migrate", "text": text} for at, text in said[question["node"]]]
         return msgspec.convert({"lines": lines, "next": ""}, into)
 
     monkeypatch.setattr(Client, "get", get)
-    assert deploy.last_log_lines(Client("a"), "site", role, "v2").splitlines() == [
+    assert last_lines.last_log_lines(Client("a"), "site", role, "v2").splitlines() == [
         "",
         "    b site/cmd.migrate: older",
         "    a site/cmd.migrate: Traceback",
@@ -233,15 +236,15 @@ def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeyp
 
 def test_a_misspelt_daemon_fails_at_once_and_a_pending_migration_is_not_success():
     role = {"version": "v1", "rollback_to": None, "ready": 0, "wanted": 0}
-    assert deploy.progress(role, "v1").done, "a role with cron jobs only"
-    assert not deploy.progress(role | {"ready": 1, "wanted": 1, "waits_for": "migrate"}, "v1").done
-    misspelt = deploy.progress(role | {"missing_daemons": {"wbe": "version v1 has only `web`"}}, "v1")
+    assert follow.progress(role, "v1").done, "a role with cron jobs only"
+    assert not follow.progress(role | {"ready": 1, "wanted": 1, "waits_for": "migrate"}, "v1").done
+    misspelt = follow.progress(role | {"missing_daemons": {"wbe": "version v1 has only `web`"}}, "v1")
     assert misspelt.failure == "nothing runs; `wbe` is declared, but version v1 has only `web`"
 
 
 @pytest.mark.parametrize("direction", ["backward", "forward"])
 def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, direction):
-    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    monkeypatch.setattr(follow, "POLL_S", 0.0)
     role = {"version": "v1", "versions": ["v3"], "update": {"from": "v1", "to": "v2", "direction": direction}}
     responses = [{"ok": False, "error": "busy"}] * 3 + [{"ok": True}]
     agent = SimpleNamespace(get=lambda _: {"site": role}, send=lambda *_: responses.pop(0))
@@ -252,7 +255,7 @@ def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, d
 
 
 def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action(monkeypatch):
-    monkeypatch.setattr(deploy, "POLL_S", 0.0)
+    monkeypatch.setattr(follow, "POLL_S", 0.0)
     updates = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
     responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
     agent = SimpleNamespace(
@@ -265,16 +268,16 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action(monkey
 def test_a_crash_loop_is_not_a_finished_deployment():
     loop = Problem(kind="crash_loop", severity="critical", role="site", since=0, message="site: web crashes", remedy="")
     role = {"version": "v1", "ready": 2, "wanted": 2}
-    assert deploy.progress(role, "v1", [loop]) == deploy.Progress("2 of 2 ready; web crashes", 100, done=False)
+    assert follow.progress(role, "v1", [loop]) == follow.Progress("2 of 2 ready; web crashes", 100, done=False)
 
 
 def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatch, capsys):
     states = [{"version": old, "update": {"from": old, "to": new}} for old, new in [("v1", "v2"), *[("v2", "v3")] * 2]]
     states[:0] = [states[0], {"version": "v1", "rollback_to": "v2"}]  # the second is a stale response
-    monkeypatch.setattr(deploy, "POLL_S", 0.0)
-    monkeypatch.setattr(deploy, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    monkeypatch.setattr(follow, "POLL_S", 0.0)
+    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
-    assert deploy.follow_all(None, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(None, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
     assert "an update to v3 has started since" in capsys.readouterr().out
 
 
@@ -290,10 +293,10 @@ def test_an_update_is_followed_in_the_majority_of_a_partition(monkeypatch):
         }[path]
 
     monkeypatch.setattr(Client, "get", get)
-    monkeypatch.setattr(deploy, "FIRST_RELEASE_WITHIN_S", 0.0)
+    monkeypatch.setattr(follow, "FIRST_RELEASE_WITHIN_S", 0.0)
     hosts = tuple(clusters.Host(login=name, name=name, address="") for name in "ab")
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile(hosts=hosts))
-    assert deploy.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, LinesDisplay(), follow=True) == 0
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from manor.cli.published_routes import site_urls
+from manor.deployment.published_routes import site_urls
 from manor.verwalter.models import CertificateInfo
 
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.project import ProjectRole
-from manor.cli.release import DeployFailed, declare_role, release_of
 from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import encode_release
+from manor.deployment.release import DeployFailed, declare_role, release_of
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
 from manor.vagga.steps.image_config import GENERATED_MARK
 from manor.verwalter.default_sandbox import DefaultSandbox

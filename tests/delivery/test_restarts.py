@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli import deploy
-from manor.cli.cached_reads import CachedReads
 from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
+from manor.deployment import upload
+from manor.deployment.cached_reads import CachedReads
 from manor.http.client import Client, NoConnection
 from manor.trust.keys import generate_key
 from tests.delivery.test_push import make_image
@@ -130,16 +130,16 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
         fail_once("channel")
         return agent, DEFAULT_TRANSPORT
 
-    monkeypatch.setattr(deploy, "open_upload_channel", open_channel)
+    monkeypatch.setattr(upload, "open_upload_channel", open_channel)
     agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
     release = SimpleNamespace(
         name="site", sandbox="site", version="v21", image=image, image_name="v21", other_images={"v21.other": other},
         metadata={"daemons": {}},
     )  # fmt: skip
     assert isinstance(CachedReads(agent).get("/v1/roles"), dict)
-    deploy.deliver(None, release, LinesDisplay())
+    upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")
-    assert not deploy.differs(agent, release, {"version": "v21"})
+    assert not upload.differs(agent, release, {"version": "v21"})
 
 
 def test_other_nodes_restart_before_and_during_their_fetch(cluster, tmp_path):

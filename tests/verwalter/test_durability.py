@@ -7,10 +7,10 @@ import pytest
 
 from manor.cli.deploy import differs
 from manor.cli.project import ProjectRole
-from manor.cli.publish_release import publish_release
-from manor.cli.release import Release
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
+from manor.deployment.publish_release import publish_release
+from manor.deployment.release import Release
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
 from manor.trust.keys import generate_key

@@ -5,10 +5,10 @@ from __future__ import annotations
 import getpass
 import sys
 
-from manor.cli.release import ENABLE, fetch_default_sandbox
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.release import ENABLE, fetch_default_sandbox
 from manor.lithos.process_config import encrypt_secret, is_plain_name
 
 

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from typing import Final
-from urllib.parse import quote, urlencode
 
 import msgspec
 
@@ -23,6 +22,7 @@ from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
 from manor.cli.tunnel import tunnel
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
+from manor.deployment.last_lines import NODES_AT_ONCE, read_output
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.api.output_page import (
@@ -30,12 +30,10 @@ from manor.verwalter.api.output_page import (
     LINES_MAX,
     LineFilter,
     OutputLine,
-    OutputPage,
     OutputQuery,
     printable,
 )
 
-NODES_AT_ONCE: Final = 16
 POLL_INTERVAL_S: Final = 0.5
 DEFAULT_LINES: Final = 100
 COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
@@ -121,13 +119,6 @@ def _parse_time(text: str) -> int:
 
 
 # --- fetching ---------------------------------------------------------------------------------------------------------
-
-
-def read_output(agent: Client, role: str, node: str, **question: object) -> OutputPage:
-    """Fetch one page of a role's output on a node. The keywords are the route's query parameters."""
-    path = f"/v1/logs/output/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
-    page: OutputPage = agent.get(path, OutputPage)
-    return page
 
 
 class _NodeLog:

@@ -16,13 +16,14 @@ from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load
+from manor.deployment.manifest import FILE as FILE
+from manor.deployment.manifest import ProjectRole as ProjectRole
 from manor.verwalter.schedule import entries
 
 if TYPE_CHECKING:
     from manor.compose.parser.loader import Selection
     from manor.compose.parser.model import Project as ComposeProject
 
-FILE: Final = "manor.yaml"
 OF_A_NODE: Final = Path("/run/verwalter")  # exists on machines that have the package
 
 
@@ -30,15 +31,6 @@ class NoProject(ManorError):
     """No manor.yaml was found."""
 
     exit_status = 2
-
-
-class ProjectRole(msgspec.Struct, frozen=True, kw_only=True):
-    """The image and release file of one role."""
-
-    image: str  # a container of vagga.yaml, or the directory of an image
-    release: str | None = None  # a file: daemons and commands, each with its `config`; default: every file in /config
-    sandbox: str | None = None
-    images: dict[str, str] = {}  # daemon or command -> its own image, instead of `image`
 
 
 class Project(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.clusters import Cluster, NoCluster
+from manor.cli.clusters import NoCluster
 from manor.cli.project import choose_cluster
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.units import parse_duration, parse_size
 from manor.delivery.push import Options, push
 from manor.delivery.rsync import RsyncTransport
+from manor.deployment.upload import COMMIT_WITHIN_S, open_upload_channel
 from manor.http.client import Client
 from manor.verwalter.ctl.session import URL, read_token
 
-COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
 EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""
 
@@ -48,15 +47,6 @@ def _arguments(parser: Parser) -> None:
     add("--direct", action="store_true", help="upload to every node, instead of letting nodes copy from each other")
     add("--limit", metavar="RATE", type=_checked(parse_size), help="bandwidth limit in bytes per second, such as 10Mi")
     add("--dry-run", action="store_true", help="only show what would be delivered where")
-
-
-def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
-    """Return an API client and the rsync settings for the first node that responds."""
-    agent = replace(cluster.any_agent(), answer_within_s=COMMIT_WITHIN_S)
-    logins = tuple((host.name, host.login) for host in cluster.file.hosts)
-    return agent, RsyncTransport(
-        host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins
-    )
 
 
 def _way(arguments: argparse.Namespace) -> tuple[Client, RsyncTransport]:

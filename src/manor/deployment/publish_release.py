@@ -6,11 +6,11 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
-from manor.cli.release import DeployFailed, Release
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import Display
 from manor.delivery.push import encode_release, report_publication
 from manor.delivery.retry import retrying
+from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, Refused
 
 NAMES_MAX: Final = 20

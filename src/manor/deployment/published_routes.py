@@ -6,10 +6,10 @@ import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from manor.cli.cached_reads import CachedReads
-from manor.cli.release import DeployFailed, Release, fetch_default_sandbox
 from manor.config.dialect import LITHOS
 from manor.config.loader import load
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
 from manor.http.client import Client, ClientError
 from manor.lithos.process_config import SandboxConfig
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes

@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.cached_reads import CachedReads
-from manor.cli.project import FILE, ProjectRole
 from manor.config import nodes
 from manor.config.dialect import LITHOS, VERWALTER
 from manor.config.errors import ConfigError, ManorError
@@ -19,6 +17,8 @@ from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
 from manor.delivery.push import read_release
 from manor.delivery.source import find_source
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
 from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance

@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.cli.project import ProjectRole
-from manor.cli.release import DeployFailed
 from manor.delivery.progress import Display
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import DeployFailed
 
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20

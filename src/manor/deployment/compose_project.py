@@ -13,10 +13,6 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.cli.cached_reads import CachedReads
-from manor.cli.project import ProjectRole
-from manor.cli.published_routes import is_in_roles_file, route_problems
-from manor.cli.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.compose.compiler import NativeProject, compile_project, explain_finding
 from manor.compose.encryption import Encryptor
 from manor.compose.images import project_root
@@ -27,6 +23,10 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import RouteCheck, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
+from manor.deployment.cached_reads import CachedReads
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.published_routes import is_in_roles_file, route_problems
+from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from manor.cli.release import Release
 from manor.delivery.retry import retrying
 from manor.delivery.source import find_source
+from manor.deployment.release import Release
 from manor.http.client import Client, Refused
 
 

@@ -1,0 +1,100 @@
+"""Start a role's update or rollback."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from manor.delivery.progress import Display
+from manor.delivery.retry import retrying
+from manor.deployment.release import DeployFailed, Release
+from manor.http.client import Client, ClientError
+from manor.provision.clusters import act
+
+POLL_S: Final = 0.25
+SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
+SEEN_POLL_S: Final = 0.1
+ROLLBACK_WITHIN_S: Final = 180.0
+
+
+def begin(agent: Client, release: Release, display: Display) -> None:
+    """Start the update, unless it starts by itself. A rollback that is still running is waited for."""
+    deadline, refusal, was_rolling_back = time.monotonic() + ROLLBACK_WITHIN_S, None, False
+    while True:
+        present = seen_release(agent, release)
+        if update_target(present) == release.version or present.get("version") in (None, release.version):
+            return
+        is_rolling_back = (present.get("update") or {}).get("direction") == "backward"
+        if refusal is not None and (not (was_rolling_back or is_rolling_back) or time.monotonic() > deadline):
+            raise refusal
+        was_rolling_back = is_rolling_back
+        try:
+            start_update(agent, release.name, release.version, display)
+        except DeployFailed as error:
+            refusal = error
+        except ClientError as error:  # the leader may have started it nonetheless
+            if getattr(error, "status", 504) != 504 or time.monotonic() > deadline:
+                raise
+            time.sleep(POLL_S)
+        else:
+            return
+        if was_rolling_back:
+            display.node(release.name, "waiting for the rollback to finish")
+            time.sleep(POLL_S)
+
+
+def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
+    """Wait until the scheduler lists the release, and return the role."""
+    deadline = time.monotonic() + SEEN_WITHIN_S
+    while True:
+        role: dict[str, Any] = retrying(lambda: agent.get("/v1/roles")).get(release.name) or {}
+        listed = [*(role.get("versions") or ()), *(role.get("bad_versions") or ())]
+        if not listed or release.version in listed or time.monotonic() > deadline:
+            return role
+        time.sleep(SEEN_POLL_S)
+
+
+def start_update(agent: Client, role: str, version: str, display: Display) -> None:
+    send_action(agent, role, action="start_update", version=version)
+    display.node(role, f"starting the update to {version}")
+
+
+def roll_back(agent: Client, role: str, version: str, update: Mapping[str, Any] | None, display: Display) -> None:
+    """Roll back with an older or custom scheduler, which has no `rollback` action."""
+    if update is None:
+        start_update(agent, role, version, display)
+    elif update.get("direction", "forward") == "forward":
+        send_action(agent, role, action="revert")
+
+
+def send_action(agent: Client, role: str, **action: str) -> None:
+    answer = act(agent, role=role, **action)
+    if not answer.get("ok", True):
+        raise DeployFailed(f"{role}: {answer.get('error')}")
+
+
+def previous_version(name: str, role: Mapping[str, Any]) -> str:
+    """The rollback target. If the scheduler names none: the source of the update, or the newest older good version."""
+    if "rollback_to" in role:
+        if role["rollback_to"] is None:
+            raise DeployFailed(f"{name}: no good version served before {role.get('version')}; nothing was rolled back")
+        return str(role["rollback_to"])
+    if role.get("update"):
+        return str(role["update"]["from"])
+    versions, present = role.get("versions") or [], role.get("version")  # the newest first
+    older = versions[versions.index(present) + 1 :] if present in versions else versions
+    unfit = {*(role.get("failed_versions") or ()), *(role.get("bad_versions") or ())}
+    good = next((version for version in older if version not in unfit), None)
+    if good is None:
+        raise DeployFailed(f"{name}: there is no good version before {present}")
+    return str(good)
+
+
+def update_target(role: Mapping[str, Any]) -> str | None:
+    update = role.get("update") or {}
+    return update.get("to") if update.get("direction", "forward") == "forward" else None
+
+
+def destination(role: Mapping[str, Any]) -> str | None:
+    return update_target(role) or role.get("version")

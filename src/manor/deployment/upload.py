@@ -1,0 +1,94 @@
+"""Deliver releases and their images to the nodes."""
+
+from __future__ import annotations
+
+import graphlib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, Final
+
+from manor.delivery.progress import Display
+from manor.delivery.push import Options, encode_release, push
+from manor.delivery.retry import retrying
+from manor.delivery.rsync import RsyncTransport
+from manor.deployment.publish_release import publish_release
+from manor.deployment.release import DeployFailed, Release
+from manor.deployment.release_diff import undelivered_images
+from manor.deployment.updates import destination, seen_release
+from manor.http.client import Client, Refused
+from manor.provision.clusters import Cluster
+
+COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
+
+
+def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
+    """Return an API client and the rsync settings for the first node that responds."""
+    agent = replace(cluster.any_agent(), answer_within_s=COMMIT_WITHIN_S)
+    logins = tuple((host.name, host.login) for host in cluster.file.hosts)
+    return agent, RsyncTransport(
+        host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins
+    )
+
+
+def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
+    """Whether the release differs from the one that is running or being rolled out.
+
+    The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
+    """
+    current = destination(present)
+    if not current:
+        return True
+    path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
+    try:
+        retrying(lambda: agent.send("PUT", path, encode_release(release.metadata)))
+    except Refused as error:
+        if error.status == 409:
+            return True
+        raise
+    return False
+
+
+def next_version(present: Mapping[str, Any], now: datetime) -> str:
+    """The next `vDATE.N` that no role has used."""
+    prefix = f"v{now:%Y%m%d}."
+    known = [role.get("version") or "" for role in present.values()]
+    for key in ("versions", "failed_versions", "bad_versions"):
+        known += [version for role in present.values() for version in role.get(key) or ()]
+    numbers = [int(v.removeprefix(prefix)) for v in known if v.startswith(prefix) and v[len(prefix) :].isdecimal()]
+    return f"{prefix}{max(numbers, default=0) + 1}"
+
+
+def deliver_all(
+    cluster: Cluster,
+    agent: Client,
+    releases: Sequence[Release],
+    present: Mapping[str, Any],
+    display: Display,
+    *,
+    renumber: bool = False,
+) -> None:
+    """Releases of roles linked by `with` arrive in quick succession, the one with the migrations first."""
+    graph = {one.name: (present.get(one.name) or {}).get("with") or () for one in releases}
+    order, are_linked = list(graphlib.TopologicalSorter(graph).static_order()), any(graph.values())
+    for group in [releases] if are_linked else [[one] for one in releases]:
+        for one in group:
+            deliver(cluster, one, display, publish=False)
+        for one in sorted(group, key=lambda one: order.index(one.name)):
+            publish_release(agent, one, display, renumber=renumber and not are_linked)
+    for one in releases if are_linked else ():
+        seen_release(agent, one)
+
+
+def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
+    """Send the images, then the release: no scheduler sees a version before its images have arrived."""
+    agent, way = retrying(lambda: open_upload_channel(cluster))
+    missing = undelivered_images(agent, release) if release.other_images else {}
+    others = [(name, path, None) for name, path in missing.items() if name != release.image_name]
+    for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):
+        options = Options(
+            image=path, sandbox=release.sandbox, name=name, way=way, has_responded=True,
+            role=release.name, version=release.version, metadata=metadata,
+        )  # fmt: skip
+        if push(options, agent, display):
+            raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
