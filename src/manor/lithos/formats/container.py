@@ -119,15 +119,40 @@ class ImagePath(msgspec.Struct, frozen=True, kw_only=True, tag="ImagePath"):
     path: PlainAbsolute
 
 
+class RootDir(msgspec.Struct, frozen=True, kw_only=True, tag="RootDir"):
+    """`!RootDir {}`: the image's own directory at the mount point, in the writable layer, even below another volume."""
+
+
+def _subpath_problem(path: str) -> str | None:
+    is_plain = "\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/"))
+    return None if is_plain else f"`{path[:80]}` is not a path inside the volume; write one such as `a/b`"
+
+
 class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
-    """`!Volume {name: data}`: a directory in the sandbox's `volumes-dir`. Without a name it belongs to one instance."""
+    """`!Volume {name: data}`: a directory in the sandbox's `volumes-dir`. Without a name it belongs to one instance.
+
+    Attributes:
+        subpath: mount only this part of it. A missing one is created as a directory.
+        owned: while it is new or has no files, it belongs to the process's user instead of root.
+        adopts: a new volume takes over the anonymous one that the daemon had at this mount point.
+        ship: a directory of the image whose files are kept up to date in it; see `instance/shipped_volumes.py`.
+    """
 
     name: Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters, digits and `_.-`")] | None = None
     read_only: bool = False
     seed: bool = True
+    subpath: Annotated[str, Check(_subpath_problem)] | None = None
+    owned: bool = False
+    adopts: bool = False
+    ship: PlainAbsolute | None = None
+
+    def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
+        for option in ("adopts", "ship"):
+            if getattr(self, option) and self.name is None:
+                yield (option,), f"`{option}` needs a named volume; add `name`"
 
 
-Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | SecretFile | ImagePath | DataVolume
+Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | SecretFile | ImagePath | RootDir | DataVolume
 
 RESERVED_PLACES: Final = ("/proc", "/sys", "/dev")
 
@@ -291,6 +316,8 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     supplementary_groups: tuple[Id, ...] = ()
     writable_root: bool = False
     writable_root_size: Annotated[Size, Range(2**20, NO_LIMIT)] | None = None
+    writable_root_on_disk: bool = False
+    hidden_files: tuple[PlainAbsolute, ...] = ()
     pid_1: bool = False
     volumes: dict[Annotated[str, Check(_mount_point_problem)], Volume] = {}
     tcp_ports: dict[str, TcpPort] = {}
@@ -336,8 +363,17 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def named_volumes(self) -> tuple[str, ...]:
-        """The names of its `!Volume`s, sorted."""
-        return tuple(sorted({v.name for v in self.volumes.values() if isinstance(v, DataVolume) and v.name}))
+        """The names of its `!Volume`s without `ship`, sorted."""
+        return self._volume_names(shipped=False)
+
+    @property
+    def shipped_volumes(self) -> tuple[str, ...]:
+        """The names of its `!Volume`s with `ship`, sorted."""
+        return self._volume_names(shipped=True)
+
+    def _volume_names(self, *, shipped: bool) -> tuple[str, ...]:
+        volumes = (volume for volume in self.volumes.values() if isinstance(volume, DataVolume))
+        return tuple(sorted({volume.name for volume in volumes if volume.name and bool(volume.ship) == shipped}))
 
     @property
     def exposed_ports(self) -> tuple[tuple[int, str], ...]:

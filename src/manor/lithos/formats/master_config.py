@@ -124,6 +124,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.runtime / "layers"
 
     @cached_property
+    def shipped(self) -> Path:
+        """Links to the volumes with shipped files that containers use."""
+        return self.runtime / "shipped"
+
+    @cached_property
     def pid_file(self) -> Path:
         return self.runtime / "master.pid"
 

@@ -78,6 +78,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     output_count: Annotated[int, Range(0, 100)] = 5
     memory_limit: Annotated[Size, Range(1, NO_LIMIT)] | None = None
     writable_root_size: Annotated[Size, Range(2**20, NO_LIMIT)] = 2**30
+    writable_root_disk_size: Annotated[Size, Range(2**20, NO_LIMIT)] = 16 * 2**30
     pids_limit: Annotated[int, Range(1, NO_LIMIT)] | None = 2048
     seccomp_profile: Annotated[
         str, Pattern(r"default|unconfined|/.+", "write default, unconfined or an absolute path")

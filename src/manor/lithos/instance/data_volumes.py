@@ -6,6 +6,7 @@ then does it move into the volume. The next start discards a partial copy and fi
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import shutil
@@ -16,22 +17,61 @@ from typing import Final
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
+from manor.lithos.instance.anonymous_volumes import adopt
 from manor.lithos.instance.own_ids import closing_fd
-from manor.lithos.validation.results import HostPath
+from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 
 # Others may list volume names but not enter: on disk, the container's uid 999 or setuid root is the host's too.
 VOLUMES_DIR_MODE: Final = 0o744
 NOBODY: Final = 65_534
 
 
+def prepare_volume(instance: Instance, planned: PlannedVolume, seed: int | None, first_id: int) -> None:
+    """Create a `!Volume` and its subpath as its options say. Raises OSError."""
+    options, place = planned.volume, planned.host
+    assert isinstance(options, DataVolume) and place is not None
+    if options.adopts:
+        adopt(place, instance.name, planned.mount_point)
+    is_new = not os.path.exists(place.path)
+    if not options.ship:
+        ensure_volume(place, seed, first_id)
+    if not (options.subpath or options.owned):
+        return
+    with closing_fd(os.open(place.path, os.O_PATH)) as top, closing_fd(_open_subpath(top, options.subpath)) as mounted:
+        path, user = f"/proc/self/fd/{mounted}", instance.identity
+        may_be_given = options.owned and not options.read_only and user.uid != 0 and os.fstat(mounted).st_uid == 0
+        if may_be_given and os.path.isdir(path) and (is_new or not any(files for _, _, files in os.walk(path))):
+            os.chown(path, user.uid, user.gid)
+
+
+def _open_subpath(top: int, subpath: str | None) -> int:
+    """Open a part of a volume. Missing directories are created with the owner of their parent."""
+    reached = "."
+    for name in subpath.split("/") if subpath else ():
+        with (
+            closing_fd(open_beneath_no_symlinks(top, reached, os.O_PATH)) as parent,
+            contextlib.suppress(FileExistsError),
+        ):
+            os.mkdir(name, 0o755, dir_fd=parent)
+            above = os.fstat(parent)
+            os.chown(name, above.st_uid, above.st_gid, dir_fd=parent, follow_symlinks=False)
+        reached += f"/{name}"
+    return open_beneath_no_symlinks(top, reached, os.O_PATH)
+
+
+def make_volumes_dir(base: Path) -> None:
+    base.mkdir(mode=VOLUMES_DIR_MODE, parents=True, exist_ok=True)
+    if stat.S_IMODE(base.stat().st_mode) != VOLUMES_DIR_MODE:
+        base.chmod(VOLUMES_DIR_MODE)
+
+
 def ensure_volume(place: HostPath, seed: int | None, first_id: int) -> None:
     """Create a volume if it is missing, and fill an empty one from the directory `seed`. Raises OSError."""
     base, volume = Path(place.base), Path(place.path)
     scratch = base / ".seeding" / hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest()
-    base.mkdir(mode=VOLUMES_DIR_MODE, parents=True, exist_ok=True)
-    if stat.S_IMODE(base.stat().st_mode) != VOLUMES_DIR_MODE:
-        base.chmod(VOLUMES_DIR_MODE)
+    make_volumes_dir(base)
     scratch.mkdir(parents=True, exist_ok=True)
     volume.parent.mkdir(parents=True, exist_ok=True)
     partial, complete = scratch / "partial", scratch / "complete"

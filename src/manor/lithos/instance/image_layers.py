@@ -1,6 +1,6 @@
 """The overlay that shows an image with a sandbox's own ids. Its layers, from the top:
 
-    upper        the container's changes, on a tmpfs
+    upper        the container's changes, on a tmpfs or on disk
     attributes   owners and modes that delivery could not apply without root; only for images that list some
     image        an id-mapped mount, in which the owner of the image's top directory appears as root
 
@@ -50,15 +50,16 @@ def resolve_image(image: Path) -> Path:
     return resolved
 
 
-def mount_overlay(image: Path, first_id: int, attributes: Path | None) -> None:
+def mount_overlay(image: Path, first_id: int, attributes: Path | None, changes: str = "") -> None:
     """Mount the overlay at `root` in the working directory, an empty tmpfs in a private mount namespace.
 
-    Relative paths keep the host's out of the container's mount table.
+    `changes` is a subdirectory for the upper layer. Relative paths keep the host's out of the container's mount table.
     """
-    for name in ("image", "upper", "work", ROOT):
+    upper, work = os.path.join(changes, "upper"), os.path.join(changes, "work")
+    for name in ("image", upper, work, ROOT):
         os.mkdir(name)
-    os.chown("upper", first_id, first_id)  # the overlay's `/` has the owner and mode of this directory
-    os.chmod("upper", 0o755)
+    os.chown(upper, first_id, first_id)  # the overlay's `/` has the owner and mode of this directory
+    os.chmod(upper, 0o755)
     top = os.stat(image)
     with closing_fd(os.open("image", os.O_PATH)) as target:
         bind_source(
@@ -70,7 +71,7 @@ def mount_overlay(image: Path, first_id: int, attributes: Path | None) -> None:
     if attributes is not None:
         os.symlink(attributes, "attributes")
     lower = "image" if attributes is None else "attributes:image"
-    options = f"lowerdir={lower},upperdir=upper,workdir=work,metacopy=on,index=off,xino=auto"
+    options = f"lowerdir={lower},upperdir={upper},workdir={work},metacopy=on,index=off,xino=auto"
     try:
         mounts.mount("overlay", ROOT, "overlay", MOUNT_FLAGS, options)
     except OSError as error:

@@ -17,6 +17,7 @@ from manor.lithos.formats.container import (
     ImagePath,
     Persistent,
     Readonly,
+    RootDir,
     SecretFile,
     Secrets,
     Statedir,
@@ -138,6 +139,8 @@ def volume_mount(planned: PlannedVolume, number: int, prepared: Prepared) -> Mou
             return ("tmpfs", None, place, volume.mode, volume.size)
         case ImagePath():
             return ("read-only", (str(prepared.image), volume.path.strip("/")), place, 0, 0)
+        case RootDir():  # `rootfs.py` mounts it from the overlay
+            return ("directory", None, place, 0o755, 0)
         case Statedir():
             return ("writable", (str(prepared.state_dir), volume.path.strip("/")), place, 0, 0)
         case Secrets() | SecretFile():
@@ -146,4 +149,5 @@ def volume_mount(planned: PlannedVolume, number: int, prepared: Prepared) -> Mou
             assert planned.host is not None
             read_only = volume.read_only if isinstance(volume, DataVolume) else isinstance(volume, Readonly)
             kind: Literal["read-only", "writable"] = "read-only" if read_only else "writable"
-            return (kind, (planned.host.base, planned.host.beneath), place, 0, 0)
+            subpath = f"/{volume.subpath}" if isinstance(volume, DataVolume) and volume.subpath else ""
+            return (kind, (planned.host.base, planned.host.beneath + subpath), place, 0, 0)

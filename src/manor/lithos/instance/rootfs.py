@@ -19,14 +19,23 @@ from typing import Final
 from manor.container.plan import Mount, Source
 from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
-from manor.kernel.rooted_paths import make_directories_inside, open_inside
+from manor.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import RESERVED_PLACES, DataVolume, ImagePath, Readonly, reserved_mount_point
-from manor.lithos.instance.data_volumes import ensure_volume
+from manor.lithos.formats.container import (
+    RESERVED_PLACES,
+    DataVolume,
+    ImagePath,
+    Readonly,
+    RootDir,
+    reserved_mount_point,
+)
+from manor.lithos.instance.data_volumes import prepare_volume
+from manor.lithos.instance.disk_layer import mount_disk_layer
 from manor.lithos.instance.host import CONTROLLERS
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
 from manor.lithos.instance.plan import Prepared, device_mounts, volume_mount
+from manor.lithos.log import log
 from manor.lithos.validation.results import Instance, PlannedVolume
 
 SHM: Final = "/dev/shm"
@@ -47,17 +56,21 @@ def assemble_rootfs(
     mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
     os.chdir(stage)
     os.umask(0o022)  # of this thread only
-    mount_overlay(prepared.image, first_id, attributes)
+    mount_overlay(prepared.image, first_id, attributes, _mount_changes(instance, stage))
     shm: Mount = ("tmpfs", None, SHM, 0o1777, SHM_BYTES)
     with closing_fd(os.open(ROOT, os.O_PATH)) as fd, contextlib.ExitStack() as opened:
         root = _Root(fd, first_id)
         root.make_system_directories()
+        for path in instance.container.hidden_files:
+            root.hide(path)
         in_image = {}
         for volume in instance.volumes:  # before any mount hides a part of the image
-            root.seed(volume)
+            root.seed(volume, instance)
             if isinstance(volume.volume, ImagePath):
                 source = open_inside(fd, volume.volume.path, os.O_PATH)
                 in_image[volume.mount_point] = opened.enter_context(closing_fd(source))
+            elif isinstance(volume.volume, RootDir):
+                in_image[volume.mount_point] = opened.enter_context(root.mount_point(volume.mount_point))
         for path in prepared.covered:
             with root.mount_point(path, is_file=True) as target:
                 bind_source((str(prepared.files), posixpath.basename(path)), target, read_only=True)
@@ -66,7 +79,7 @@ def assemble_rootfs(
             if volume.mount_point in in_image:
                 source = in_image[volume.mount_point]
                 with root.mount_point(volume.mount_point, is_file=not os.path.isdir(source)) as target:
-                    mounts.bind_descriptors(source, target, read_only=True)
+                    mounts.bind_descriptors(source, target, read_only=isinstance(volume.volume, ImagePath))
             elif volume.mount_point == SHM:
                 shm = mount
             else:
@@ -81,6 +94,21 @@ def assemble_rootfs(
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
+
+
+def _mount_changes(instance: Instance, stage: Path) -> str:
+    """Return the subdirectory of `stage` for the writable layer: a disk if one is wanted and possible."""
+    config, limits = instance.container, instance.limits
+    if not config.writable_root_on_disk or limits.volumes_dir is None:
+        return ""
+    os.mkdir("disk")
+    size = config.writable_root_size or max(limits.writable_root_disk_size, limits.writable_root_size)
+    try:
+        mount_disk_layer(stage / "disk", Path(limits.volumes_dir), size)
+    except OSError as error:
+        log.warning("The writable layer of %s is in memory, because a loop device failed: %s", instance.name, error)
+        return ""
+    return "disk"
 
 
 class _Root:
@@ -132,15 +160,19 @@ class _Root:
                 raise StartRefused(f"mount point `{path}` is a symlink to `{resolved or '/'}`; mount at another place")
             yield fd
 
-    def seed(self, planned: PlannedVolume) -> None:
+    def hide(self, path: str) -> None:
+        with contextlib.suppress(OSError), open_parent_inside(self._fd, path) as (parent, name):
+            os.unlink(name, dir_fd=parent)
+
+    def seed(self, planned: PlannedVolume, instance: Instance) -> None:
         if not isinstance(planned.volume, DataVolume) or planned.host is None:
             return
         with contextlib.ExitStack() as opened:
             seed = None
-            if planned.volume.seed:
+            if planned.volume.seed and not (planned.volume.subpath or planned.volume.ship):
                 with contextlib.suppress(FileNotFoundError):
                     seed = opened.enter_context(closing_fd(open_inside(self._fd, planned.mount_point, os.O_DIRECTORY)))
-            ensure_volume(planned.host, seed, self._first_id)
+            prepare_volume(instance, planned, seed, self._first_id)
 
     def mount_volume(self, planned: PlannedVolume, mount: Mount) -> None:
         kind, source, place, mode, size = mount

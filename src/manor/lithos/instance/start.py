@@ -31,6 +31,7 @@ from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secre
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
+from manor.lithos.instance.anonymous_volumes import follow_adoptions
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.image_layers import attributes_layer, resolve_image
 from manor.lithos.instance.late_log import open_placeholder
@@ -39,6 +40,7 @@ from manor.lithos.instance.name_resolution import write_name_resolution
 from manor.lithos.instance.own_ids import user_namespace, with_allocated_ids
 from manor.lithos.instance.plan import Prepared, container_plan
 from manor.lithos.instance.rootfs import assemble_rootfs
+from manor.lithos.instance.shipped_volumes import with_shipped_files
 from manor.lithos.log import log
 from manor.lithos.network.bridge import make_network
 from manor.lithos.network.router import Router
@@ -120,6 +122,7 @@ def start(request: Request, host: Host) -> Started:
                 control=_control(files, opened),
             )
             turn.close()
+            request = opened.enter_context(_with_volumes(request, prepared, output, host))
             around.network, record = _join_network(instance, record, host)
             if around.network is not None:
                 opened.callback(os.close, around.network)
@@ -135,6 +138,20 @@ def start(request: Request, host: Host) -> Started:
         kill_leftovers(record, host)
         raise
     return Started(with_pids(record, container.pid), container, lacking)
+
+
+@contextlib.contextmanager
+def _with_volumes(request: Request, prepared: Prepared, output: int | None, host: Host) -> Iterator[Request]:
+    """Yield the request with the present paths of its volumes, which stay valid inside the block."""
+
+    def warn(text: str) -> None:
+        if output is not None and request.record.output is not None:
+            with contextlib.suppress(OSError):
+                write_line(request.record.output, request.record.name, text, output)
+
+    instance = follow_adoptions(request.instance)
+    with with_shipped_files(instance, prepared.image, prepared.files, host.places.shipped, warn) as instance:
+        yield replace(request, instance=instance)
 
 
 def _launch(

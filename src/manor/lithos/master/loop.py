@@ -50,6 +50,7 @@ from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.master.notify_reader import NotifyReader
 from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
 from manor.lithos.master.reserve import SpaceReserve
+from manor.lithos.master.shipped_watcher import watch_shipped_volumes
 from manor.lithos.master.threads import in_thread
 from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
@@ -148,6 +149,7 @@ class Master:
         self._update_sockets()
         self._spawn("", self._clear(leftovers))
         self._spawn("", self._network.run(self._with_child, self._status.touch))
+        self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
         if (interval_s := watchdog_interval_s()) is not None:

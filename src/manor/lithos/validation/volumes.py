@@ -16,6 +16,7 @@ from manor.lithos.formats.container import (
     ImagePath,
     Persistent,
     Readonly,
+    RootDir,
     SecretFile,
     Statedir,
     Volume,
@@ -42,7 +43,7 @@ def planned_volumes(
                 text = f"volume `{key}`: `{volume.path}` is not in {options} of the sandbox; add it: `{line}`"
                 findings.append(container(("volumes", key), text))
                 continue
-        elif isinstance(volume, SecretFile | ImagePath) and not limits.own_ids:
+        elif isinstance(volume, SecretFile | ImagePath | RootDir) and not limits.own_ids:
             text = f"volume `{key}`: `!{type(volume).__name__}` needs `own-ids: true` in the sandbox; add it"
             findings.append(container(("volumes", key), text))
         elif isinstance(volume, DataVolume):
@@ -52,7 +53,7 @@ def planned_volumes(
                 text = f"volume `{key}`: `!Volume` needs `own-ids: true` and `volumes-dir` in the sandbox; add them"
                 findings.append(container(("volumes", key), text))
                 continue
-            host = HostPath(base=limits.volumes_dir, beneath=volume.name or _anonymous_path(name, key))
+            host = HostPath(base=limits.volumes_dir, beneath=volume.name or anonymous_path(name, key))
             if volume.name is None:
                 text = f"volume `{key}` is anonymous: its data survives restarts, but not a move or an update"
                 line = f"volumes: {{ {key}: !Volume {{ name: data }} }}"
@@ -63,7 +64,7 @@ def planned_volumes(
     return tuple(planned), findings
 
 
-def _anonymous_path(name: InstanceName | None, mount_point: str) -> str:
+def anonymous_path(name: InstanceName | None, mount_point: str) -> str:
     assert name is not None, "an anonymous volume belongs to an instance"
     owner = name.process if name.is_command else f"{name.process}.{name.index}"
     return f".anonymous/{owner}/{quote(normal(mount_point), safe='')}"

@@ -1,0 +1,195 @@
+"""Volumes with `ship`: a writable copy of a directory of the image, which becomes a named volume when it is written to.
+
+Until then the copy is VOLUMES_DIR/.shipped/NAME/data. No node reports it, so its users may run anywhere. The master
+looks for writes, and renames a changed copy to VOLUMES_DIR/NAME, which its mounts survive. The scheduler then pins it.
+
+The directory has the files of its newest container. When that is gone, as after a failed update, the master brings back
+those of the one before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import posixpath
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path, PurePosixPath
+
+import msgspec
+
+from manor.kernel.files import locked_directory, sync_directory, write_whole
+from manor.kernel.rooted_paths import open_inside
+from manor.lithos.formats.container import DataVolume
+from manor.lithos.instance.data_volumes import make_volumes_dir
+from manor.lithos.instance.own_ids import closing_fd
+from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree
+from manor.lithos.log import log
+from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
+
+
+class _User(msgspec.Struct, frozen=True, kw_only=True):
+    """A container that mounts the volume. It exists as long as the directory `files` does."""
+
+    files: str
+    image: str
+    source: str
+
+
+class _Record(msgspec.Struct, kw_only=True):
+    """VOLUMES_DIR/.shipped/NAME/record.json. Without it, files that equal the shipped ones count as shipped."""
+
+    inode: int = 0  # of the directory that it describes, which `manor volumes` may replace
+    shipped: Listing = {}
+    is_updating: bool = False
+    mount_points: set[str] = set()  # created by lithos, so not the service's writes
+    users: list[_User] = []  # oldest first
+
+
+@dataclass(frozen=True, slots=True)
+class _ShippedVolume:
+    """Methods need the lock on `state`, and raise OSError."""
+
+    state: Path
+
+    @property
+    def named(self) -> Path:
+        return self.state.parent.parent / self.state.name
+
+    @property
+    def directory(self) -> Path:
+        return self.named if self.named.exists() else self.state / "data"
+
+    def read(self) -> _Record:
+        try:
+            record = msgspec.convert(json.loads((self.state / "record.json").read_bytes()), _Record)
+        except (FileNotFoundError, ValueError, msgspec.ValidationError):
+            record = _Record()
+        if not self.directory.exists():
+            self.directory.mkdir()
+            self.directory.chmod(0o755)
+            record.inode = 0
+        inode = self.directory.stat().st_ino
+        return record if record.inode == inode else _Record(inode=inode)
+
+    def write(self, record: _Record) -> None:
+        text = json.dumps(msgspec.to_builtins(record))  # msgspec refuses file names that are not UTF-8
+        write_whole(self.state / "record.json", text.encode(), mode=0o600, durable=True)
+
+    def keep_if_written(self, record: _Record) -> None:
+        if self.named.exists() or record.is_updating:
+            return
+        with closing_fd(os.open(self.directory, os.O_PATH)) as top:
+            try:
+                is_written = has_changes(top, record.shipped, record.mount_points)
+            except (FileNotFoundError, NotADirectoryError):  # deleted while we looked
+                is_written = True
+        if is_written:
+            self.directory.rename(self.named)
+            sync_directory(self.named.parent)
+
+    def update(self, record: _Record, user: _User) -> list[str]:
+        """Install a container's files, and return those of which the service's version stays."""
+        with (
+            closing_fd(open_inside(user.image, user.source, os.O_PATH | os.O_DIRECTORY)) as source,
+            closing_fd(os.open(self.directory, os.O_PATH)) as target,
+        ):
+            record.is_updating = True
+            self.write(record)
+            top = os.fstat(target)
+            update = Update(source, target, self.state / "incoming", (top.st_uid, top.st_gid))
+            record.shipped = update.run(record.shipped, list_tree(source))
+        record.is_updating = False
+        self.write(record)
+        return update.kept
+
+
+@contextlib.contextmanager
+def with_shipped_files(
+    instance: Instance, image: Path, files: Path, watched: Path, warn: Callable[[str], None]
+) -> Iterator[Instance]:
+    """Update the instance's shipped volumes, and yield it with their present paths. Mount them inside the block.
+
+    `files` is the container's runtime directory, and `watched` lists the volumes for `check_shipped_volumes`.
+    """
+    by_name: dict[HostPath, list[PlannedVolume]] = {}
+    for planned in instance.volumes:
+        if isinstance(planned.volume, DataVolume) and planned.volume.ship and planned.host is not None:
+            by_name.setdefault(planned.host, []).append(planned)
+    moved = {}
+    with contextlib.ExitStack() as locks:
+        for place, mounts in sorted(by_name.items(), key=lambda item: item[0].path):
+            make_volumes_dir(Path(place.base))
+            volume = _ShippedVolume(Path(place.base, ".shipped", place.beneath))
+            volume.state.mkdir(parents=True, exist_ok=True)
+            locks.enter_context(locked_directory(volume.state))
+            _watch(volume, watched)
+            for path in _add_user(volume, instance, mounts, image, files):
+                warn(f"volume `{place.beneath}`: `{path}` is not updated, because the service has changed it")
+            moved[place] = HostPath(base=place.base, beneath=os.path.relpath(volume.directory, place.base))
+        volumes = (replace(one, host=moved[one.host]) if one.host in moved else one for one in instance.volumes)
+        yield replace(instance, volumes=tuple(volumes)) if moved else instance
+
+
+def _add_user(
+    volume: _ShippedVolume, instance: Instance, mounts: list[PlannedVolume], image: Path, files: Path
+) -> list[str]:
+    options = [planned.volume for planned in mounts if isinstance(planned.volume, DataVolume)]
+    user, record = _User(files=str(files), image=str(image), source=options[0].ship or ""), volume.read()
+    volume.keep_if_written(record)
+    record.users = [*_existing(record.users), user]
+    for planned, mount in zip(mounts, options, strict=True):
+        record.mount_points.update(_mount_points(instance, planned.mount_point, mount.subpath or ""))
+    if instance.identity.uid != 0 and not all(mount.read_only for mount in options):
+        with closing_fd(os.open(volume.directory, os.O_PATH)) as top:
+            if os.fstat(top).st_uid == 0:
+                give_to(top, record.shipped, (instance.identity.uid, instance.identity.gid))
+    return volume.update(record, user)
+
+
+def _mount_points(instance: Instance, mount_point: str, subpath: str) -> Iterator[str]:
+    """The paths in a volume that lithos may create for this mount of it."""
+    for path in (*(planned.mount_point for planned in instance.volumes), instance.container.workdir):
+        if PurePosixPath(path).is_relative_to(mount_point):
+            inside = PurePosixPath(subpath, posixpath.relpath(path, mount_point))
+            yield from map(str, (inside, *inside.parents))
+
+
+def _existing(users: list[_User]) -> list[_User]:
+    return [user for user in users if os.path.isdir(user.files)]
+
+
+def _watch(volume: _ShippedVolume, watched: Path) -> None:
+    watched.mkdir(exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        (watched / hashlib.blake2b(os.fsencode(volume.state), digest_size=12).hexdigest()).symlink_to(volume.state)
+
+
+def check_shipped_volumes(watched: Path) -> None:
+    """Turn the copies that were written to into named volumes, and undo the updates of containers that are gone."""
+    for link in watched.glob("*"):
+        try:
+            volume = _ShippedVolume(link.readlink())
+            with locked_directory(volume.state, fcntl.LOCK_EX | fcntl.LOCK_NB):
+                if not _check(volume):
+                    link.unlink()
+        except BlockingIOError:  # a container is starting
+            continue
+        except OSError as error:
+            log.error("cannot check the shipped files in %s: %s", os.path.realpath(link), error)
+            if not link.exists():
+                link.unlink(missing_ok=True)
+
+
+def _check(volume: _ShippedVolume) -> bool:
+    """Return whether the volume still has users."""
+    record = volume.read()
+    users = _existing(record.users)  # first, so that the last writes of the others are seen below
+    volume.keep_if_written(record)
+    if users and (users[-1] != record.users[-1] or record.is_updating):
+        record.users = users
+        volume.update(record, users[-1])
+    return bool(users)
