@@ -5,8 +5,16 @@ from __future__ import annotations
 import json
 import logging
 import sys
+from typing import Final
+from urllib.parse import parse_qs
 
 import apprise
+
+MESSAGES_MAX: Final = 5  # Apprise pauses up to 5.5 s between two, and the whole send has a minute
+SPLIT_FROM_CHARACTERS: Final = 1000  # a service with shorter messages, such as SMS, gets only one
+TITLE_CHARACTERS_MAX: Final = 240
+RESERVED_CHARACTERS: Final = 32  # for the part's number, and for joining title and body
+CUT_OFF: Final = "\n... cut off; `cantal alerts` lists all alerts"
 
 
 def main() -> int:
@@ -16,8 +24,31 @@ def main() -> int:
         print("Apprise does not accept this URL; check it against Apprise's list of services", file=sys.stderr)
         return 1
     logging.basicConfig(level=logging.WARNING, format="%(message)s")  # the last line says why a send failed
+    service, parts = sender[0], [body]
+    if "overflow" not in parse_qs(url.partition("?")[2]):  # by default Apprise sends any length, and services refuse it
+        if service.body_maxlen < SPLIT_FROM_CHARACTERS:
+            service.overflow_mode = apprise.OverflowMode.TRUNCATE
+        else:  # Apprise's own splitting has no bound, and counts markup that Telegram does not
+            title = title[:TITLE_CHARACTERS_MAX]
+            parts = split_text(body, service.body_maxlen - len(title) - RESERVED_CHARACTERS)
     kind = apprise.NotifyType.FAILURE if is_firing else apprise.NotifyType.SUCCESS
-    return 0 if sender.notify(body=body, title=title, notify_type=kind, body_format=apprise.NotifyFormat.TEXT) else 1
+    for number, part in enumerate(parts, 1):
+        heading = title if len(parts) == 1 else f"{title} [{number}/{len(parts)}]"
+        if not sender.notify(body=part, title=heading, notify_type=kind, body_format=apprise.NotifyFormat.TEXT):
+            return 1
+    return 0
+
+
+def split_text(text: str, characters_max: int) -> list[str]:
+    """Split at line ends where possible. What does not fit into MESSAGES_MAX parts is cut off."""
+    parts: list[str] = []
+    while len(text) > characters_max:
+        if len(parts) == MESSAGES_MAX - 1:
+            return [*parts, text[: characters_max - len(CUT_OFF)] + CUT_OFF]
+        end = text.rfind("\n", characters_max // 2, characters_max) + 1 or characters_max
+        parts.append(text[:end])
+        text = text[end:]
+    return [*parts, text] if text.strip() else parts
 
 
 if __name__ == "__main__":
