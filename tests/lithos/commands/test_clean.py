@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from tests.lithos.machine import SLEEPER, Machine
+from tests.lithos.machine import SLEEPER, Machine, wait_until
 
 WEB = {"web": {"image": "now", "config": "/config/web.yaml"}}
 
@@ -100,3 +101,22 @@ def test_the_image_of_a_container_that_runs_stays(machine: Machine) -> None:
     machine.processes({"web": {**WEB["web"], "image": "broken"}})
     history(machine, broken=0)
     assert machine.run("lithos_clean", "-C", machine.config, "--unused").stdout == ""
+
+
+def test_images_of_a_role_that_never_ran_here_are_collected(machine: Machine) -> None:
+    machine.default_sandbox()
+    default, used = machine.root / "default-sandbox.yaml", machine.root / "shop.txt"
+    options = json.loads(default.read_text()) | {"used-images-list": f"{machine.root}/@{{role}}.txt"}
+    default.write_text(json.dumps(options))
+    for name in (".objects", "old", "listed"):
+        (machine.images / "shop" / name).mkdir(parents=True)
+    clean = ("lithos_clean", "-C", machine.config, "--unused")
+    first_delivery = machine.run(*clean)
+    assert (first_delivery.returncode, first_delivery.stdout) == (0, "")
+
+    used.write_text("listed\n")
+    arriving = machine.images / "shop/arriving"
+    arriving.mkdir()
+    wait_until(lambda: arriving.touch() or arriving.stat().st_ctime > used.stat().st_mtime)
+    unused = machine.run(*clean)
+    assert (unused.returncode, unused.stdout) == (0, quoted(machine, "shop/old"))

@@ -62,6 +62,11 @@ def test_an_image_that_the_schedule_does_not_name_goes_once_a_day(tmp_path: Path
         until(lambda: not (images / "site.0").exists(), "the image that nobody uses to go")
         until(lambda: cleaned.stat().st_mtime > 0, "the end of the cleaning")
         assert os.listdir(images) == ["site.1"]
+        (tmp_path / "lithos/processes/site.yaml").unlink()  # as on a node that never ran the role
+        assert cluster.ask("alpha", "action", {"role": "site", "action": "remove"})[1]["ok"]
+        until(lambda: (cleaned.parent / "site.txt").read_text() == "", "the list of the removed role to be empty")
+        a_day_passes()
+        until(lambda: not os.listdir(images), "the images of the last role to go")
     finally:
         cluster.close()
         print(cluster.log("alpha")[-3000:])

@@ -140,11 +140,12 @@ def read_images(places: Places, options: argparse.Namespace, now: float) -> dict
         raise LithosError(f"cannot read {places.sandboxes}: {error.strerror}") from error
     sharing: dict[Path, dict[str, SandboxConfig]] = {}
     for name in names:
-        if not places.sandbox_file(name).exists() and not places.processes_file(name).exists():
-            continue  # a new role in the default sandbox, whose first image is being delivered
         limits = sandbox_of(places, name).value
-        if not places.sandbox_file(name).exists() and not Path(limits.image_dir).exists():
-            continue  # it has never run on this machine
+        if not places.sandbox_file(name).exists():
+            if not Path(limits.image_dir).exists():
+                continue  # it has no images on this machine
+            if not places.processes_file(name).exists() and _listed_at(limits) is None:
+                continue  # a new role, whose first image is being delivered
         sharing.setdefault(Path(limits.image_dir), {})[name] = limits
     records, errors = RecordStore(places.records).read_all()
     if errors:
@@ -174,12 +175,15 @@ def _used_by(
     places: Places, name: str, limits: SandboxConfig, options: argparse.Namespace, now: float
 ) -> tuple[set[str], str | None]:
     """Return the images that a sandbox uses, and the reason if that set may be incomplete."""
+    listed_at, used = _listed_at(limits), set()
+    if listed_at is None or places.processes_file(name).exists():  # a node also gets images that it never runs
+        try:
+            used = {entry.image for entry in read_processes(places.processes_file(name)).value.values()}
+        except ManorError as error:
+            return set(), str(error).splitlines()[0]
     try:
-        processes = read_processes(places.processes_file(name)).value
-    except ManorError as error:
-        return set(), str(error).splitlines()[0]
-    used = {entry.image for entry in processes.values()}
-    try:
+        if listed_at is not None and not places.sandbox_file(name).exists():
+            used |= _arrived_since(Path(limits.image_dir), limits.image_dir_levels, listed_at)
         if limits.used_images_list is not None:
             lines = Path(limits.used_images_list).read_text().splitlines()
             return used | {line.strip() for line in lines if line.strip()}, None
@@ -192,6 +196,19 @@ def _used_by(
     except ValueError as error:
         return used, f"sandbox {name}: {error}"
     return used | used_versions(versions, options, now), None
+
+
+def _listed_at(limits: SandboxConfig) -> float | None:
+    """When the sandbox's list of used images was written; None if it has none."""
+    try:
+        return None if limits.used_images_list is None else os.stat(limits.used_images_list).st_mtime
+    except OSError:
+        return None
+
+
+def _arrived_since(directory: Path, levels: int, moment: float) -> set[str]:
+    """Images that were delivered too late for the list to name them."""
+    return {str(path.relative_to(directory)) for path in _images_in(directory, levels) if path.stat().st_ctime > moment}
 
 
 class Version(NamedTuple):

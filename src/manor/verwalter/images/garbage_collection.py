@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from manor.kernel.files import write_whole
 from manor.verwalter.election.node import Node
@@ -14,6 +15,20 @@ from manor.verwalter.settings import Options
 
 CLEAN_EVERY_S: Final = 86_400.0
 CLEANED: Final = ".cleaned"  # its mtime is the time of the last collection, across restarts
+
+
+def scheduled_images(schedule: Mapping[str, Any]) -> dict[str, list[str]]:
+    """The images that a schedule names, by sandbox. Empty if it says nothing about images: then none is deleted.
+
+    The sandbox of a removed role is listed without images, so that the last project's are collected too.
+    """
+    images = dict(schedule.get("images") or {})
+    states = schedule.get("state")
+    for name, role in (schedule.get("roles") or {}).items():
+        state = states.get(name) if isinstance(states, Mapping) else None
+        if isinstance(state, Mapping) and state.get("removed") and isinstance(role.get("sandbox"), str):
+            images.setdefault(role["sandbox"], [])
+    return images
 
 
 class GarbageCollector:

@@ -14,7 +14,7 @@ from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.catch_up import CatchUp
 from manor.verwalter.images.fetch import Fetcher
-from manor.verwalter.images.garbage_collection import GarbageCollector
+from manor.verwalter.images.garbage_collection import GarbageCollector, scheduled_images
 from manor.verwalter.images.peer_client import PeerClient
 from manor.verwalter.images.routes import DeliveryApi
 from manor.verwalter.images.rsync_daemon import RsyncDaemon
@@ -47,7 +47,7 @@ class ImageService:
 
     def want(self, envelope: Envelope) -> None:
         """Adopt a new schedule."""
-        self._store.scheduled = envelope.data.get("images") or {}
+        self._store.scheduled = scheduled_images(envelope.data)
         self._schedule_changed.set()
 
     async def share(self) -> None:
