@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import threading
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
+from manor.config.errors import ManorError
 from manor.config.loader import load_data
 from manor.delivery.errors import BadUsage, NameTaken
 from manor.delivery.names import check_role_version
+from manor.delivery.origin import Origin, origin_of, without_origin
 from manor.kernel.files import write_whole
 
 METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime files
+ORIGINS_CACHED: Final = 4096  # parsing a long history of releases takes seconds
 
 
 def check_metadata(text: bytes, file: str) -> dict[str, Any]:
@@ -39,11 +43,14 @@ class Releases:
                 write_whole(self._directory / role / f"{version}.yaml", text, durable=True)
 
     def holds(self, role: str, version: str, text: bytes) -> bool:
-        """Whether this very release is stored. Raises as `put` does."""
+        """Whether this very release is stored, whoever deployed it and when. Raises as `put` does."""
         stored, document = self.text(role, version), check_metadata(text, f"{role}/{version}.yaml")
-        if stored is not None and check_metadata(stored, f"{self._directory}/{role}/{version}.yaml") != document:
+        if stored is None:
+            return False
+        existing = check_metadata(stored, f"{self._directory}/{role}/{version}.yaml")
+        if without_origin(existing) != without_origin(document):
             raise NameTaken(f"{role}/{version} exists with other metadata; versions are never replaced, make a new one")
-        return stored is not None
+        return True
 
     def text(self, role: str, version: str) -> bytes | None:
         check_role_version(role, version)
@@ -55,5 +62,18 @@ class Releases:
         roles = (path for path in self._directory.glob("[!.]*") if path.is_dir())
         return {role.name: sorted(path.stem for path in role.glob("v[0-9]*.yaml")) for role in roles}
 
+    def origins(self, role: str) -> dict[str, Origin | None]:
+        """Version -> where it came from; None for a release that does not say."""
+        paths = sorted((self._directory / role).glob("v[0-9]*.yaml")) if role in self.versions() else []
+        return {path.stem: _read_origin(path, path.stat().st_mtime_ns) for path in paths}
+
     def has(self, role: str, version: str) -> bool:
         return (self._directory / role / f"{version}.yaml").exists()
+
+
+@lru_cache(ORIGINS_CACHED)
+def _read_origin(path: Path, _changed_at: int) -> Origin | None:
+    try:
+        return origin_of(check_metadata(path.read_bytes(), str(path)))
+    except ManorError:  # the scheduler reports an invalid release
+        return None

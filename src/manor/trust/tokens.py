@@ -58,6 +58,7 @@ class Identity:
     name: str
     role: str  # of PERMISSIONS
     roles_allowed: tuple[str, ...] = ("*",)  # patterns of the cluster's roles an operator may act on
+    limit_reads: bool = False  # `roles_allowed` also limits whose logs it reads
 
     def may(self, permission: str) -> bool:
         return permission in PERMISSIONS[self.role]
@@ -71,6 +72,7 @@ class TokenEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hash: Annotated[str, Pattern(_HASH.pattern, "`scrypt:N:SALT:HASH` as `verwalter-ctl token create` prints it")]
     expires: str | None = None  # a date or timestamp, by default in UTC
     roles_allowed: tuple[str, ...] = ("*",)
+    limit_reads: bool = False
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self.expires is not None and _parse_time(self.expires) is None:
@@ -128,12 +130,19 @@ class Tokens:
 
 
 def make_token(
-    name: str, role: Role, ttl: float | None = None, *, roles_allowed: tuple[str, ...] = (), now: float | None = None
+    name: str,
+    role: Role,
+    ttl: float | None = None,
+    *,
+    roles_allowed: tuple[str, ...] = (),
+    now: float | None = None,
+    limit_reads: bool = False,
 ) -> tuple[str, str]:
     """A new token and its entry for the file, a YAML text of one list item that ends with a newline.
 
     Args:
         ttl: seconds until it expires; None for a token that never does.
+        limit_reads: it reads only the logs of `roles_allowed`. Older nodes reject a file with such an entry.
     """
     token = f"{name}.{secrets.token_urlsafe(SECRET_BYTES)}"
     fields = {"name": name, "role": role, "hash": _hash(token, SCRYPT_N, secrets.token_bytes(SALT_BYTES))}
@@ -143,11 +152,13 @@ def make_token(
     lines = [f'{key}: "{value}"' for key, value in fields.items()]
     if roles_allowed:
         lines.append("roles-allowed: [" + ", ".join(f'"{role}"' for role in roles_allowed) + "]")
+    if limit_reads:
+        lines.append("limit-reads: true")
     return token, "- " + "\n  ".join(lines) + "\n"
 
 
 def _identity(entry: TokenEntry) -> Identity:
-    return Identity(entry.name, entry.role, entry.roles_allowed)
+    return Identity(entry.name, entry.role, entry.roles_allowed, entry.limit_reads)
 
 
 def _is_valid_at(entry: TokenEntry, now: float) -> bool:

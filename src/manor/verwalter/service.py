@@ -237,6 +237,7 @@ class Daemon:
             storage=self.storage,
             service=service,
             peers=self.peers,
+            releases=self.delivered.releases,
             session=session,
             cantal_url=self.options.cantal_url,
         )

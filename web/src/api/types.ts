@@ -7,6 +7,7 @@ export type Responses = {
   "/v1/status": Status
   "/v1/nodes": Record<string, NodeInfo>
   "/v1/roles": Record<string, RoleInfo>
+  "/v1/releases/{role}": Record<string, Origin | null>
   "/v1/instances": Array<InstanceInfo>
   "/v1/election": Election
   "/v1/schedule": Envelope
@@ -298,6 +299,19 @@ export type NodeReport = {
 
 export type Ok = {
   ok: boolean
+}
+
+export type Origin = {
+  deployer: string
+  deployed_at: number
+  repository?: string | null
+  directory?: string
+  branch?: string | null
+  commit?: string | null
+  subject?: string | null
+  committed_at?: number | null
+  dirty?: boolean
+  root_commit?: string | null
 }
 
 export type OutputLine = {

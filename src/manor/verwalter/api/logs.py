@@ -16,6 +16,7 @@ import msgspec
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.lithos import process_config as lithos
+from manor.verwalter.api.log_access import may_read
 from manor.verwalter.api.log_search import LogSearch
 from manor.verwalter.api.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
 from manor.verwalter.election.node import Node
@@ -36,12 +37,14 @@ class LogHandlers:
 
     def deployments(self, request: Request) -> list[dict[str, Any]]:
         found = self._logs.entries("deployments", since_ms=_time(request, "since"), role=request.query.get("role"))
+        found = [one for one in found if may_read(request, one["role"])]
         return [{**one, "at": _ms(one["at"])} for one in found[-_last(request) :]]
 
     def deployment(self, request: Request) -> Response:
         """The output of one deployment. Supports `Range`, so that it can be followed."""
         id = request.parameters["id"]
         paths = sorted((self._logs.directory / "roles").glob(f"*/*-{id}.log")) if _ID.fullmatch(id) else []
+        paths = [path for path in paths if may_read(request, path.parent.name)]
         if not paths:
             raise HttpProblem(404, "no such deployment, or it printed nothing")
         return Response(file=paths[0], content_type="text/plain; charset=utf-8")
@@ -54,7 +57,8 @@ class LogHandlers:
             for line in path.read_text(errors="replace").splitlines():
                 with contextlib.suppress(ValueError):  # truncated by a crash or a full disk
                     at, hash, text = line.split(" ", 2)
-                    here.append({"at": _ms(at), "hash": hash, "text": text})
+                    if may_read(request, text.partition(": ")[0]):  # lines about a role start with its name
+                        here.append({"at": _ms(at), "hash": hash, "text": text})
             lines = here + lines
             if len(lines) >= _last(request):
                 break

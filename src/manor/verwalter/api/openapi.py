@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from manor import VERSION
+from manor.delivery.origin import Origin
 from manor.http.routes import Route
 from manor.verwalter import models
 from manor.verwalter.api.output_page import OutputPage
@@ -34,6 +35,7 @@ OPERATIONS: Final = {
     "/v1/status": Operation("State of one verwalter", models.Status, "node"),
     "/v1/nodes": Operation("All nodes with their reports", dict[str, models.NodeInfo], "brief"),
     "/v1/roles": Operation("All roles with versions, rollouts and jobs", dict[str, models.RoleInfo]),
+    "/v1/releases/{role}": Operation("Where each release of a role came from", dict[str, Origin | None], "node"),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
     "/v1/election": Operation("State of the leader election", models.Election, "node"),
     "/v1/schedule": Operation("The current schedule, or a stored one", Envelope, "node hash"),

@@ -10,12 +10,16 @@ from dataclasses import dataclass
 
 import aiohttp
 
+from manor.delivery.origin import Origin
+from manor.delivery.releases import Releases
+from manor.http.message import Request
 from manor.http.routes import Route
 from manor.http.service import Service
 from manor.verwalter.api.actions import ActionHandlers, SessionHandlers
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
 from manor.verwalter.api.history import HistoryHandlers
+from manor.verwalter.api.log_access import within_token_limits
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.openapi import build_document
 from manor.verwalter.api.queries import QueryHandlers
@@ -42,6 +46,7 @@ class Parts:
     peers: Peers
     session: aiohttp.ClientSession
     cantal_url: str
+    releases: Releases | None = None
 
 
 def routes(
@@ -58,6 +63,10 @@ def routes(
     cantal = CantalProxy(parts.session, parts.cantal_url)
     monitor = monitor or HealthMonitor(node, rounds.reports, queries.status, parts.cantal_url)
     history = HistoryHandlers(node, DecisionLog(storage.directory / "history", node.identity.hostname), forwarding)
+
+    def origins(request: Request) -> dict[str, Origin | None]:
+        return {} if parts.releases is None else parts.releases.origins(request.parameters["role"])
+
     table: tuple[Route, ...] = (
         Route("GET", "/v1/health", lambda _request: Ok(), "-"),
         Route("GET", "/v1/openapi", lambda _request: build_document(table)),
@@ -65,6 +74,7 @@ def routes(
         Route("GET", "/v1/status", here(queries.status)),
         Route("GET", "/v1/nodes", leader_if_any(queries.nodes)),
         Route("GET", "/v1/roles", leader_if_any(queries.roles)),
+        Route("GET", "/v1/releases/{role}", here(blocking(origins))),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", here(queries.election)),
         Route("GET", "/v1/schedule", here(queries.download)),
@@ -86,10 +96,10 @@ def routes(
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
         Route("POST", "/v1/node_report", actions.node_report, "c", body_bytes_max=REPORT_BYTES_MAX),
-        Route("GET", "/v1/logs/deployments", here(blocking(logs.deployments))),
-        Route("GET", "/v1/logs/deployment/{id}", here(blocking(logs.deployment))),
-        Route("GET", "/v1/logs/changes", here(blocking(logs.changes))),
-        Route("GET", "/v1/logs/output/{role}", here(blocking(logs.output))),
+        Route("GET", "/v1/logs/deployments", within_token_limits(here(blocking(logs.deployments)))),
+        Route("GET", "/v1/logs/deployment/{id}", within_token_limits(here(blocking(logs.deployment)))),
+        Route("GET", "/v1/logs/changes", within_token_limits(here(blocking(logs.changes)))),
+        Route("GET", "/v1/logs/output/{role}", within_token_limits(here(blocking(logs.output)))),
         Route("GET", "/v1/audit", here(blocking(logs.audit)), "a"),
         *(certificates.routes(forwarding) if certificates is not None else ()),
         Route("GET", "/v1/whoami", sessions.whoami, "-"),

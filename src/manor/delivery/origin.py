@@ -1,0 +1,45 @@
+"""Where a release came from. It is stored under the key `origin`, and is no part of the release's content."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+ORIGIN: Final = "origin"
+
+
+class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the deploying computer reported. Outside a git repository there is only the deployer and the time.
+
+    Attributes:
+        deployed_at, committed_at: ms since 1970.
+        repository: the remote's URL, without credentials.
+        directory: the project's place in the repository; empty at its top.
+        dirty: tracked files had uncommitted changes.
+        root_commit: the first commit, which identifies a repository without a remote.
+    """
+
+    deployer: str
+    deployed_at: int
+    repository: str | None = None
+    directory: str = ""
+    branch: str | None = None
+    commit: str | None = None
+    subject: str | None = None
+    committed_at: int | None = None
+    dirty: bool = False
+    root_commit: str | None = None
+
+
+def origin_of(release: Mapping[str, Any]) -> Origin | None:
+    """None if the release has none. Release files are free-form, so the key may also be a user's own."""
+    try:
+        return msgspec.convert(release.get(ORIGIN), Origin)
+    except msgspec.ValidationError:
+        return None
+
+
+def without_origin(release: Mapping[str, Any]) -> Mapping[str, Any]:
+    return release if origin_of(release) is None else {key: release[key] for key in release if key != ORIGIN}
