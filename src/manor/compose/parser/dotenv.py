@@ -12,7 +12,7 @@ from manor.compose.parser.interpolation import interpolate
 from manor.compose.parser.model import Diagnostics, located
 from manor.config.dialect import MIB
 from manor.config.errors import Position
-from manor.config.files import read_at_most
+from manor.config.files import read_input
 from manor.config.syntax_errors import decoded
 
 FILE_BYTES_MAX: Final = MIB
@@ -36,7 +36,7 @@ def read_env_file(
     raw: bool = False,
 ) -> dict[str, str]:
     """Read a file; see `parse_env`. With `raw`, quotes and `$` are ordinary characters. Raises OSError."""
-    content = read_at_most(path, FILE_BYTES_MAX + 1)
+    content = read_input(path, FILE_BYTES_MAX + 1)
     text, error = decoded(content, shown)
     if len(content) > FILE_BYTES_MAX:
         error = Position(shown, 1, 1), "the file is larger than 1 MiB; pass large values as `secrets` or `configs`"

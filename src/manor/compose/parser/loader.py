@@ -18,7 +18,7 @@ from manor.compose.parser.resolve import RESOURCE_KINDS, resolve, resolve_enviro
 from manor.config import nodes
 from manor.config.dialect import Dialect
 from manor.config.errors import ManorError, Position, shortened
-from manor.config.files import read_at_most
+from manor.config.files import read_input
 from manor.config.problem_log import NodeBudget, ParseAborted, Report
 from manor.config.yaml_tree import compose
 
@@ -114,7 +114,7 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
     """Add the variables of the given files, or of `.env`. Those that are set already win."""
     default = scope.directory / ".env"
     values: dict[str, str] = {}
-    for file in files or ([default] if default.is_file() else []):
+    for file in files or ([default] if default.is_file() or default.is_fifo() else []):
         try:
             values = read_env_file(file, shown_path(file), scope.variables, scope.diagnostics, earlier=values)
         except OSError as error:
@@ -152,7 +152,7 @@ class _Loader:
         documents, lines = [], 0
         try:
             try:
-                content = read_at_most(path, _DIALECT.bytes_max + 1)
+                content = read_input(path, _DIALECT.bytes_max + 1)
             except OSError as error:
                 what = f"cannot read {start.file}: {error.strerror}; check the path"
                 raise report.stop(named_at or start, what) from None

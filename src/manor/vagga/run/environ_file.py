@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import re
 
+from manor.config.syntax_errors import decoded
 from manor.vagga.errors import SetupError
+
+
+def decode_environ_file(content: bytes, file: str) -> str:
+    """Decode UTF-8 or UTF-16. Other bytes are an error, because replacing them would change a password."""
+    text, error = decoded(content, file)
+    if error:
+        raise SetupError(f"{error[0]}: {error[1]}")
+    return text
 
 
 def parse_environ_file(text: str, file: str) -> dict[str, str]:

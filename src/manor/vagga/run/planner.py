@@ -29,12 +29,11 @@ from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import LAST_USE, Image, in_cache, storage_problem
-from manor.vagga.inputs.file_digests import decode_text
 from manor.vagga.inputs.git_worktree import worktree_mounts
 from manor.vagga.inputs.path_rules import normal
 from manor.vagga.project.config import CMDLINE, IMAGE_COMMAND, Command
 from manor.vagga.project.volumes import DEFAULTS, Persistent, Tmpfs, Volume
-from manor.vagga.run.environ_file import parse_environ_file
+from manor.vagga.run.environ_file import decode_environ_file, parse_environ_file
 from manor.vagga.settings import expanded
 from manor.vagga.steps.build_root import HOST_FILES, PATH
 from manor.vagga.steps.image_config import resolve_user
@@ -404,13 +403,13 @@ class Planner:
         at, root = max(covering, key=lambda pair: len(pair[0]), default=("", str(self._roots[0])))
         root, inner = os.path.split(root.rstrip("/")) if path == at else (root, path[len(at) :])
         try:
-            text = decode_text(rooted_paths.read_inside(root, inner, TEXT_BYTES_MAX))
+            content = rooted_paths.read_inside(root, inner, TEXT_BYTES_MAX)
         except OSError as error:
             raise SetupError(f"{path}:1:1: cannot read the environ-file: {error.strerror}; create it") from None
         host = os.path.normpath(f"{root}/{inner}")
         for place in (host, os.path.realpath(host)):
             self._project.watched[place] = state(place)
-        return parse_environ_file(text, path)
+        return parse_environ_file(decode_environ_file(content, path), path)
 
 
 def make_volume(images: Images, final: Path, volume: Persistent, maps: Maps) -> None:
