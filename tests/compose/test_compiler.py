@@ -97,7 +97,7 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
       - /var/run/docker.sock:/var/run/docker.sock
       - /srv/files:/files
     cap_add: [NET_ADMIN]
-    storage_opt: {size: 1G}
+    runtime: nvidia
     x-manor: {domains: ["a.example; return 200:80"]}
   job: {image: x, x-manor: {schedule: nightly}}
   typo: {image: x, prots: []}
@@ -107,7 +107,7 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
         6: "x-manor: { domains:",
         7: "`writable-paths: { /srv/files: /srv/files }`",
         8: "`capabilities: [NET_ADMIN]`",
-        9: "`storage_opt` is not supported",
+        9: "`runtime` is not supported",
         10: "a.example; return",
         11: "nightly",
         12: "did you mean `ports`?",
@@ -218,6 +218,23 @@ def test_a_removed_service_stays_and_keeps_its_volume_to_itself():
     keep_orphans(release, current, orphans)
     assert (orphans, release["daemons"]["db"]) == ({"db": "daemons"}, old)
     assert "share the volume `data`" in next(volume_conflicts(release, current, orphans))
+
+
+@pytest.mark.parametrize(
+    "option, is_warned",
+    [
+        ("security_opt: [label=disable, 'apparmor:unconfined', no-new-privileges]", False),
+        ("ipc: shareable", False),
+        ("runtime: runc", False),
+        ("security_opt: ['seccomp:unconfined']", True),
+        ("cpuset: 0-1", True),
+        ("userns_mode: host", True),
+    ],
+)
+def test_options_that_cannot_harm_the_node_change_nothing(directory, option, is_warned):
+    compiled = Compiled(directory, f"services:\n  a:\n    image: a\n    {option}\n")
+    assert compiled.files == Compiled(directory, "services: {a: {image: a}}").files
+    assert (f"`{option.partition(':')[0]}` is ignored" in compiled.warnings) == is_warned
 
 
 def spec_fields(struct, above=""):

@@ -175,9 +175,9 @@ def publish(user):
     query = ("cantal", "query", "manor_ingress_requests_total")
     wait_until(lambda: "shop" in user.cluster.run("node1", *query), "request metrics")
     user.write({"manor.yaml": "roles: {blog: {image: ./shop.v1, release: blog.yaml}}"})
-    user.write({"blog.yaml": 'role: {daemons: {web: {domains: ["shop.test:80"], publish: ["25:80"]}}}'})
+    user.write({"blog.yaml": 'role: {daemons: {web: {domains: ["shop.test:80"], publish: ["22:80"]}}}'})
     refusal = user.manor("deploy", status=1).stderr
-    assert "domain shop.test is taken: shop/web" in refusal and "does not allow port 25" in refusal
+    assert "domain shop.test is taken: shop/web" in refusal and "does not allow port 22" in refusal
 
 
 def update_under_load(user):

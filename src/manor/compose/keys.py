@@ -75,7 +75,7 @@ _CLUSTER_ONLY: Final = {
 _HARMLESS: Final = {
     "attach develop stdin_open tty": "they concern a developer's terminal",
     "logging": "manor collects and rotates all logs",
-    "platform pull_policy": "images are pulled for the nodes' architecture, and again with `--pull`",
+    "platform pull_policy pull_refresh_after": "images are pulled for the nodes' architecture, and again with `--pull`",
     "init restart": "every service has an init, and is restarted when it exits",
 }
 _WARNED: Final = {
@@ -89,17 +89,19 @@ _WARNED: Final = {
     "build.ssh": "set `forward-ssh-agent` in vagga's settings",
     "deploy.restart_policy": "a service that exits is always restarted",
     "deploy.rollback_config deploy.update_config.max_failure_ratio": "a failed update rolls back all services",
+    "security_opt": "the sandbox's seccomp filter applies, and no AppArmor or SELinux profile",
+    "cpuset cpu_count cpu_percent cpu_rt_period cpu_rt_runtime": "use `cpus`",
+    "blkio_config cgroup_parent storage_opt userns_mode": "the project's sandbox decides this",
+    "deploy.endpoint_mode": "a name is one address that is load-balanced",
     "memswap_limit mem_swappiness oom_score_adj oom_kill_disable": "only `mem_limit` applies",
     "domainname dns_opt mac_address": "services are addressed by their names",
 }
 _REFUSED: Final = {
     "network_mode": "publish what must be reachable with `ports`, and reach other services by name",
-    "privileged pid ipc uts userns_mode cgroup": "a deployment cannot leave its sandbox, so remove it",
+    "privileged pid ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
     "devices gpus deploy.resources.reservations.devices": "containers get no devices, so run it outside manor",
     "sysctls": "set kernel parameters on the nodes (binding a low port needs none)",
-    "security_opt": "an administrator can set `seccomp-profile` in the project's sandbox",
     "volumes_from": "mount the same named volume in both services",
-    "cpu_count cpu_percent cpuset": "use `cpus`",
     "post_start pre_start pre_stop": "use `x-manor.before-deploy`, or the entrypoint",
     "external_links": "join an external network and use the name SERVICE.PROJECT",
 }

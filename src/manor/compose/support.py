@@ -16,7 +16,15 @@ WARNED: Final = keys_treated(Treatment.WARNED)
 REMEDIES: Final = keys_treated(Treatment.REFUSED)
 EXTENSIONS: Final = ("autoscale", "before-deploy", "domains", "schedule")
 
-_ALREADY_SO: Final[dict[str, Any]] = {"network_mode": "bridge", "ipc": "private", "deploy.endpoint_mode": "vip"}
+_ALREADY_SO: Final = {
+    "network_mode": ("bridge", "default"),
+    "ipc": ("private", "shareable"),
+    "cgroup": ("private",),
+    "runtime": ("runc", "crun"),
+    "isolation": ("default",),
+    "deploy.endpoint_mode": ("vip",),
+}
+_HARMLESS_SECURITY_OPTION: Final = re.compile("no-new-privileges([:=]true)?|label[:=].*|apparmor[:=]unconfined")
 _SECTIONS: Final = {key.rsplit(".", depth)[0] for key in KEYS for depth in range(1, key.count(".") + 1)}
 
 
@@ -43,8 +51,8 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
 
 def _is_default(key: str, value: Any) -> bool:
     if key == "security_opt":
-        return all(re.fullmatch("no-new-privileges([:=]true)?", option) for option in value)
-    return bool(_ALREADY_SO.get(key) == value)
+        return all(map(_HARMLESS_SECURITY_OPTION.fullmatch, value))
+    return value in _ALREADY_SO.get(key, ())
 
 
 def check_usage(service: Service) -> None:

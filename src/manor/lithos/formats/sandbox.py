@@ -36,7 +36,8 @@ used-images-list: /var/lib/verwalter/used-images/{ROLE_PLACEHOLDER}.txt
 volumes-dir: /var/lib/manor/volumes/{ROLE_PLACEHOLDER}
 own-ids: true
 network: routed
-allow-published-ports: [80, 443, 1024-32767]
+# Every port but those of SSH, WireGuard and manor's own traffic
+allow-published-ports: [1-21, 23-51820, 51822-61000]
 secrets-private-key: {DEFAULT_SANDBOX_KEY}
 role-bound-secrets: true
 # Limits of each instance
