@@ -24,11 +24,14 @@ from manor.compose.service import RouteCheck, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.http.client import Client
 from manor.kernel.files import write_whole
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.reports import CONTAINER_FORMAT
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
@@ -85,6 +88,7 @@ class ComposeDeployment:
         finally:
             self._print_warnings()
         native.release["encrypted"] = encryptor.used
+        native.release[FORMAT_KEY] = CONTAINER_FORMAT
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)
@@ -96,6 +100,9 @@ class ComposeDeployment:
         """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
         self._fetch_facts(agent, present, version)
         native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
+        require_current_nodes(agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
+        if changes := describe_new_behavior(self._facts.current):
+            display.say(f"{self.name}: {changes}")
         if self._orphans:
             fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
             display.say(f"{self.name}: no longer in {self.project.file}: {', '.join(self._orphans)} ({fate})")

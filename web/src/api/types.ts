@@ -295,6 +295,7 @@ export type NodeReport = {
   jobs?: Record<string, Job>
   default_sandbox?: boolean
   state_format?: number
+  container_format?: number
 }
 
 export type Ok = {

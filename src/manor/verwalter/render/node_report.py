@@ -28,6 +28,7 @@ from manor.verwalter.limits import scaled_timeout
 from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.reports import (
+    CONTAINER_FORMAT,
     REPORT_BYTES_MAX,
     STATE_FORMAT,
     Instance,
@@ -255,6 +256,7 @@ class Reporter:
             hostname=node.identity.hostname,
             version=VERSION,
             state_format=STATE_FORMAT,
+            container_format=CONTAINER_FORMAT,
             at=node.outside.wall_ms(),
             schedule=None if stable is None else self._stored,
             roles={

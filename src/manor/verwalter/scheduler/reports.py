@@ -10,6 +10,7 @@ import msgspec
 from manor.config.errors import ManorError
 
 REPORT_BYTES_MAX: Final = 256 * 1024
+CONTAINER_FORMAT: Final = 2  # of container configs; 2 has the options that give Compose services Docker's behaviour
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 
 Label = str | int | float | bool | None
@@ -78,6 +79,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     jobs: dict[str, Job] = {}
     default_sandbox: bool = False  # it accepts images for roles that have no sandbox file
     state_format: int = 1  # the newest STATE_FORMAT that the node would understand as leader
+    container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

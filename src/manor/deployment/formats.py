@@ -1,0 +1,39 @@
+"""Keep a Compose release away from nodes that cannot read it, and announce the first one in a newer format."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from manor.deployment.release import DeployFailed
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.reports import CONTAINER_FORMAT
+
+FORMAT_KEY: Final = "container_format"  # in a release; absent in format 1
+NAMES_MAX: Final = 5
+
+_CHANGES: Final = (
+    "this deployment restarts all services once, because they now run as under Docker: `restart`, `init`, host names "
+    "and health check intervals apply, all ports are reachable within a network and none across networks, and the "
+    "volumes of images and writable ./directories keep their data"
+)
+
+
+def require_current_nodes(nodes: Mapping[str, NodeInfo]) -> None:
+    """Raise DeployFailed if a live node would reject the container configs that the compiler writes."""
+    outdated = sorted(
+        name
+        for name, node in nodes.items()
+        if node.state != "dead" and node.report is not None and node.report.container_format < CONTAINER_FORMAT
+    )
+    if outdated:
+        names = ", ".join(outdated[:NAMES_MAX]) + (" and others" if outdated[NAMES_MAX:] else "")
+        raise DeployFailed(
+            f"manor on {names} is too old for this deployment; upgrade with `manor setup`, which restarts no service"
+        )
+
+
+def describe_new_behavior(running: Mapping[str, Any]) -> str | None:
+    """Say what changes for a project whose running release was compiled by an older manor."""
+    is_outdated = running.get("daemons") and running.get(FORMAT_KEY, 1) < CONTAINER_FORMAT
+    return _CHANGES if is_outdated else None
