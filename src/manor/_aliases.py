@@ -141,6 +141,8 @@ MODULES: Final[dict[str, str]] = {
 
 # "current.module:OldName" -> "NewName" in the same module, or "other.module:NewName".
 NAMES: Final[dict[str, str]] = {
+    "compose.mounts:CONTENT_DIRECTORY": "compose.binds:CONTENT_DIRECTORY",
+    "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",
     "cli.push:way_into": "open_upload_channel",
     "cli.deploy:build": "deployment.build_images:build",
     "cli.deploy:BUILD_TIMEOUT_S": "deployment.build_images:BUILD_TIMEOUT_S",

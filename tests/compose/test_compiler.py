@@ -95,7 +95,7 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
     privileged: true
     volumes:
       - /var/run/docker.sock:/var/run/docker.sock
-      - /srv/files:/files
+      - /etc/files:/files
     cap_add: [NET_ADMIN]
     runtime: nvidia
     x-manor: {domains: ["a.example; return 200:80"]}
@@ -105,7 +105,7 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
     expected = {
         4: "`privileged` is not supported",
         6: "x-manor: { domains:",
-        7: "`writable-paths: { /srv/files: /srv/files }`",
+        7: "`writable-paths: { /etc/files: /etc/files }`",
         8: "`capabilities: [NET_ADMIN]`",
         9: "`runtime` is not supported",
         10: "a.example; return",
@@ -121,6 +121,7 @@ def test_project_paths_are_content_data_or_source(directory):
     for name in ("public/index.html", "pgdata/PG_VERSION", "dist/app.js", ".gitignore", "tls.key"):
         (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).write_text("pgdata\ndist\n")
+    (directory / "Dockerfile").write_text("FROM scratch\nCOPY . /app\n")
     text = """services:
   a:
     build: .
@@ -129,8 +130,8 @@ def test_project_paths_are_content_data_or_source(directory):
     compiled = Compiled(directory, text)
     config = compiled.config("a")
     assert {path: volume.__struct_config__.tag for path, volume in config.volumes.items()} == {
-        "/dev/shm": "Tmpfs", "/www": "ImagePath", "/js": "ImagePath", "/pg": "Volume", "/new": "Volume",
-        "/k": "SecretFile",
+        "/dev/shm": "Tmpfs", "/www": "Volume", "/js": "ImagePath", "/pg": "Volume", "/new": "Volume",
+        "/k": "SecretFile", "/app/node_modules": "RootDir",
     }  # fmt: skip
     assert "the image has the source" in compiled.warnings
     (directory / "new/upload").mkdir(parents=True)  # a volume that the cluster has never turns into content
@@ -159,7 +160,8 @@ def test_a_dotenv_that_would_be_copied_into_the_image_is_reported(directory):
 
 
 def test_what_the_sandbox_finds_is_reported_in_terms_of_the_compose_file(directory):
-    compiled = Compiled(directory, "services:\n  db:\n    image: x\n    mem_limit: 8g\n    volumes: [/data]\n")
+    text = "services:\n  db:\n    image: x\n    mem_limit: 8g\n    scale: 2\n"
+    compiled = Compiled(directory, text + "    volumes: [{type: volume, target: /data, volume: {nocopy: true}}]\n")
     sandbox = SandboxConfig(own_ids=True, volumes_dir="/volumes", memory_limit=2**30)
     name, entry = InstanceName.parse("shop/db.0"), ProcessEntry(image="x", config="/c")
     _, findings = resolve_instance(name, entry, sandbox, compiled.config("db"), directory)

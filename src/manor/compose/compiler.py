@@ -132,6 +132,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         service.error((), f"the name exceeds {NAME_LENGTH_MAX} characters or is another's plus `-base`; rename it")
     mounts = Mounts(service, native.root)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
+    config |= mounts.container_options
     for problem in _schema_problems(config | {"executable": "/"}, ContainerConfig):
         service.error(_source_key(problem.path), problem.text)
     container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
@@ -162,6 +163,7 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     declaration = declare(service, services)
     if mounts.has_named_volume and declaration.get("instances", 1) not in (0, 1):
         service.warn(("volumes",), f"all instances of `{service.name}` run on the one node that has its volume")
+    overrides |= mounts.image_options
     add_process(kind, service.name, declaration, overrides, "/config/image.yaml", "/config/service.yaml")
 
 

@@ -2,37 +2,31 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import posixpath
-import re
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.compose.parser.model import Project
+from manor.compose.binds import Binds
+from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.parser.short_syntax import parse_bytes
 from manor.compose.service import KeyPath, Service
+from manor.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.compose.spec import FileSpec, FileUse, Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.config.files import read_at_most
+from manor.vagga.steps.image_config import image_volume_name
 
-CONTENT_DIRECTORY: Final = "/config/mounts"
 SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 TMPFS_BYTES: Final = 2**30
 
-TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
-_INSTEAD_OF_DOCKER: Final = {
-    "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
-    "ofelia|cron": "write `x-manor: { schedule: … }`",
-    "watchtower|diun": "update with `manor deploy --pull`",
-    "portainer|cadvisor|dozzle": "use the web UI (`manor pages`)",
-    "": "remove this mount",
-}
+KEEP_IMAGE_VOLUMES: Final = "keep-image-volumes"  # in `x-manor`
+GENERATED_FILES: Final = tuple(
+    f"/config/{name}.yaml" for name in ("image", "service", "before-deploy-image", "before-deploy")
+)
 
 
 def volume_name(project: Project, key: str) -> str:
@@ -57,15 +51,19 @@ class Mounts:
     """A service's `volumes` by mount point, and the build steps that copy project files into its image."""
 
     def __init__(self, service: Service, root: Path) -> None:
-        self._service, self._root = service, root
+        self._service = service
+        self._anonymous: list[str] = []  # mount points that are treated like the image's VOLUMEs
         self.volumes = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
-        self.steps: list[Tagged] = []
-        mounts = service.spec.volumes
-        source_trees = tuple(f"{mount.target}/" for mount in mounts if self._is_source_tree(mount))
-        for index, mount in enumerate(mounts):
-            # An anonymous volume such as /app/node_modules only serves to uncover the image's files again.
-            if mount.type != "volume" or mount.source or not mount.target.startswith(source_trees):
+        binds, own_targets = Binds(service, root, self._encrypted_file), [one.target for one in service.spec.volumes]
+        for index, mount in enumerate(service.spec.volumes):
+            if mount.type != "bind":
                 self._add(mount.target, self._mount(("volumes", index), mount))
+                continue
+            inner = [target for target in own_targets if Path(mount.target) in Path(target).parents]
+            for target, volume in binds.translate(("volumes", index), mount):
+                if not any(map(Path(target).is_relative_to, inner)):
+                    self._add(target, volume)
+        self.steps = binds.steps
         for index, text in enumerate(service.spec.tmpfs):
             self._add(text.partition(":")[0], self._short_tmpfs(("tmpfs", index), text.partition(":")[2]))
         for key, target, use, declared in file_uses(service):
@@ -73,82 +71,73 @@ class Mounts:
 
     @property
     def has_named_volume(self) -> bool:
-        return any(volume.tag == "Volume" and "name" in volume.value for volume in self.volumes.values())
+        options = (volume.value for volume in self.volumes.values() if volume.tag == "Volume")
+        return any("name" in option and "ship" not in option for option in options)
+
+    @property
+    def container_options(self) -> Data:
+        """The rest of the container config that concerns files."""
+        return given(
+            {"writable-root-on-disk": not self._service.spec.read_only or None, "hidden-files": [*GENERATED_FILES]}
+        )
+
+    @property
+    def image_options(self) -> Data:
+        """The options of `!ImageConfig` that say what becomes of the VOLUMEs of the service's own process."""
+        if not self._keeps_image_volumes:
+            return {"volumes": self._anonymous, "temporary-volumes": True}
+        prefix = self._service.name if self._is_single_daemon else None
+        return given({"volumes": self._anonymous, "volume-prefix": prefix})
+
+    @property
+    def _keeps_image_volumes(self) -> bool:
+        value = self._service.extension.get(KEEP_IMAGE_VOLUMES, True)
+        if str(value).lower() not in ("true", "false"):
+            self._service.error(("x-manor", KEEP_IMAGE_VOLUMES), "not a boolean; write `true` or `false`")
+        return str(value).lower() != "false"
+
+    @property
+    def _is_single_daemon(self) -> bool:
+        service, spec = self._service, self._service.spec
+        is_scaled = "autoscale" in service.extension or spec.deploy.mode == "global"
+        return not (service.is_command or is_scaled) and spec.replicas in (None, 0, 1)
 
     def _add(self, target: str, volume: Tagged | None) -> None:
         if volume is not None:
             self.volumes[posixpath.normpath(target)] = volume
 
-    def _is_source_tree(self, mount: Mount) -> bool:
-        build = self._service.spec.build
-        if build is None or mount.type != "bind":
-            return False
-        return Path(build.context).is_relative_to(mount.source) and Path(mount.source).is_relative_to(self._root)
-
     def _mount(self, path: KeyPath, mount: Mount) -> Tagged | None:
-        if mount.type == "bind":
-            return self._bind(path, mount)
+        service = self._service
         if mount.type == "tmpfs":
             return _tmpfs(mount.tmpfs.size, mount.tmpfs.mode)
-        if mount.type != "volume" or mount.volume.subpath:
-            what = "`subpath`" if mount.type == "volume" else f"the mount type `{mount.type}`"
-            self._service.error(path, f"{what} is not supported; mount a whole named volume")
-        options = {
-            "name": volume_name(self._service.project, mount.source) if mount.source else None,
+        if mount.type != "volume":
+            service.error(path, f"the mount type `{mount.type}` is not supported; use a named volume")
+        subpath = posixpath.normpath(mount.volume.subpath or ".")
+        options: Data = {
             "read-only": mount.read_only or None,
             "seed": False if mount.volume.nocopy else None,
+            "subpath": None if subpath == "." else subpath,
         }
-        return Tagged("Volume", given(options))
-
-    def _bind(self, path: KeyPath, mount: Mount) -> Tagged | None:
-        service, source = self._service, Path(mount.source)
-        if source.name in ("docker.sock", "podman.sock"):
-            remedy = next(text for name, text in _INSTEAD_OF_DOCKER.items() if re.search(name, service.spec.image))
-            service.error(path, f"nodes have no Docker socket; {remedy}")
-        elif self._is_source_tree(mount):
-            service.warn(path, "this mount is left out, because the image has the source; `manor up` applies it")
-        elif source.is_relative_to(self._root):
-            return self._project_path(path, source, read_only=mount.read_only)
-        elif str(source) not in TIME_ZONE_FILES:
-            line = f"{'readonly' if mount.read_only else 'writable'}-paths: {{ {source}: {source} }}"
-            service.require_sandbox(path, f"the host path {source}", line, "use a named volume")
-            return Tagged("Readonly", str(source)) if mount.read_only else Tagged("Persistent", {"path": str(source)})
-        return None
-
-    def _project_path(self, path: KeyPath, source: Path, *, read_only: bool) -> Tagged | None:
-        """Content is shipped with the release. A place for data becomes a named volume."""
-        service, shown = self._service, shown_path(source)
-        name = _volume_for(os.path.relpath(source, service.project.directory))
-        if name in (service.target.volumes or ()) or self._holds_data(source):
-            remedy = "to ship its files instead, add `:ro`"
-            service.warn(path, f"{shown} is data: it becomes the volume `{name}`, which starts empty; {remedy}")
-            return Tagged("Volume", given({"name": name, "read-only": read_only or None}))
-        real = Path(os.path.realpath(source))
-        if not os.path.exists(real) or not real.is_relative_to(self._root.resolve()):
-            service.error(path, f"{shown} does not exist or leads out of the project; create it, or fix the path")
+        if mount.source:
+            return Tagged(
+                "Volume", given({"name": volume_name(service.project, mount.source), "owned": True} | options)
+            )
+        if self._uncovers_build_output(mount):
+            return Tagged("RootDir", {})
+        if not given(options):
+            self._anonymous.append(posixpath.normpath(mount.target))
             return None
-        if not read_only:
-            service.warn(path, f"{shown} is shipped read-only; add `:ro`, or use a named volume to write there")
-        if real.is_file() and re.search(r"(^|\.)env($|\.)|\.(key|pem)$", source.name):
-            return self._encrypted(path, name, self._read(path, real), FileUse(source=name))
-        inside = f"{CONTENT_DIRECTORY}/{len(self.steps)}"
-        self.steps.append(
-            Tagged("Copy", {"source": str("/work" / real.relative_to(self._root.resolve())), "path": inside})
-        )
-        return Tagged("ImagePath", inside)
+        if self._is_single_daemon and self._keeps_image_volumes:
+            options |= {"name": image_volume_name(service.name, posixpath.normpath(mount.target)), "adopts": True}
+        return Tagged("Volume", given(options | {"owned": True}))
 
-    def _holds_data(self, source: Path) -> bool:
-        """Some service writes there, and it is missing, empty, or was filled by a local run."""
-        mounts = (one for other in self._service.project.spec.services.values() for one in other.volumes)
-        if all(one.read_only for one in mounts if one.source == str(source)):
-            return False
-        try:
-            if set(os.listdir(source)) <= {".gitkeep", ".keep", ".gitignore"}:
-                return True
-        except OSError as error:
-            return not isinstance(error, NotADirectoryError)
-        ignored = ["git", "-C", str(self._root), "check-ignore", "--quiet", "--no-index", "--", f"{source}/"]
-        return bool(shutil.which("git")) and subprocess.run(ignored, capture_output=True).returncode == 0
+    def _uncovers_build_output(self, mount: Mount) -> bool:
+        spec, target = self._service.spec, Path(mount.target)
+        trees = (Path(other.target) for other in spec.volumes if is_source_tree(spec.build, other))
+        return target.name in BUILD_OUTPUTS and any(tree in target.parents for tree in trees)
+
+    def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> Tagged | None:
+        return self._encrypted(path, name, self._read(path, file), FileUse(source=name))
 
     def _short_tmpfs(self, path: KeyPath, text: str) -> Tagged | None:
         options = dict(option.partition("=")[::2] for option in text.split(",") if option)
@@ -193,9 +182,3 @@ class Mounts:
 
 def _tmpfs(size: int | None, mode: int | None = None) -> Tagged:
     return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode or 0o1777:o}"})
-
-
-def _volume_for(relative: str) -> str:
-    """The digest keeps `./a/b`, `./a-b` and a declared volume `a-b` apart."""
-    words = "-".join(re.findall("[A-Za-z0-9]+", relative))[:50] or "data"
-    return f"{words}-{hashlib.sha256(os.fsencode(relative)).hexdigest()[:6]}"

@@ -25,6 +25,7 @@ class Target:
     encrypt: Callable[[str, bytes], str] = field(default=lambda _name, _value: NOT_ENCRYPTED_YET)
     architecture: str | None = None  # None: this machine's
     own_sandbox: bool = False  # an administrator has written a sandbox for the project
+    host_paths: Collection[str] | None = None  # those that its own sandbox offers; None if unknown
     volumes: Collection[str] | None = None  # those that exist; None if unknown
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
 

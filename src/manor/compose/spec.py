@@ -78,6 +78,7 @@ class Mount(_Section, frozen=True, kw_only=True):
     type: str
     target: str
     source: str = ""  # a path for `bind`; for `volume` its key, or empty if it is anonymous
+    written: str = msgspec.field(default="", name="x-written")  # the source of a `bind` before it was made absolute
     read_only: bool = False
     volume: VolumeOptions = VolumeOptions()
     tmpfs: TmpfsOptions = TmpfsOptions()

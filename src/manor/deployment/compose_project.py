@@ -28,6 +28,7 @@ from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
+from manor.deployment.volume_notices import review_volumes
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.verwalter.models import NodeInfo
@@ -42,6 +43,7 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
     encryptor: Encryptor
     architecture: str | None = None
     own_sandbox: bool = False
+    host_paths: list[str] | None = None
     volumes: list[str] | None = None
     current: dict[str, Any] = {}  # the release that runs
 
@@ -80,6 +82,7 @@ class ComposeDeployment:
             encrypt=encryptor.encrypt,
             architecture=facts.architecture,
             own_sandbox=facts.own_sandbox,
+            host_paths=facts.host_paths,
             volumes=facts.volumes,
             check_routes=check_routes,
         )
@@ -131,6 +134,8 @@ class ComposeDeployment:
             if not release.metadata["daemons"][name].get("exposed_ports"):
                 at = self.project.at("services", name)
                 display.say(f"{at}: warning: `{name}` declares no port and cannot be reached; add `expose: [PORT]`")
+        for notice in review_volumes(self.project, release, self._facts.current, self._facts.volumes or ()):
+            display.say(notice)
         return release
 
     def _fetch_facts(self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None) -> None:
@@ -146,6 +151,7 @@ class ComposeDeployment:
             ),
             architecture=None if base["machine"] == os.uname().machine else ARCHITECTURES.get(base["machine"]),
             own_sandbox=self.name in default.own_sandboxes,
+            host_paths=default.host_paths.get(self.name),
             volumes=sorted(present.get("volumes") or ()),
             current=base["release"],
         )

@@ -135,6 +135,8 @@ def _add_volumes_and_ports(release: Release) -> None:
             config = read_container(root, str(process.get("config") or f"/config/{name}.yaml")).value
             if config.named_volumes:
                 process["named_volumes"] = sorted(config.named_volumes)
+            if config.shipped_volumes:
+                process["shipped_volumes"] = list(config.shipped_volumes)
             if config.exposed_ports:
                 process["exposed_ports"] = [f"{port}/{protocol}" for port, protocol in config.exposed_ports]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import msgspec
@@ -17,6 +18,7 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     config: str | None = None  # the text of default-sandbox.yaml; null if the node has none
     public_key: str | None = None  # an age recipient
     own_sandboxes: list[str] = []  # those that have a file
+    host_paths: dict[str, list[str]] = {}  # the keys of their `readonly-paths` and `writable-paths`, if they are valid
 
 
 def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
@@ -25,9 +27,16 @@ def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
     if not master.exists():
         return DefaultSandbox(roles_from_releases=settings.roles_from_releases)
     places = lithos.Places.of(lithos.read_master(master).value, master)
+    own_sandboxes = lithos.sandbox_names(places.sandboxes) if places.sandboxes.exists() else []
+    host_paths = {}
+    for name in own_sandboxes:
+        with contextlib.suppress(lithos.ConfigError):  # reported with the node's errors
+            sandbox = lithos.read_sandbox(places.sandbox_file(name), warn=lambda _: None).value
+            host_paths[name] = sorted({*sandbox.readonly_paths, *sandbox.writable_paths})
     return DefaultSandbox(
         roles_from_releases=settings.roles_from_releases,
         config=places.default_sandbox.read_text() if places.default_sandbox.exists() else None,
         public_key=places.default_public_key.read_text().strip() if places.default_public_key.exists() else None,
-        own_sandboxes=lithos.sandbox_names(places.sandboxes) if places.sandboxes.exists() else [],
+        own_sandboxes=own_sandboxes,
+        host_paths=host_paths,
     )

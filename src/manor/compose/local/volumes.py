@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from manor.compose import spec
-from manor.compose.mounts import SHM_BYTES, TIME_ZONE_FILES, TMPFS_BYTES, file_uses
+from manor.compose.binds import TIME_ZONE_FILES
+from manor.compose.mounts import SHM_BYTES, TMPFS_BYTES, file_uses
 from manor.compose.service import KeyPath, Service
 from manor.config.errors import ManorError
 from manor.container.plan import Mount
@@ -32,10 +33,11 @@ class _OwnPath(Volume, frozen=True, kw_only=True):
     """A file or directory that `manor up` has created on the host."""
 
     path: Path
+    subpath: str = ""
     read_only: bool = False
 
     def mounts(self, at: str, sources: Sources) -> list[Mount]:
-        return [("read-only" if self.read_only else "writable", (str(self.path), ""), at, 0, 0)]
+        return [("read-only" if self.read_only else "writable", (str(self.path), self.subpath), at, 0, 0)]
 
 
 def volume_directory(project_name: str) -> Path:
@@ -69,15 +71,20 @@ class LocalMounts:
         volumes = {_resolve(image, target): volume for target, volume in self._volumes.items()}
         stored = {_resolve(image, _absolute(target)): spec.Mount(type="volume", target=target) for target in declared}
         stored |= {_resolve(image, target): mount for target, mount in self._stored.items()}
-        seeds = {}
+        seeds: dict[Path, str | None] = {}
+        parts: list[tuple[Path, str]] = []
         for target, mount in stored.items():
             if target not in volumes:
                 anonymous = f"{self._service.name}+{hashlib.sha256(os.fsencode(target)).hexdigest()[:12]}"
                 place = volume_directory(self._service.project.name) / (mount.source or anonymous)
-                volumes[target] = _OwnPath(path=place, read_only=mount.read_only)
-                seeds[place] = None if mount.volume.nocopy else target
+                if mount.volume.subpath:
+                    seeds.setdefault(place, None)
+                    parts.append((place, mount.volume.subpath))
+                else:
+                    seeds[place] = None if mount.volume.nocopy else target
+                volumes[target] = _OwnPath(path=place, subpath=mount.volume.subpath or "", read_only=mount.read_only)
         if seeds:
-            run_in_user_namespace(maps, lambda _: _seed_volumes(image, seeds))
+            run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, parts))
         return volumes
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
@@ -88,8 +95,8 @@ class LocalMounts:
                 self._volumes[target] = (BindRO if mount.read_only else BindRW)(path=path)
                 if path.startswith("/work/") and not os.path.lexists(mount.source):
                     self._missing.append(Path(path).relative_to("/work"))
-        elif mount.type != "volume" or mount.volume.subpath or mount.source.startswith("."):
-            self._service.error(key, "this mount is not supported; use a path or a whole named volume")
+        elif mount.type != "volume" or mount.source.startswith(".") or not _is_inside(mount.volume.subpath or "."):
+            self._service.error(key, "this mount is not supported; use a path, or a named volume or a part of one")
         else:
             self._stored[target] = mount
 
@@ -123,6 +130,17 @@ class LocalMounts:
             file.write(content)
             os.fchmod(file.fileno(), 0o555 if mode & 0o100 else 0o444)
         self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=True)
+
+
+def _is_inside(subpath: str) -> bool:
+    return not subpath.startswith("/") and ".." not in subpath.split("/")
+
+
+def _create_volumes(image: Path, seeds: dict[Path, str | None], parts: list[tuple[Path, str]]) -> None:
+    _seed_volumes(image, seeds)
+    for place, subpath in parts:
+        if not os.path.lexists(place / subpath):
+            os.close(rooted_paths.make_directories_inside(place, subpath))
 
 
 def _seed_volumes(image: Path, seeds: dict[Path, str | None]) -> None:

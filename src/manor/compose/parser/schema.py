@@ -77,6 +77,7 @@ def _mount(node: Node, scope: Scope) -> Any:
     if mount is not INVALID and mount["type"] == "bind":
         if not isinstance(mount.get("source"), str):
             raise ValueError("a bind mount needs a `source`; add it")
+        mount["x-written"] = mount["source"]
         mount["source"] = scope.absolute(mount["source"])
     return mount
 

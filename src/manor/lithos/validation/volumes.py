@@ -55,7 +55,7 @@ def planned_volumes(
                 continue
             host = HostPath(base=limits.volumes_dir, beneath=volume.name or anonymous_path(name, key))
             if volume.name is None:
-                text = f"volume `{key}` is anonymous: its data survives restarts, but not a move or an update"
+                text = f"volume `{key}` is anonymous: its data is lost when the instance is replaced or moved"
                 line = f"volumes: {{ {key}: !Volume {{ name: data }} }}"
                 findings.append(container(("volumes", key), f"{text}; to keep it, add `{line}`", warning=True))
         owner, owner_findings = _owner(key, volume, who)

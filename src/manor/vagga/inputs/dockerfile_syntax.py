@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import itertools
+import json
+import posixpath
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -39,6 +44,40 @@ class _Stage:
     name: str
     base: BaseImage
     body: list[_Instruction] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _StageFiles:
+    """Where a stage has the build context. `workdir` is None while it is that of an unknown base image."""
+
+    workdir: str | None = None
+    variables: dict[str, str] = field(default_factory=dict)
+    copies: set[str] = field(default_factory=set)
+
+    def absolute(self, path: str) -> str | None:
+        is_known = path.startswith("/") or (path and self.workdir is not None)
+        return posixpath.normpath(posixpath.join(self.workdir or "/", path)) if is_known else None
+
+    def define(self, keyword: str, words: list[str], args: Mapping[str, str]) -> None:
+        is_old_form = keyword == "ENV" and "=" not in words[0]  # ENV NAME VALUE
+        for word in [f"{words[0]}={' '.join(words[1:])}"] if is_old_form else words:
+            name, _, value = word.partition("=")
+            self.variables[name] = args.get(name, value) if keyword == "ARG" else value
+
+    def add_copy(self, sources: list[str], destination: str, copies_in_origin: set[str]) -> None:
+        if (target := self.absolute(destination)) is None:
+            return
+        for source, context in itertools.product(sources, copies_in_origin):
+            below = posixpath.relpath(context, posixpath.join("/", source))
+            if not below.startswith(".."):
+                self.copies.add(posixpath.normpath(posixpath.join(target, below)))
+
+
+def _words(text: str) -> list[str]:
+    """The arguments of an instruction, in either of its forms."""
+    with contextlib.suppress(ValueError):
+        return [str(word) for word in json.loads(text)] if text.startswith("[") else shlex.split(text)
+    return []
 
 
 class ParsedDockerfile:
@@ -104,6 +143,27 @@ class ParsedDockerfile:
                 lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
         return "\n".join([*lines, ""])
 
+    def context_copies(self) -> set[str]:
+        """Return the directories of the image to which the whole build context is certainly copied."""
+        states: dict[int, _StageFiles] = {}
+        for number in sorted(self._needed):
+            stage = self._stages[number]
+            state = _StageFiles(workdir="/" if stage.base.name == "scratch" else None)
+            if self._is_stage(stage.base.name, before=number):
+                state = copy.deepcopy(states[self._by_name[stage.base.name.lower()]])
+            for one in stage.body:
+                words = [self._expand(word, state.variables) for word in _words(one.rest)]
+                origin = next((self._expand(name).lower() for name in _SOURCE.findall(one.flags)), None)
+                if one.keyword in ("ENV", "ARG") and words:
+                    state.define(one.keyword, words, self._variables)
+                elif one.keyword == "WORKDIR" and words:
+                    state.workdir = state.absolute(words[0])
+                elif one.keyword in ("COPY", "ADD") and words:
+                    origin_state = states.get(self._by_name.get(origin or "", -1), _StageFiles())
+                    state.add_copy(words[:-1], words[-1], {"/"} if origin is None else origin_state.copies)
+            states[number] = state
+        return states[max(self._needed)].copies
+
     def _add(self, instruction: _Instruction, args: Mapping[str, str]) -> None:
         line, keyword, flags, rest, _ = instruction
         if keyword == "FROM":
@@ -134,11 +194,11 @@ class ParsedDockerfile:
     def _is_stage(self, name: str, *, before: int) -> bool:
         return self._by_name.get(name.lower(), before) < before
 
-    def _expand(self, text: str) -> str:
+    def _expand(self, text: str, variables: Mapping[str, str] | None = None) -> str:
         def substitute(found: re.Match[str]) -> str:
-            value = self._variables.get(found[1] or found[2])
+            value = (self._variables if variables is None else variables).get(found[1] or found[2])
             is_set = bool(value) if found[3] else value is not None
-            return self._expand(found[5]) if found[4] == ("+" if is_set else "-") else value or ""
+            return self._expand(found[5], variables) if found[4] == ("+" if is_set else "-") else value or ""
 
         return re.sub("[\"']", "", _VARIABLE.sub(substitute, text))
 

@@ -6,10 +6,12 @@ Defaults are Docker's, so that a published image runs as its authors tested it.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import re
 import signal
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -35,8 +37,36 @@ class Account(NamedTuple):
     home: str
 
 
-class _AnonymousVolume:
-    """Written as `!Volume {}`."""
+@dataclass(frozen=True)
+class _Mount:
+    """Written as `!TAG {OPTIONS}`."""
+
+    tag: str
+    options: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class VolumePolicy:
+    """What an image's VOLUMEs become: anonymous volumes, unless they are `temporary` or get names with a `prefix`."""
+
+    prefix: str | None = None
+    temporary: bool = False
+
+    def mount(self, path: str) -> _Mount:
+        if self.temporary:
+            return _Mount("RootDir", {})
+        if self.prefix is None:
+            return _Mount("Volume", {})
+        return _Mount("Volume", {"name": image_volume_name(self.prefix, path), "adopts": True, "owned": True})
+
+
+ANONYMOUS_VOLUMES: Final = VolumePolicy()
+
+
+def image_volume_name(prefix: str, path: str) -> str:
+    """The digest keeps the name apart from those of other paths, and from names that people choose."""
+    words = "-".join(re.findall("[A-Za-z0-9]+", f"{prefix} {path}"))[:56] or "volume"
+    return f"{words}-{hashlib.sha256(os.fsencode(f'{prefix}:{path}')).hexdigest()[:6]}"
 
 
 def resolve_user(root: Path, text: str | None) -> Account:
@@ -57,7 +87,12 @@ def resolve_user(root: Path, text: str | None) -> Account:
 
 
 def lithos_config(
-    root: Path, config: RuntimeConfig, *, groups: Sequence[str] = (), ready_port: int | None = None
+    root: Path,
+    config: RuntimeConfig,
+    *,
+    groups: Sequence[str] = (),
+    ready_port: int | None = None,
+    volume_policy: VolumePolicy = ANONYMOUS_VOLUMES,
 ) -> str:
     """Return the text of /config/image.yaml for the image unpacked at `root`.
 
@@ -89,7 +124,7 @@ def lithos_config(
             {port.removesuffix("/tcp") for port in map(str.lower, config.exposed_ports or ()) if _is_port(port)}
         ),
         "volumes": {
-            path: _AnonymousVolume() for path in volumes if path.split("/")[1] not in ("", "dev", "proc", "sys")
+            path: volume_policy.mount(path) for path in volumes if path.split("/")[1] not in ("", "dev", "proc", "sys")
         },
         "_entrypoint": config.entrypoint,
         "_cmd": config.cmd,
@@ -98,7 +133,7 @@ def lithos_config(
     class Dumper(yaml.SafeDumper):
         """Keeps the tag below out of PyYAML's global tables."""
 
-    Dumper.add_representer(_AnonymousVolume, lambda dumper, _: dumper.represent_mapping("!Volume", {}))
+    Dumper.add_representer(_Mount, lambda dumper, mount: dumper.represent_mapping(f"!{mount.tag}", mount.options))
     given = {key: value for key, value in fields.items() if value not in (None, [], {})}
     header = f"{GENERATED_MARK} Override it in a file with `extends: {IMAGE_CONFIG}`.\n"
     return header + yaml.dump(given, Dumper=Dumper, sort_keys=False, width=1 << 30)

@@ -11,7 +11,7 @@ from manor.config.units import Duration, Range
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.path_rules import InsidePath
-from manor.vagga.steps.image_config import IMAGE_CONFIG, lithos_config
+from manor.vagga.steps.image_config import IMAGE_CONFIG, VolumePolicy, lithos_config
 from manor.vagga.steps.step import Step
 
 if TYPE_CHECKING:
@@ -51,12 +51,18 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     expose: tuple[str, ...] = ()
     health_check: HealthCheckOverrides = HealthCheckOverrides()
     ready_port: int | Literal["exposed"] | None = None
+    volumes: tuple[InsidePath, ...] = ()
+    volume_prefix: str | None = None
+    temporary_volumes: bool = False
 
     def build(self, guest: BuildRoot) -> None:
         config = self.applied_to(guest.state.image_config, guest.state.environ)
         if not config.command():
             raise PreparationError("the image has no default command; set `command`")
-        text = lithos_config(guest.root, config, groups=self.groups, ready_port=self._ready_port(config))
+        policy = VolumePolicy(self.volume_prefix, self.temporary_volumes)
+        text = lithos_config(
+            guest.root, config, groups=self.groups, ready_port=self._ready_port(config), volume_policy=policy
+        )
         guest.write(self.path, text.encode())
 
     def applied_to(self, base: RuntimeConfig, environ: dict[str, str]) -> RuntimeConfig:
@@ -71,6 +77,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             working_dir=self.work_dir or base.working_dir,
             stop_signal=self.stop_signal or base.stop_signal,
             exposed_ports=(base.exposed_ports or {}) | dict.fromkeys(self.expose),
+            volumes=(base.volumes or {}) | dict.fromkeys(self.volumes),
             healthcheck=self.health_check.applied_to(base.healthcheck or Healthcheck()),
         )
 

@@ -1,0 +1,161 @@
+"""Translate a service's bind mounts into lithos volumes, and into the build steps that ship the project's files."""
+
+from __future__ import annotations
+
+import glob
+import os
+import posixpath
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
+from manor.compose.parser.resolve import shown_path
+from manor.compose.service import KeyPath, Service
+from manor.compose.source_trees import image_has_files, is_source_tree
+from manor.compose.spec import Mount
+from manor.compose.yaml_output import Tagged, given
+
+CONTENT_DIRECTORY: Final = "/.manor/mounts"
+TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
+
+_EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")  # with empty directories
+_INSTEAD_OF_DOCKER: Final = {
+    "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
+    "ofelia|cron": "write `x-manor: { schedule: … }`",
+    "watchtower|diun": "update with `manor deploy --pull`",
+    "portainer|cadvisor|dozzle": "use the web UI (`manor pages`)",
+    "": "remove this mount",
+}
+
+EncryptFile = Callable[[KeyPath, str, Path], Tagged | None]  # the key, a name for the secret, and the file
+
+
+class Binds:
+    """The bind mounts of one service. `steps` grows as they are translated."""
+
+    def __init__(self, service: Service, root: Path, encrypt_file: EncryptFile) -> None:
+        self._service, self._root, self._encrypt_file = service, root, encrypt_file
+        self._sources = BindSources(service.project, service.target, root)
+        self._copied: dict[Path, str] = {}
+        self.steps: list[Tagged] = []
+
+    def translate(self, key: KeyPath, mount: Mount) -> Iterator[tuple[str, Tagged | None]]:
+        """Yield the mount points and volumes that stand for a mount: its own first, then those inside it."""
+        service, path = self._service, Path(mount.source)
+        if path.name in ("docker.sock", "podman.sock"):
+            remedy = next(text for name, text in _INSTEAD_OF_DOCKER.items() if re.search(name, service.spec.image))
+            service.error(key, f"nodes have no Docker socket; {remedy}")
+        elif image_has_files(service.spec.build, mount):
+            service.warn(key, "this mount is left out, because the image has the source; `manor up` applies it")
+        elif mount.source not in TIME_ZONE_FILES:
+            source = self._sources[path]
+            owner = self._sources.owner(source)
+            self._explain(key, mount, source, owner)
+            yield mount.target, self._volume(key, source, read_only=mount.read_only)
+            if owner.kind is Kind.HOST:
+                return
+            for inner in self._sources.volumes_inside(source):
+                target = posixpath.join(mount.target, inner.path.relative_to(path))
+                yield target, self._volume(key, inner, read_only=mount.read_only)
+            for file in self._secrets_inside(source) if owner.kind is not Kind.DATA else ():
+                name = volume_for(os.path.relpath(file, service.project.directory))
+                yield posixpath.join(mount.target, file.relative_to(path)), self._encrypt_file(key, name, file)
+
+    def _explain(self, key: KeyPath, mount: Mount, source: Source, owner: Source) -> None:
+        service, outer = self._service, self._sources.volume_around(source)
+        shown = shown_path(source.path)
+        if owner.kind is Kind.DATA and owner.volume not in (service.target.volumes or ()):
+            load = f"`manor volumes load {service.project.name}/{owner.volume} DIRECTORY` fills it"
+            ship = "; to ship its files instead, add `:ro`" if source.path.is_relative_to(self._root) else ""
+            what = "the" if owner == source else "a part of the"
+            fate = f"it becomes {what} volume `{owner.volume}`, which starts empty"
+            service.warn(key, f"{shown} is data: {fate}; {load}{ship}")
+        elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
+            service.warn(key, f"{shown} is shipped from here, and is not shared with the volume `{outer.volume}`")
+        elif owner.kind is Kind.SECRET and not mount.read_only:
+            service.warn(key, f"{shown} is shipped encrypted and read-only; add `:ro`")
+        elif owner.kind is not Kind.HOST and is_source_tree(service.spec.build, mount):
+            cause = f"the Dockerfile does not copy all of it to {mount.target}"
+            service.warn(key, f"{shown} is shipped with each release, because {cause}")
+
+    @staticmethod
+    def _is_apart(source: Source) -> bool:
+        """Whether a mount of a directory around it does not show it."""
+        return source.kind is Kind.CONTENT or (source.kind is Kind.SHIPPED and os.path.isfile(source.path))
+
+    def _volume(self, key: KeyPath, source: Source, *, read_only: bool) -> Tagged | None:
+        owner = self._sources.owner(source)
+        if owner.kind is Kind.HOST:
+            return self._host_path(key, source.path, read_only=read_only)
+        subpath = None if owner == source else str(source.path.relative_to(owner.path))
+        options = {"name": owner.volume, "read-only": read_only or None, "subpath": subpath, "owned": True}
+        if owner.kind is Kind.DATA:
+            return Tagged("Volume", given(options))
+        real = Path(os.path.realpath(owner.path))
+        may_be_missing = owner.kind is Kind.SHIPPED  # its files are gone, but the volume has the service's
+        if not (may_be_missing or os.path.exists(real)) or not real.is_relative_to(self._root.resolve()):
+            shown = shown_path(owner.path)
+            self._service.error(key, f"{shown} does not exist or leads out of the project; create it, or fix the path")
+            return None
+        if owner.kind is Kind.SECRET:
+            return self._encrypt_file(key, owner.volume, real)
+        inside = self._copy(owner, real)
+        if owner.kind is Kind.CONTENT:
+            return Tagged("ImagePath", inside)
+        if os.path.isfile(real):
+            inside, options["subpath"] = posixpath.split(inside)
+        return Tagged("Volume", given(options | {"ship": inside}))
+
+    def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> Tagged:
+        line = f"{'readonly' if read_only else 'writable'}-paths: {{ {path}: {path} }}"
+        self._service.require_sandbox(key, f"the host path {path}", line, "use a named volume")
+        return Tagged("Readonly", str(path)) if read_only else Tagged("Persistent", {"path": str(path)})
+
+    def _copy(self, source: Source, real: Path) -> str:
+        """Add the steps that ship a source, and return its path in the image."""
+        if source.path in self._copied:
+            return self._copied[source.path]
+        inside = f"{CONTENT_DIRECTORY}/{len(self._copied)}"
+        copy = {"source": str("/work" / real.relative_to(self._root.resolve()))}
+        if os.path.isfile(real):
+            inside = posixpath.join(inside, source.path.name)
+            self.steps.append(Tagged("Copy", copy | {"path": inside}))
+        elif not os.path.exists(real):
+            self.steps.append(Tagged("EnsureDir", inside))
+        else:
+            self.steps += self._copy_directory(source, copy["source"], inside)
+        self._copied[source.path] = inside
+        return inside
+
+    def _copy_directory(self, source: Source, work_path: str, inside: str) -> Iterator[Tagged]:
+        """What is mounted inside it is left out. Only its mount point remains, which a read-only mount needs."""
+        apart = {inner.path for inner in (*self._sources.volumes_inside(source), *self._sources.data_inside(source))}
+        volumes = sorted({str(path.relative_to(source.path)) for path in apart} | self._covered(source))
+        secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
+        rules = [*_EVERYTHING, *(f"!/{glob.escape(path)}" for path in volumes + secrets)]
+        yield Tagged("Copy", {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True})
+        yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
+        if secrets:
+            yield Tagged("Text", {f"{inside}/{path}": "" for path in secrets})
+
+    def _covered(self, source: Source) -> set[str]:
+        """The subdirectories that another volume hides wherever this source is mounted, such as node_modules."""
+        covered = [
+            {
+                posixpath.relpath(inner.target, mount.target)
+                for inner in service.volumes
+                if inner.type != "bind" and Path(mount.target) in Path(inner.target).parents
+            }
+            for service, mount in self._sources.mounts
+            if Path(mount.source) == source.path
+        ]
+        return set.intersection(*covered) if covered else set()
+
+    def _secrets_inside(self, source: Source) -> list[Path]:
+        """The project's own .env and secret files below a shipped directory. They must not travel in clear text."""
+        project = self._service.project
+        declared = [Path(secret.file) for secret in project.spec.secrets.values() if secret.file]
+        beside = [file for file in project.directory.iterdir() if SECRET_NAME.search(file.name)]
+        return sorted({file for file in declared + beside if source.path in file.parents and os.path.isfile(file)})

@@ -1,0 +1,137 @@
+"""What a project's paths and volumes become on a cluster."""
+
+import subprocess
+
+import pytest
+
+from manor.config.errors import ConfigError
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, RootDir, SecretFile
+from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.steps.files import Copy
+from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (a fixture)
+
+
+@pytest.fixture
+def project(tmp_path):
+    """Returns a function that writes files, and compiles services that are given by their mounts."""
+
+    def compile_mounts(services, files=(), at=tmp_path, **target):
+        for name in files:
+            (at / name).parent.mkdir(parents=True, exist_ok=True)
+            (at / name).write_text(files[name] if isinstance(files, dict) else "text")
+        at.mkdir(parents=True, exist_ok=True)
+        lines = (f"  {name}: {{image: x, volumes: {mounts}}}\n" for name, mounts in services.items())
+        return Compiled(at, "services:\n" + "".join(lines), **target)
+
+    return compile_mounts
+
+
+def shipped(compiled, service):
+    """The project's paths that the service's image gets."""
+    steps = [step for step in compiled.containers[f"shop-{service}"].setup if isinstance(step, Copy)]
+    files = ProjectFiles(compiled.native.root)
+    return {one.place for step in steps for one in files.select(step.source.removeprefix("/work/"), step.selection)}
+
+
+def test_a_path_with_content_is_a_shipped_volume_unless_nobody_writes_there(project, tmp_path):
+    (tmp_path / "storage/empty").mkdir(parents=True)
+    services = {"app": ["./storage:/s", "./conf:/c:ro", "./app.ini:/app.ini"], "web": ["./storage:/www:ro"]}
+    compiled = project(services, ["storage/index.json", "conf/a", "app.ini"])
+    app, web = compiled.config("app"), compiled.config("web")
+    assert app.named_volumes == () and len(app.shipped_volumes) == 2
+    assert isinstance(app.volumes["/c"], ImagePath) and app.volumes["/app.ini"].subpath == "app.ini"
+    assert (web.volumes["/www"].name, web.volumes["/www"].read_only) == (app.volumes["/s"].name, True)
+    assert shipped(compiled, "web") == {"storage", "storage/empty", "storage/index.json"}
+    assert compiled.warnings == ""
+    (tmp_path / "storage/index.json").unlink()
+    (tmp_path / "storage/empty").rmdir()
+    assert project(services, volumes=app.shipped_volumes).config("app") == app  # what was written there stays
+
+
+def test_overlapping_data_paths_share_a_volume(project):
+    services = {"app": ["./data:/data"], "files": ["./data/uploads:/srv"], "web": ["./data/uploads/a:/www:ro"]}
+    compiled = project(services)
+    whole, part, inner = (
+        compiled.config(name).volumes[at] for name, at in zip(services, ("/data", "/srv", "/www"), strict=True)
+    )
+    assert [(one.name, one.subpath) for one in (part, inner)] == [(whole.name, "uploads"), (whole.name, "uploads/a")]
+    assert project({"files": services["files"]}, volumes=[whole.name]).config("files").volumes["/srv"] == part
+
+
+def test_an_inner_volume_that_exists_stays_and_is_mounted_in_the_outer_one(project):
+    inner = project({"files": ["./data/uploads:/srv"]}).config("files").volumes["/srv"]
+    compiled = project({"app": ["./data:/data"], "files": ["./data/uploads:/srv"]}, volumes=[inner.name])
+    assert compiled.config("files").volumes["/srv"] == compiled.config("app").volumes["/data/uploads"] == inner
+
+
+def test_local_data_and_secrets_inside_a_shipped_directory_do_not_travel_in_the_image(project, tmp_path):
+    subprocess.run(["git", "init", "-q"], check=True)
+    files = {".gitignore": "db[[]1]\n", "db[1]/table": "", ".env": "A=1", "index.php": "", "node_modules/x": ""}
+    compiled = project({"app": [".:/app", "/app/node_modules"], "db": ["./db[1]:/db"]}, files)
+    volumes = compiled.config("app").volumes
+    assert volumes["/app/db[1]"] == compiled.config("db").volumes["/db"]
+    assert isinstance(volumes["/app/.env"], SecretFile)
+    steps = [step for step in compiled.containers["shop-app"].setup if isinstance(step, Copy)]
+    found = {one.path for one in ProjectFiles(tmp_path).select(".", steps[0].selection)}
+    assert found == {"", ".gitignore", "Dockerfile", "compose.yaml", "index.php"}
+
+
+@pytest.mark.parametrize("path", ["/srv/notes/data", "../data", "~/notes", "/var/lib/mysql", "/var/log/shop"])
+def test_a_data_path_outside_the_project_is_the_same_volume_from_any_checkout(project, tmp_path, path):
+    volumes = [project({"a": [f"{path}:/d"]}, at=tmp_path / at).config("a").volumes["/d"] for at in ("a/b", "c/d/e")]
+    assert volumes[0] == volumes[1] and isinstance(volumes[0], DataVolume) and volumes[0].name
+
+
+@pytest.mark.parametrize(
+    "mount",
+    ["/:/d", "/etc/ssl:/d", "/var/log:/d", "/var/lib/docker/x:/d", "/home/a/.ssh:/d", "/srv/a.conf:/d", "/srv/a:/d:ro"],
+)
+def test_system_paths_files_and_paths_that_nobody_writes_are_refused(project, mount):
+    with pytest.raises(ConfigError, match="the host path"):
+        project({"a": [mount]})
+
+
+def test_a_host_path_that_the_sandbox_offers_stays_one(project):
+    services = {"a": ["/srv/files/a:/a", "/srv/other:/b"]}
+    volumes = project(services, own_sandbox=True, host_paths=["/srv/files"]).config("a").volumes
+    assert (type(volumes["/a"]), type(volumes["/b"])) == (Persistent, DataVolume)
+    assert isinstance(project(services, own_sandbox=True).config("a").volumes["/b"], Persistent)  # an older node
+
+
+@pytest.mark.parametrize(
+    ("dockerfile", "is_dropped"),
+    [
+        ("FROM a\nCOPY . /www/", True),
+        ("FROM a\nENV HOME /www\nWORKDIR $HOME\nCOPY --chown=1 ./ ./", True),
+        ('FROM a AS b\nWORKDIR /src/app\nADD [".", "."]\nFROM c\nCOPY --from=b /src/app /www', True),
+        ("FROM a AS b\nCOPY . /www\nFROM b\nRUN make", True),
+        ("FROM a\nWORKDIR /www", False),
+        ("FROM a\nWORKDIR /www\nCOPY package.json .", False),
+        ("FROM a\nCOPY . /opt", False),
+        ("FROM a AS b\nCOPY . /www\nFROM c\nCOPY --from=b /www/dist /www", False),
+    ],
+)
+def test_the_build_context_is_left_out_only_if_the_image_has_it(tmp_path, dockerfile, is_dropped):
+    (tmp_path / "Dockerfile").write_text(dockerfile)
+    compiled = Compiled(tmp_path, "services: {a: {build: ., volumes: ['.:/www', /www/node_modules, /www/uploads]}}")
+    volumes = compiled.config("a").volumes
+    assert ("/www" not in volumes) == is_dropped == ("the image has the source" in compiled.warnings)
+    assert isinstance(volumes["/www/node_modules"], RootDir)
+    assert compiled.containers["shop-a"].setup[-2].volumes == ("/www/uploads",)
+
+
+@pytest.mark.parametrize(
+    ("more", "prefix", "temporary"),
+    [("", "a", False), ("scale: 2", None, False), ("x-manor: {keep-image-volumes: false}", None, True)],
+)
+def test_the_volumes_of_an_image_get_names_for_one_instance(tmp_path, more, prefix, temporary):
+    step = Compiled(tmp_path, f"services: {{a: {{image: x, {more}}}}}").containers["shop-a"].setup[-2]
+    assert (step.volume_prefix, step.temporary_volumes) == (prefix, temporary)
+
+
+def test_a_subpath_stays_inside_its_volume(tmp_path):
+    text = "services: {a: {image: x, volumes: [{type: volume, source: v, target: /d, volume: {subpath: %s}}]}}\n"
+    text += "volumes: {v: }"
+    assert Compiled(tmp_path, text % "./a/b/").config("a").volumes["/d"].subpath == "a/b"
+    with pytest.raises(ConfigError, match="not a path inside the volume"):
+        Compiled(tmp_path, text % "../other")
