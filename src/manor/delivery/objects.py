@@ -16,7 +16,7 @@ import os
 import shutil
 import stat
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
@@ -30,6 +30,7 @@ from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, write_whole
 
 FLUSH_EVERY_BYTES: Final = 16 * 1024 * 1024
+VARIANT: Final = "@"  # `OBJECT@TIME` in the store is a copy with another time, because hard links share theirs
 
 _FLUSHER: Final = ThreadPoolExecutor(1, thread_name_prefix="delivery-flush")
 _LINKERS: Final = ThreadPoolExecutor(2, thread_name_prefix="delivery-link")
@@ -134,6 +135,31 @@ class ImageTree:
         if self.manifest.attributes:
             write_whole(self.root / ATTRIBUTES_FILE, format_attributes(self.manifest.attributes.items()))
         return True
+
+    def set_times(self, times: Sequence[int]) -> None:
+        """Give the entries of the complete tree their times. Files that other images share keep theirs."""
+        entries = list(zip(self.manifest.entries, times, strict=True))
+        with _opened(self.root) as root, _opened(self._store) as store:
+            for entry, time in entries:
+                if entry.kind == "l" or (entry.kind != "d" and self._verified.get(entry.object) == entry.path):
+                    os.utime(entry.path, (time, time), dir_fd=root, follow_symlinks=False)
+            for entry, time in entries:
+                if entry.kind in "fx" and os.stat(entry.path, dir_fd=root).st_mtime != time:
+                    self._link_variant(entry, time, root, store)
+            for entry, time in entries:  # last, because replacing a file changes its directory's
+                if entry.kind == "d":
+                    os.utime(entry.path, (time, time), dir_fd=root)
+
+    def _link_variant(self, entry: Entry, time: int, root: int, store: int) -> None:
+        name, new = f"{entry.object}{VARIANT}{time}", f".new.{os.urandom(8).hex()}".encode()
+        twin = self._verified.get(name)
+        try:
+            os.link(twin or name, new, src_dir_fd=store if twin is None else root, dst_dir_fd=root)
+        except OSError:  # it is new, or has too many links
+            shutil.copy(self._top + entry.path, self._top + new)
+            os.utime(new, (time, time), dir_fd=root)
+            self._verified.setdefault(name, entry.path)
+        os.rename(new, entry.path, src_dir_fd=root, dst_dir_fd=root)
 
     def save(self) -> None:
         """Sync the tree to disk, and add its new objects to the store: first those that are on disk already."""

@@ -34,6 +34,7 @@ from manor.delivery.retry import retrying
 from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
 from manor.delivery.spread import Spread, report_down
+from manor.delivery.times import format_times
 from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
 from manor.http.client import Client, ClientError, NoConnection, Refused
 
@@ -61,6 +62,7 @@ class Options:
     direct: bool = False
     dry_run: bool = False
     has_responded: bool = False  # so the address is right, and even the first request waits for a restart
+    times: Mapping[bytes, int] | None = None  # of the image's paths, in seconds; None: the time of arrival
 
 
 def push(options: Options, agent: Client, display: Display) -> int:
@@ -269,7 +271,7 @@ class _Push:
                 if ranges and not (begun.get("batches") and self._send_batches(agent, query, ranges, on_percent)):
                     send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
-                self._request(agent, "POST", f"/v1/delivery/commit{query}", {**what, "id": self.manifest.id})
+                self._request(agent, "POST", f"/v1/delivery/commit{query}", what | self._commit_fields())
                 break
             except (Corrupt, _Interrupted, rsync.RsyncFailed) as error:
                 failures += 1
@@ -277,6 +279,12 @@ class _Push:
                     self.display.node(host, "failed", error=str(error))
                     raise DeliveryError(f"{host}: {error}") from error
         self.display.node(host, "ready")
+
+    def _commit_fields(self) -> dict[str, str]:
+        fields, times = {"id": self.manifest.id}, self.options.times
+        if times is not None:
+            fields["times"] = format_times(times.get(entry.path, 0) for entry in self.manifest.entries)
+        return fields
 
     def _send_batches(self, agent: Client, query: str, ranges: list[Range], on_percent: Callable[[int], None]) -> bool:
         """Upload through the API. Returns False if rsync has to do it."""

@@ -30,7 +30,8 @@ from manor.delivery.batches import Range, count_bytes, decode_batch
 from manor.delivery.errors import BadUsage, Corrupt, DiskFailed, NameTaken, NoSpace, NotBegun
 from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
-from manor.delivery.objects import ImageTree, hash_pieces
+from manor.delivery.objects import VARIANT, ImageTree, hash_pieces
+from manor.delivery.times import parse_times
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 
 STAGING: Final = ".staging"
@@ -64,6 +65,7 @@ class _Delivery:
     tree: ImageTree
     staging: Path
     active_at: float = field(default_factory=time.time)
+    times: str = ""  # as in `times.py`; empty: files get the time at which they arrive
 
 
 class Receiver:
@@ -116,6 +118,20 @@ class Receiver:
         with self._working_on(sandbox, name, id):
             return self._resume(sandbox, name, id).tree.missing_ranges()
 
+    def set_times(self, sandbox: str, name: str, id: str, times: str) -> None:
+        """Have `commit` give the files these times. Raises NotBegun."""
+        with self._working_on(sandbox, name, id):
+            if not self.has(sandbox, name, id):
+                self._resume(sandbox, name, id).times = times
+
+    def times(self, sandbox: str, name: str) -> bytes:
+        """The times with which an image was delivered; empty if it came without."""
+        self._place(sandbox, name)
+        try:
+            return self._times_file(sandbox, name).read_bytes()
+        except FileNotFoundError:
+            return b""
+
     def commit(self, sandbox: str, name: str, id: str) -> None:
         """Verify the uploads and publish the image atomically. Idempotent.
 
@@ -128,6 +144,11 @@ class Receiver:
                 delivery.tree.take_staged(delivery.staging)
                 if not delivery.tree.link_entries():
                     raise BadObjects(sorted(delivery.tree.missing))
+                if delivery.times:
+                    delivery.tree.set_times(parse_times(delivery.times, len(delivery.tree.manifest.entries)))
+                    self._write_state(self._times_file(sandbox, name), delivery.times.encode(), durable=True)
+                else:
+                    self._times_file(sandbox, name).unlink(missing_ok=True)  # of a deleted image of this name
                 delivery.tree.save()
                 self._publish(sandbox, name, delivery.tree)
             self._discard(sandbox, name, id)
@@ -210,14 +231,17 @@ class Receiver:
         if place is None:
             return
         self.expire(sandbox)
-        for path in (place.image_dir / OBJECTS).glob("*"):
-            status = path.lstat()
-            if status.st_nlink == 1 and status.st_ctime < before:
+        objects = {path: path.lstat() for path in (place.image_dir / OBJECTS).glob("*")}
+        # Other nodes download an object by its plain name, so that stays while a variant of it is used.
+        used = {path.name.partition(VARIANT)[0] for path, status in objects.items() if status.st_nlink > 1}
+        for path, status in objects.items():
+            if status.st_nlink == 1 and status.st_ctime < before and path.name not in used:
                 path.unlink()
         root = self._state / sandbox
         for path in root.glob("**/*.manifest"):
             name = str(path.relative_to(root)).removesuffix(".manifest")
             if not (place.image_dir / name).exists() and path.stat().st_mtime < before:
+                self._times_file(sandbox, name).unlink(missing_ok=True)
                 path.unlink()
 
     def _place(self, sandbox: str, name: str) -> Place:
@@ -255,6 +279,9 @@ class Receiver:
 
     def _manifest_file(self, sandbox: str, name: str) -> Path:
         return self._state / sandbox / f"{name}.manifest"
+
+    def _times_file(self, sandbox: str, name: str) -> Path:
+        return self._state / sandbox / f"{name}.times"
 
     def _keep_manifest(self, sandbox: str, name: str, manifest: Manifest) -> None:
         self._write_state(self._manifest_file(sandbox, name), manifest.text, durable=True)

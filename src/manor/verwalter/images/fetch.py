@@ -113,6 +113,9 @@ class Fetcher:
             await self._download(source, sandbox, name, begun["id"])
         except UnknownRoute:
             await self._run_rsync(address, sandbox, begun)
+        with contextlib.suppress(UnknownRoute):
+            times = (await self._client.request(source, "GET", f"times/{sandbox}/{name}")).decode(errors="replace")
+            await in_delivery_thread(self._store.receiver.set_times, sandbox, name, begun["id"], times)
 
     async def _download(self, source: str, sandbox: str, name: str, id: str) -> None:
         receiver, path = self._store.receiver, f"objects/{sandbox}/{id}"

@@ -64,10 +64,11 @@ class DeliveryApi:
             Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=BEGIN_BYTES_MAX),
             Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False),
             Route("POST", DOWNLOAD, self._download, "c", BODY_BYTES_MAX),
-            Route("POST", f"{PATH}/commit", here(self._commit), "dc"),
+            Route("POST", f"{PATH}/commit", here(self._commit), "dc", body_bytes_max=BEGIN_BYTES_MAX),
             Route("POST", f"{PATH}/spread", here(self._spread), "d"),
             Route("POST", f"{PATH}/fetch", self._fetch, "c"),
             Route("GET", f"{PATH}/manifest/{{id}}", self._manifest, "c"),
+            Route("GET", f"{PATH}/times/{{sandbox}}/{{name*}}", self._times, "c"),
             Route("GET", f"{PATH}/status/{{sandbox}}/{{name*}}", leader(self._status)),
             Route("PUT", RELEASE, self._put_release, "dc", METADATA_BYTES_MAX, json_body=False),
             Route("GET", f"{PATH}/runtime", self._list_releases, "c"),
@@ -115,6 +116,8 @@ class DeliveryApi:
     async def _commit(self, request: Request) -> Any:
         sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
         self._require_sandbox_allowed(sandbox, request)
+        if "times" in request.json():
+            await _in_thread(self._store.receiver.set_times, sandbox, name, id, *_string_fields(request, "times"))
         await _in_thread(self._store.receiver.commit, sandbox, name, id)
         self._store.report_change()
         return {"ok": True}
@@ -143,6 +146,10 @@ class DeliveryApi:
         text = await _in_thread(self._store.receiver.manifest, request.parameters["id"])
         if text is None:
             raise HttpProblem(404, "this node does not have the image")
+        return Response(body=text, content_type="text/plain; charset=us-ascii")
+
+    async def _times(self, request: Request) -> Response:
+        text = await _in_thread(self._store.receiver.times, request.parameters["sandbox"], request.parameters["name"])
         return Response(body=text, content_type="text/plain; charset=us-ascii")
 
     def _status(self, request: Request) -> dict[str, Any]:

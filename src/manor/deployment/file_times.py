@@ -1,0 +1,32 @@
+"""The file times with which a Compose service's image is delivered.
+
+Those of the image come from its build. A mounted project file gets the time that it has here and now, which the build
+leaves out: otherwise a new checkout would give the image another name, and restart the service.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from manor.compose.yaml_output import Tagged
+from manor.vagga.image_store.layers import read_entries
+from manor.vagga.inputs.path_rules import below_work
+
+
+def mounted_paths(steps: Iterable[Tagged], root: Path) -> dict[str, Path]:
+    """Map the paths in an image to the project's paths that a service's build steps copy there."""
+    copies = (step.value for step in steps if step.tag == "Copy")
+    return {copy["path"].lstrip("/"): root / (below_work(copy["source"]) or ".") for copy in copies}
+
+
+def image_times(image_root: Path, mounted: dict[str, Path]) -> dict[bytes, int]:
+    """Return the time of each path in a vagga image, in seconds."""
+    times = {path: entry.time // 10**9 for path, entry in read_entries(image_root.parent / "files").items()}
+    for inside, source in mounted.items():
+        for path in [path for path in times if path == inside or path.startswith(f"{inside}/")]:
+            with contextlib.suppress(OSError):  # a mount point, or deleted since the build
+                times[path] = int(os.lstat(f"{source}{path.removeprefix(inside)}").st_mtime)
+    return {os.fsencode(path): time for path, time in times.items()}
