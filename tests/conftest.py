@@ -12,6 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from manor.container.launch import INIT
+from manor.packaging.targets import compile_init, local_architecture
+
 # Byte code makes every started command faster; an environment that switches it off would slow hundreds of them.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
@@ -22,7 +25,10 @@ for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
 
 
 def pytest_sessionstart() -> None:
-    """Some tests run the programs of this checkout as other users."""
+    """Some tests run the programs of this checkout as other users. All need a manor-init that matches its source."""
+    source, init = Path(INIT).with_name("init.c"), Path(INIT)
+    if init.exists() and init.stat().st_mtime < source.stat().st_mtime:
+        compile_init(local_architecture(), init)
     for place in Path(__file__).resolve().parents if os.geteuid() == 0 else ():
         if not place.stat().st_mode & 0o001:
             pytest.exit(f"{place} is closed to other users; `chmod o+x {place}`, or clone to a place like /srv", 2)

@@ -3,6 +3,7 @@
  *     manor-init [OPTION]... -- EXECUTABLE ARGUMENT...
  *     manor-init --before [--group FD]... [--born-in FD --pid FD] [--stage READY GO | --join FD] [--network FD]
  *                [--directory NUMBER BASE BENEATH]... [--overlay PLACE OPTIONS]... -- PROGRAM ARGUMENT...
+ *     manor-init --parent-of EXECUTABLE ARGUMENT...
  *
  * PID 1 is special: it gets no signals that it has no handler for, it inherits orphans, and when it exits the kernel
  * kills the rest of the namespace. Ordinary programs therefore run below this one. bubblewrap has created the
@@ -20,6 +21,7 @@
  * Options of PID 1:
  *     --move FROM TO      move a mount into place; done here, in order, where no symlink can reach the host
  *     --system            mount private proc, devpts and sysfs, and mask the paths that expose or change the host
+ *     --sysctl PATH VALUE write to this file of /proc/sys before it becomes read-only (repeatable)
  *     --stderr FD         becomes stderr. The original stderr is the *report* pipe: a NUL byte says that the main process
  *                         runs, any other text why it does not. With --terminal, an `s` follows whenever it is suspended.
  *     --copy PIPE LOG     copy this pipe to LOG (at most twice); see also receive_log()
@@ -114,7 +116,7 @@ struct list {
     int count;
 };
 
-static struct list moves, keep, closed, ignored, pid_names, limits;
+static struct list moves, keep, closed, ignored, pid_names, limits, sysctls;
 static struct sock_fprog filters[FILTERS_MAX];
 static struct stream streams[STREAMS_MAX];
 static int filter_count, stream_count;
@@ -269,6 +271,9 @@ static void parse_options(char **word)
         if (!strcmp(option, "--move")) {
             add(&moves, value_of(&word));
             add(&moves, value_of(&word));
+        } else if (!strcmp(option, "--sysctl")) {
+            add(&sysctls, value_of(&word));
+            add(&sysctls, value_of(&word));
         } else if (!strcmp(option, "--system")) {
             system_mounts = 1;
         } else if (!strcmp(option, "--stderr")) {
@@ -481,6 +486,16 @@ static void protect_devices(void)
     }
 }
 
+static void write_setting(const char *path, const char *text)
+{
+    int fd = open(path, O_WRONLY | O_CLOEXEC);
+    errno = fd < 0 ? errno : EINVAL; /* for a value that is accepted only in part */
+    if (fd < 0 || write(fd, text, strlen(text)) != (ssize_t)strlen(text)) {
+        fail(path);
+    }
+    close(fd);
+}
+
 static void arrange_mounts(void)
 {
     if (system_mounts) {
@@ -497,6 +512,11 @@ static void arrange_mounts(void)
         must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc");
         must(mount("devpts", "/dev/pts", "devpts", MS_NOSUID | MS_NOEXEC, "newinstance,ptmxmode=0666,mode=0620"),
              "/dev/pts");
+    } else if (pid_one) {
+        must(mount("proc", "/proc", "proc", PSEUDO, NULL), "/proc"); /* bubblewrap's shows the outer namespace */
+    }
+    for (int i = 0; i < sysctls.count; i += 2) {
+        write_setting(sysctls.items[i], sysctls.items[i + 1]);
     }
     /* With CAP_SYS_ADMIN these mounts could be removed anyway, and they would prevent mounting a new /proc. */
     for (const char *const *path = READ_ONLY; *path && !(capabilities >> CAP_SYS_ADMIN & 1); path++) {
@@ -522,15 +542,6 @@ static void drop_bounding_set(void)
     }
 }
 
-static void write_map(const char *path, const char *text)
-{
-    int fd = open(path, O_WRONLY | O_CLOEXEC);
-    if (fd < 0 || write(fd, text, strlen(text)) != (ssize_t)strlen(text)) {
-        fail(path);
-    }
-    close(fd);
-}
-
 /* Id maps can only be written from outside a user namespace, so a child stays behind to do it. */
 static void enter_user_namespace(void)
 {
@@ -542,8 +553,8 @@ static void enter_user_namespace(void)
         char byte;
         close(entered[1]);
         if (read(entered[0], &byte, 1) == 0) { /* the parent has entered and closed its end */
-            write_map("/proc/1/uid_map", uid_map);
-            write_map("/proc/1/gid_map", gid_map);
+            write_setting("/proc/1/uid_map", uid_map);
+            write_setting("/proc/1/gid_map", gid_map);
         }
         _exit(0);
     }
@@ -1105,6 +1116,32 @@ static void run(void)
     }
 }
 
+/* Be the init of `docker run --init`: an ordinary PID 1 inside the container that forwards signals and reaps zombies.
+ * Unlike the outer manor-init it has nothing to protect, so programs can signal it and write to /proc/1/fd/1. */
+static int be_parent_of(char **words, const sigset_t *all)
+{
+    prctl(PR_SET_NAME, "init", 0, 0, 0);
+    pid_t child = fork();
+    must(child, "fork");
+    if (child == 0) {
+        setpgid(0, 0);
+        tcsetpgrp(STDIN_FILENO, getpid()); /* fails without a terminal */
+        directory = ".";
+        execute(words, environ);
+    }
+    for (;;) {
+        int status, number = sigwaitinfo(all, NULL);
+        if (number > 0 && number != SIGCHLD) {
+            kill(child, number);
+        }
+        for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG)) > 0;) {
+            if (pid == child) {
+                return WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status);
+            }
+        }
+    }
+}
+
 int main(int argc, char **argv)
 {
     sigset_t all;
@@ -1113,6 +1150,9 @@ int main(int argc, char **argv)
     signal(SIGCHLD, SIG_DFL); /* if the caller ignores it, the kernel discards the statuses of our children */
     if (argc > 1 && !strcmp(argv[1], "--before")) {
         before(argv);
+    }
+    if (argc > 2 && !strcmp(argv[1], "--parent-of")) {
+        return be_parent_of(argv + 2, &all);
     }
     parse_options(argv);
     prctl(PR_SET_NAME, "manor-init", 0, 0, 0);

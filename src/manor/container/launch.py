@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 BWRAP = "/usr/bin/bwrap"
 INIT = os.path.join(os.path.dirname(__file__), "manor-init")
 INIT_INSIDE = "/dev/.manor-init"
+WITH_INIT = (INIT_INSIDE, "--parent-of")  # before a command with `pid_1`: run it below a minimal init
 
 START_TIMEOUT_S = 60.0
 ABOVE_PROGRAM = 16  # manor-init's descriptors start this far above the program's highest
@@ -396,6 +397,8 @@ def _init_arguments(
         words += ["--pid-env", name]
     for path in plan.get("filters", ()):
         words += ["--filter", descriptors.through(descriptors.own(os.open(path, os.O_RDONLY | os.O_CLOEXEC)))]
+    for path, value in plan.get("sysctls", ()):
+        words += ["--sysctl", path, value]
     for limit in plan.get("limits", ()):
         words += ["--limit", ":".join(map(str, limit))]
     if (user := plan.get("user")) is not None:

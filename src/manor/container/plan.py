@@ -42,6 +42,7 @@ class Plan(TypedDict, total=False):
     system: bool  # a production container: private mounts, and its own masked proc, sysfs and devpts
     group: Literal["own", "caller", "terminal"]  # process group: its own; the caller's; its own, with the terminal
     pid_1: bool  # the program is PID 1 of a PID namespace nested in that of manor-init
+    sysctls: Sequence[tuple[str, str]]  # path below /proc/sys, value; they must belong to its own namespaces
     wait_all: bool  # exit only when no process is left
     restart_s: float | None  # manor-init restarts the program, at least this long after its last start
 

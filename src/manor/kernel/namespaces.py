@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from manor.kernel import mounts, syscalls
+from manor.kernel.cpu_meter import with_current_meter
 
 T = TypeVar("T")
 
@@ -88,6 +89,7 @@ def new_network_namespace() -> int:
 def _in_own_thread(function: Callable[[], T]) -> T:
     results: list[T] = []
     errors: list[BaseException] = []
+    function = with_current_meter(function)
 
     def run() -> None:
         try:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.state import Life, Record
 from manor.lithos.validation.results import Instance, ResolvedProbe
 
@@ -36,6 +38,20 @@ class NotLaunched:
     id: str
     reason: str
     refused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchAdvanced:
+    """A start that takes long has made progress, so a reload keeps waiting for it."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchInterrupted:
+    """An earlier master exited or re-executed during this start. That is no fault of the container."""
+
+    id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +117,8 @@ Event = (
     Found
     | Launched
     | NotLaunched
+    | LaunchAdvanced
+    | LaunchInterrupted
     | ProcessChanged
     | Ended
     | Removed
@@ -128,11 +146,19 @@ class WriteRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class WriteFinalExits:
+    """Store which instances stay stopped, so that the next master does not run them again."""
+
+    exits: Mapping[str, FinalExit]
+
+
+@dataclass(frozen=True, slots=True)
 class SendSignal:
-    """Signal the main process through manor-init."""
+    """Signal the main process through manor-init. With `or_kill`, kill it instead if it would discard the signal."""
 
     id: str
     number: int
+    or_kill: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,4 +202,4 @@ class Count:
     by: int = 1
 
 
-Action = Launch | WriteRecord | SendSignal | Remove | RunProbe | Log | WriteOutput | Count
+Action = Launch | WriteRecord | WriteFinalExits | SendSignal | Remove | RunProbe | Log | WriteOutput | Count

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
 from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
@@ -89,10 +90,16 @@ class Slot:
     stop_asked_at: float | None = None  # at shutdown, how long to wait for its dependents
     probe: ProbeState | None = None
     oom_kills: int = 0
+    final_exit: FinalExit | None = None  # it stays stopped
+    waits_for: str | None = None  # a service in `depends-on`
 
     @property
     def alive(self) -> bool:
         return self.phase in ALIVE
+
+    def is_due(self, now: float) -> bool:
+        """Whether it has no container, and may get one now."""
+        return self.phase is Phase.WAITING and self.final_exit is None and self.not_before <= now
 
     @property
     def active_probe(self) -> ResolvedProbe | None:
@@ -115,8 +122,7 @@ class Slot:
         """The shared sockets of its container, and of an upgrade or a start that is under way."""
         if self.record is not None:
             yield from map(Address.parse, self.record.ports)
-        starts_now = self.phase is Phase.WAITING and self.not_before <= now
-        if self.instance is not None and not stopping and (self.upgrading or starts_now):
+        if self.instance is not None and not stopping and (self.upgrading or self.is_due(now)):
             yield from (port.address for port in self.instance.ports if port.shared)
 
     def status(self, now: float, to_epoch_s: float, output: Path) -> InstanceStatus:
@@ -132,22 +138,23 @@ class Slot:
             log = log_of(self.name, instance.limits.output_to, output)
         ports = {Address.parse(text): fd for text, fd in record.ports.items()} if record is not None else {}
         hosts = {address.host for address in ports}
-        waits = self.phase is Phase.WAITING and self.not_before > now
+        waits = self.phase is Phase.WAITING and self.not_before > now and not (self.final_exit or self.waits_for)
         return InstanceStatus(
             name=str(self.name),
             image=shown.image,
             config=shown.config,
             state=self._state,
-            since=round((self.since + to_epoch_s) * 1000),
+            since=self.final_exit.at if self.final_exit else round((self.since + to_epoch_s) * 1000),
             pid=record.main_pid if record is not None and self.alive else None,
             restarts=self.restarts,
             ports={str(address.port): fd for address, fd in ports.items()},
             address=hosts.pop() if len(hosts) == 1 and hosts.isdisjoint(ALL_ADDRESSES) else None,
             output=None if log in (None, JOURNAL) else log,
             next_start=round((self.not_before + to_epoch_s) * 1000) if waits else None,
-            error=self.error,
+            error=self.final_exit.error if self.final_exit else self.error,
             oom_kills=self.oom_kills,
             pending=self.pending,
+            waits_for=self.waits_for,
         )
 
     @property
@@ -164,6 +171,8 @@ class Slot:
         if self.phase in STOPPING_PHASES:
             unhealthy = self.record is not None and self.record.stop_reason is not None and self.ever_ready
             return "unhealthy" if unhealthy else "stopping"
+        if self.final_exit is not None:
+            return "completed" if self.final_exit.error is None else "failed"
         if self.phase is Phase.WAITING:
             return "broken" if self.instance is None and self.broken is not None else "waiting"
         return "ready" if self.phase is Phase.READY else "starting"

@@ -23,15 +23,18 @@ import msgspec
 from manor.lithos import events as e
 from manor.lithos.agenda import Agenda
 from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import log_of
 from manor.lithos.formats.state import Ending, InstanceStatus, Life, Record
+from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
+from manor.lithos.policies import first_probe_in_s, is_restarted, probe_interval_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, ProbeState, Slot, Step, counts_as_failure
 from manor.lithos.validation.results import Address, DesiredState, Instance, start_line
 
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist
-HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that are under way
+HOLD_WITHIN_S: Final = 10.0  # how long a restart in place waits for starts that make no progress
 REFUSED_AGAIN_S: Final = 1.0  # a refused start takes no time and would otherwise spin
-FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
+DEPENDENCIES_EVERY_S: Final = 0.25  # how often an instance that waits for `depends-on` asks again
 SLOW_START_S: Final = 2.0  # a slower start is not CPU-bound, so it gives up its start slot
 REMOVALS_MAX: Final = 3  # unfinished removals per instance before its next start waits
 
@@ -54,6 +57,8 @@ class Supervisor:
         earlier: Mapping[str, InstanceStatus] | None = None,
         to_epoch_s: float = 0.0,
         drain_delay: Callable[[Record], float] = lambda _: 0.0,
+        final_exits: Mapping[str, FinalExit] | None = None,
+        unready_dependency: Callable[[Instance, float], str | None] = lambda _instance, _waited_s: None,
     ) -> None:
         """Create a slot for each desired instance.
 
@@ -61,16 +66,22 @@ class Supervisor:
             output, cgroup: the parents of the instances' logs and cgroups.
             earlier: the statuses that the previous master published.
             to_epoch_s: the offset from this clock to Unix time.
+            final_exits: the stored exits of instances that stay stopped.
+            unready_dependency: names a service that an instance still waits for, after so many seconds.
         """
         self._wanted = wanted
         self._boot_id = boot_id
         self._drain_delay = drain_delay
+        self._unready_dependency = unready_dependency
+        self.final_exits = {name: one for name, one in (final_exits or {}).items() if self._still_holds(name, one)}
         self._starts_at_once = starts_at_once
         self._output, self._cgroup = output, cgroup
         self._to_epoch_s = to_epoch_s
         self._began_at = self._ticked_at = now
         self.stopping = False
         self._holding_until: float | None = None
+        self._held_at = now
+        self._slow_starts: set[str] = set()  # instances whose progress prolongs the hold
         self._warned_missing: set[tuple[str, str]] = set()
         self._removals: dict[str, str] = {}  # containers that have ended and are not removed yet: id -> name
         self._slots: dict[str, Slot] = {}
@@ -78,6 +89,8 @@ class Supervisor:
             slot = Slot(InstanceName.parse(text), now, wanted.instances.get(text), wanted.broken.get(text))
             slot.error = None if slot.broken is None else slot.broken.reason
             self._remember(slot, (earlier or {}).get(text))
+            slot.final_exit = self.final_exits.get(text)
+            slot.ever_ready = slot.final_exit is not None and slot.final_exit.error is None
             self._slots[text] = slot
         self._agenda = Agenda(self._slots)
         self._removal_counts: Counter[str] = Counter()  # by name
@@ -92,8 +105,13 @@ class Supervisor:
         for text, slot in self._slots.items():
             self._never_ready.setdefault(slot.name.entry, set()).add(text)
 
+    def _still_holds(self, name: str, final_exit: FinalExit) -> bool:
+        if (instance := self._wanted.instances.get(name)) is not None:
+            return final_exit.holds_for(instance.config, self._boot_id)
+        return name in self._wanted.broken or self._wanted.keeps(name.partition("/")[0])
+
     def _remember(self, slot: Slot, before: InstanceStatus | None) -> None:
-        if before is None:
+        if before is None or before.waits_for is not None:
             return
         slot.restarts, slot.oom_kills = before.restarts, before.oom_kills
         if slot.instance is not None and before.oom_kills and before.image == slot.instance.entry.image:
@@ -111,7 +129,7 @@ class Supervisor:
             case e.StopAll():
                 return self._stop_all(now)
             case e.Hold():
-                self._holding_until = now + HOLD_WITHIN_S
+                self._holding_until, self._held_at = now + HOLD_WITHIN_S, now
                 return []
             case e.Removed(container_id):
                 if (name := self._removals.pop(container_id, None)) is not None:
@@ -142,6 +160,10 @@ class Supervisor:
                 return self._launched(slot, event.record, now)
             case e.NotLaunched():
                 return self._not_launched(slot, event, now)
+            case e.LaunchAdvanced():
+                self._launch_advanced(slot, now)
+            case e.LaunchInterrupted():
+                return self._launch_interrupted(slot, now)
             case e.ProcessChanged():
                 return self._process_changed(slot, event, now)
             case e.Ended():
@@ -173,7 +195,7 @@ class Supervisor:
                 if self._is_gone(slot):
                     del self._slots[name]
                     self._agenda.set_deadline(name, None)
-                elif slot.phase is Phase.WAITING and slot.not_before <= now:
+                elif slot.is_due(now):
                     heapq.heappush(self._start_queue, (slot.not_before, slot.name))
         for name in failed:
             self._agenda.touch(name)
@@ -193,6 +215,7 @@ class Supervisor:
             self._launching[name] = slot
         else:
             self._launching.pop(name, None)
+            self._slow_starts.discard(name)
         if slot.ever_ready:
             self._cross_off(name, self._never_ready, entry)
         for awaited in slot.instance.after if slot.instance else ():
@@ -273,6 +296,7 @@ class Supervisor:
     def _found(self, slot: Slot, record: Record, now: float, *, heard: bool) -> Actions:
         """Adopt a container. The next tick decides whether it stays."""
         slot.record, slot.not_before, slot.started_before = record, record.restart_min, True
+        slot.final_exit = None  # if the last master stored this container's exit, `Ended` follows
         slot.upgrading = slot.instance is not None and slot.instance.config != record.config
         slot.ever_ready = record.ready_at is not None and not slot.upgrading
         slot.unheard = record.unheard or not heard
@@ -304,8 +328,8 @@ class Supervisor:
     # --- starting -----------------------------------------------------------------------------------------------------
 
     def _starts(self, now: float) -> Actions:
-        if self.stopping or self._holding_until is not None:
-            return []
+        if self.stopping or (self._holding_until is not None and not self._slow_starts):
+            return []  # while a slow start delays a reload, crashed containers must not wait for it too
         launching = sum(slot.since + SLOW_START_S > now for slot in self._launching.values())
         actions: Actions = []
         while self._start_queue and launching < self._starts_at_once:
@@ -326,10 +350,22 @@ class Supervisor:
             slot.error = slot.error or f"waits for {', '.join(waits_for)}"
             self._agenda.wait_for(str(slot.name), waits_for[0])
             return actions
+        if self._waits_for_dependency(slot, instance, now):
+            return actions
         slot.step(Step.LAUNCH, now)
         slot.record = self._new_record(instance, now)
         slot.not_before, slot.unheard = slot.record.restart_min, False
         return [*actions, e.Launch(instance, slot.record)]
+
+    def _waits_for_dependency(self, slot: Slot, instance: Instance, now: float) -> bool:
+        """`depends-on` holds up the first start of an instance in this boot, and no restart."""
+        if slot.started_before or not instance.container.depends_on:
+            return False
+        slot.waits_for = self._unready_dependency(instance, now - slot.since)
+        slot.error = slot.waits_for and f"waits for {slot.waits_for}"
+        if slot.waits_for is not None:
+            slot.not_before = now + DEPENDENCIES_EVERY_S
+        return slot.waits_for is not None
 
     def _awaited(self, instance: Instance, now: float) -> tuple[list[str], Actions]:
         """The entries of `after` that are not ready yet, and a warning for each that does not exist."""
@@ -363,6 +399,7 @@ class Supervisor:
             kill_timeout=config.kill_timeout,
             pre_stop_delay=config.pre_stop_delay,
             stop_signal=config.stop_signal,
+            kill_if_unhandled=config.kill_if_unhandled,
             normal_exit_codes=config.normal_exit_codes,
             image=str(instance.image),
             sandbox_settings=dict(instance.sandbox_settings),
@@ -398,6 +435,20 @@ class Supervisor:
         slot.upgrading = False
         return [*actions, e.Count(entry, "failures"), self._removal(record)]
 
+    def _launch_advanced(self, slot: Slot, now: float) -> None:
+        """Only starts from before the reload was requested prolong it, so it cannot be put off for ever."""
+        if self._holding_until is not None and slot.phase is Phase.LAUNCHING and slot.since <= self._held_at:
+            self._holding_until = now + HOLD_WITHIN_S
+            self._slow_starts.add(str(slot.name))
+
+    def _launch_interrupted(self, slot: Slot, now: float) -> Actions:
+        record = slot.record
+        assert record is not None
+        slot.step(Step.ENDED, now)
+        slot.record, slot.not_before = None, now
+        slot.upgrading, slot.started_before = False, bool(slot.restarts)
+        return [e.Log("warn", f'The start of "{slot.name}" was interrupted; starting it again'), self._removal(record)]
+
     def _count_start(self, slot: Slot) -> None:
         slot.restarts += slot.started_before and not slot.upgrading
         slot.started_before, slot.upgrading = True, False
@@ -420,16 +471,18 @@ class Supervisor:
         starting, deadline_at = slot.phase is Phase.STARTING, record.process_started_at + settled.probe.deadline
         if starting and now >= deadline_at and slot.unheard and settled.probe.notify is not None:
             return self._became_ready(slot, now)  # READY=1 is sent once, and may have been missed
-        if starting and now >= deadline_at:
+        if starting and now >= deadline_at and settled.probe.on_deadline != "wait":
             last = slot.probe.last_failure if slot.probe and slot.probe.last_failure else settled.probe.describe()
-            return self._stop_unhealthy(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
+            if settled.probe.on_deadline == "restart":
+                return self._stop_unhealthy(slot, f"not ready within {settled.probe.deadline:g} s: {last}", now)
+            text = f'"{slot.name}" counts as ready after {settled.probe.deadline:g} s, despite {last}'
+            return [e.WriteOutput(record, text), *self._became_ready(slot, now)]
         if slot.probe is None:
-            # A liveness probe first waits for its interval; a readiness probe runs immediately.
-            slot.probe = ProbeState(now if starting else now + settled.interval_s)
+            slot.probe = ProbeState(now + first_probe_in_s(settled, now - record.process_started_at, starting=starting))
         if now < slot.probe.next_at or slot.probe.in_flight:
             return []
         if settled.probe.notify is not None:
-            slot.probe.next_at = deadline_at if starting else now + settled.interval_s
+            slot.probe.next_at = deadline_at if starting and now < deadline_at else now + settled.interval_s
             failure = f"no WATCHDOG=1 within {settled.interval_s:g} s"
             return [] if starting else self._probe_failed(slot, failure, now)
         slot.probe.in_flight, slot.probe.next_at = True, now
@@ -440,10 +493,11 @@ class Supervisor:
         if settled is None or slot.probe is None or not slot.probe.in_flight:
             return []
         slot.probe.in_flight = False
-        interval_s = settled.interval_s
-        if slot.phase is Phase.STARTING and settled.probe.interval is None and slot.record is not None:
-            interval_s = min(interval_s, max(FIRST_PROBES_S, (now - slot.record.process_started_at) / 10))
-        slot.probe.next_at = max(now, slot.probe.next_at + interval_s)
+        assert slot.record is not None
+        uptime_s = now - slot.record.process_started_at
+        interval_s = probe_interval_s(settled, uptime_s, starting=slot.phase is Phase.STARTING)
+        counts_from = now if settled.probe.timing == "docker" and not event.waited else slot.probe.next_at
+        slot.probe.next_at = max(now, counts_from + interval_s)
         if event.waited:
             return []
         if event.failure is not None:
@@ -511,7 +565,8 @@ class Supervisor:
         slot.step(Step.TERM, now)
         slot.record = _changed(record, term_sent_at=now, kill_at=now + record.kill_timeout)
         # The record first: a master that dies in between must not send the signal twice.
-        return [e.WriteRecord(slot.record), e.SendSignal(record.id, signal.Signals[f"SIG{record.stop_signal}"])]
+        number = signal.Signals[f"SIG{record.stop_signal}"]
+        return [e.WriteRecord(slot.record), e.SendSignal(record.id, number, or_kill=record.kill_if_unhandled)]
 
     def _kill(self, slot: Slot, now: float) -> Actions:
         record = slot.record
@@ -554,11 +609,28 @@ class Supervisor:
         actions = self._count_ends(slot, life, now)
         record = slot.record
         assert record is not None
+        actions += self._apply_restart_policy(slot, life, now)
         slot.step(Step.ENDED, now)
         if slot.broken is not None:
             slot.error = slot.broken.reason
         slot.record, slot.stop_asked_at = None, None
         return [*actions, self._removal(record)]
+
+    def _apply_restart_policy(self, slot: Slot, life: Life, now: float) -> Actions:
+        """Leave an instance stopped if its policy says so. A container that lithos stops has not finished its work."""
+        if slot.instance is None or slot.upgrading or self.stopping or slot.phase in STOPPING_PHASES:
+            return []
+        ending = life.ending or Ending(signal=signal.SIGKILL)
+        if is_restarted(slot.instance.container, ending, slot.restarts):
+            return []
+        slot.final_exit = self.final_exits[str(slot.name)] = FinalExit(
+            config=slot.instance.config,
+            boot_id=self._boot_id,
+            at=round((now + self._to_epoch_s) * 1000),
+            error=None if ending.code == 0 else f"{ending}, and its restart policy leaves it stopped",
+        )
+        slot.ever_ready |= ending.code == 0
+        return [e.WriteFinalExits(dict(self.final_exits))]
 
     def _count_ends(self, slot: Slot, life: Life, now: float) -> Actions:
         """Log and count new exits. Of several, only the last one's status is known."""
@@ -583,7 +655,9 @@ class Supervisor:
         if ending.out_of_memory:
             slot.oom_kills += 1
             actions.append(e.Count(entry, "oom_kills"))
-        if counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
+        may_complete = slot.instance is not None and slot.instance.container.restart != "always"
+        has_completed = may_complete and ending.code == 0 and slot.phase not in STOPPING_PHASES
+        if not has_completed and counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
             actions.append(e.Count(entry, "failures", deaths))
         return actions
 

@@ -11,6 +11,7 @@ import msgspec
 
 from manor.config.units import AbsolutePath, Check, Duration, Mode, Pattern, Range, Size
 from manor.container.plan import CAPABILITIES
+from manor.kernel.sysctls import sysctl_problem
 from manor.lithos.formats.field_types import (
     NO_LIMIT,
     PLAIN_NAME,
@@ -205,6 +206,10 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     interval: ProbeSeconds | None = None
     failures: Annotated[int, Range(1, 1_000_000)] = 3
     deadline: ProbeSeconds = 60.0
+    on_deadline: Literal["restart", "wait", "ready"] = "restart"
+    timing: Literal["eager", "docker"] = "eager"  # docker: an interval passes before each run, even the first
+    start_period: Annotated[Duration, Range(0, 86400)] = 0.0  # in which `start-interval` replaces `interval`
+    start_interval: ProbeSeconds = 5.0
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
         given = [kind for kind in PROBE_KINDS if getattr(self, kind) is not None]
@@ -275,6 +280,10 @@ def _capability_problem(name: str) -> str | None:
 
 Capability = Annotated[str, Check(_capability_problem)]
 HostName = Annotated[str, Pattern(r"[A-Za-z0-9_.-]{1,253}", "write a name of letters, digits and `_.-`")]
+OwnHostName = Annotated[
+    str, Pattern(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", "write a host name of up to 64 letters, digits and `_.-`")
+]
+SysctlValue = Annotated[str, Pattern(r"[\t -~]{1,256}", "write a value of up to 256 characters on one line")]
 
 # In the order of asm-generic/resource.h, which is their number.
 UlimitName = Literal[
@@ -319,6 +328,11 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     writable_root_on_disk: bool = False
     hidden_files: tuple[PlainAbsolute, ...] = ()
     pid_1: bool = False
+    init: bool = False
+    hostname: OwnHostName | None = None
+    unique_hostname: bool = False
+    stateful_hostname: OwnHostName | None = None
+    sysctls: dict[Annotated[str, Check(sysctl_problem)], SysctlValue] = {}
     volumes: dict[Annotated[str, Check(_mount_point_problem)], Volume] = {}
     tcp_ports: dict[str, TcpPort] = {}
     expose: tuple[Annotated[str, Check(_exposed_port_problem)], ...] = ()
@@ -335,9 +349,13 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     extra_hosts: dict[HostName, IpAddress] = {}
     dns: tuple[IpAddress, ...] = ()
     dns_search: tuple[HostName, ...] = ()
+    depends_on: tuple[HostName, ...] = ()
+    restart: Literal["always", "on-failure", "no"] = "always"
+    restart_limit: Annotated[int, Range(0, NO_LIMIT)] | None = None
     restart_timeout: Timeout = 1.0
     kill_timeout: Timeout = 5.0
     stop_signal: Literal["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"] = "TERM"
+    kill_if_unhandled: bool = False
     pre_stop_delay: Timeout = 0.0
     readiness: Probe | None = None
     health: Probe | None = None
@@ -355,6 +373,10 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("supplementary_groups",), f"too many groups; list at most {SUPPLEMENTARY_GROUPS_MAX}"
         if self.pid_1 and self.restart_process_only:
             yield ("pid_1",), "PID 1 cannot be restarted in the same container; remove `restart-process-only`"
+        if self.restart != "always" and self.restart_process_only:
+            yield ("restart",), "`restart-process-only` restarts always; remove one of the two"
+        if self.init and not self.pid_1:
+            yield ("init",), "without `pid-1` the process already has an init; remove `init`, or add `pid-1: true`"
         seen: set[str] = set()
         for path in self.volumes:
             if normal(path) in seen:

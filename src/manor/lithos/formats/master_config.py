@@ -162,6 +162,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Container logs, in one directory per sandbox."""
         return self.logs / "output"
 
+    @cached_property
+    def final_exits(self) -> Path:
+        """The instances that stay stopped. Unlike `runtime`, this directory survives a reboot."""
+        return self.logs / "final-exits.json"
+
     def files_of(self, container_id: str) -> Path:
         """`pid`, `life`, `control`, `hosts`, `resolv.conf` and `secrets` of one container."""
         return self.records / container_id

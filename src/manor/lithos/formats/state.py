@@ -33,6 +33,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         restart_min: the earliest start of a replacement.
         starts, ends: of the main process, as counted so far; above 1 only with `restart-process-only`.
         process_started_at: the start of the current main process.
+        kill_if_unhandled: as in its container config.
         stop_reason: the failure for which it is being stopped.
         ports: address of a shared socket -> descriptor inside.
         oom_count: the cgroup's OOM kill counter when the main process started.
@@ -69,6 +70,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     kill_timeout: float = 5.0
     pre_stop_delay: float = 0.0
     stop_signal: str = "TERM"
+    kill_if_unhandled: bool = False
     stop_reason: str | None = None
     ports: dict[str, int] = {}
     address: str | None = None
@@ -224,7 +226,7 @@ def finished(life: Life | None, now: float) -> Life:
 STATUS_VERSION: Final = 1
 STATUS_BYTES_MAX: Final = 64 * 2**20  # enough for 100,000 instances
 
-InstanceState = Literal["starting", "ready", "unhealthy", "stopping", "waiting", "broken"]
+InstanceState = Literal["starting", "ready", "unhealthy", "stopping", "waiting", "broken", "completed", "failed"]
 
 
 class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,6 +241,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         next_start: when `restart-timeout` ends, while `waiting`.
         oom_kills: how many of its exits the OOM killer caused.
         pending: a configuration change that the running container has not picked up.
+        waits_for: the service in `depends-on` that holds up its first start.
     """
 
     name: str
@@ -255,6 +258,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     next_start: int | None = None
     oom_kills: int = 0
     pending: str | None = None
+    waits_for: str | None = None
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

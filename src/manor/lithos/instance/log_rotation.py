@@ -74,6 +74,7 @@ def write_line(log: str, name: str, text: str, fd: int | None = None) -> None:
     line = f"----- {' | '.join(text.splitlines())} -----\n"
     if log != JOURNAL:
         line = f"{time.strftime('%Y-%m-%dT%H:%M:%SZ', time.gmtime())}: {line}"
+        line = line if _ends_with_newline(log) else f"\n{line}"
     if fd is not None:
         os.write(fd, line.encode(errors="backslashreplace"))
         return
@@ -84,6 +85,17 @@ def write_line(log: str, name: str, text: str, fd: int | None = None) -> None:
         os.write(opened, line.encode(errors="backslashreplace"))
     finally:
         os.close(opened)
+
+
+def _ends_with_newline(log: str) -> bool:
+    """False if the log ends in an unfinished line."""
+    with contextlib.suppress(OSError):
+        fd = os.open(log, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            return os.pread(fd, 1, max(0, os.fstat(fd).st_size - 1)) in (b"", b"\n")
+        finally:
+            os.close(fd)
+    return True
 
 
 def note_time(log: Path) -> int:

@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal, get_args
 
+from manor.container.launch import WITH_INIT
 from manor.container.plan import Mount, Plan, capability_mask
 from manor.kernel.id_map import format_map
+from manor.kernel.sysctls import sysctl_path
 from manor.lithos.formats.container import (
     SYSTEMD_VARIABLES,
     ContainerConfig,
@@ -26,6 +28,7 @@ from manor.lithos.formats.container import (
     UlimitName,
 )
 from manor.lithos.instance.host import CONSOLE, NOTIFY_DIRECTORY
+from manor.lithos.instance.hostname import hostname_of
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
 
@@ -64,13 +67,13 @@ class Prepared:
 def container_plan(instance: Instance, prepared: Prepared) -> Plan:
     """Build the launch plan. With `own-ids`, the caller replaces its mounts with those of `rootfs.py`."""
     config, who = instance.container, instance.identity
-    return Plan(
+    plan = Plan(
         mounts=(
             ("read-only", (str(prepared.image), ""), "/", 0, 0),
             *device_mounts(prepared),
             *_mounts(instance, prepared),
         ),
-        argv=(config.executable, *instance.arguments, *prepared.more_arguments),
+        argv=(*(WITH_INIT if config.init else ()), config.executable, *instance.arguments, *prepared.more_arguments),
         environment=environment(instance, term=prepared.term, secrets=prepared.secrets),
         pid_variables=(*instance.pid_variables, *((LISTEN_PID,) if config.socket_activated else ())),
         directory=config.workdir,
@@ -83,15 +86,21 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
         namespaces=("uts", "cgroup"),
         system=True,
         pid_1=config.pid_1,
+        sysctls=tuple((sysctl_path(name), value) for name, value in config.sysctls.items()),
         group="own" if prepared.terminal is None else "terminal",
         restart_s=config.restart_timeout if config.restart_process_only and not instance.name.is_command else None,
     )
+    if (hostname := hostname_of(instance)) is not None:
+        plan["hostname"] = hostname
+    return plan
 
 
 def environment(instance: Instance, *, term: str, secrets: Mapping[str, str]) -> tuple[str, ...]:
     """Return the main process's environment as `NAME=value`, except for the variables that hold its PID."""
     config = instance.container
     variables = {"TERM": term, "HOME": "/", **dict(instance.environ)}
+    if (hostname := hostname_of(instance)) is not None:
+        variables["HOSTNAME"] = hostname
     if config.socket_activated:
         variables[LISTEN_FDS] = str(len(config.socket_activated))
         variables[LISTEN_FDNAMES] = ":".join(config.socket_activated)

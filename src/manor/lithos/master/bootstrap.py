@@ -18,8 +18,8 @@ RESTART_SIGNALS: Final = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.
 
 
 def block_signals() -> None:
-    """Block stop and reload signals. They stay pending, even across exec, until the event loop handles them."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS))
+    """Block the signals that `signals.py` reads. Call it before any thread starts, so that all inherit the mask."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS, signal.SIGCHLD))
 
 
 def read_master_config(path: Path) -> tuple[MasterConfig, Places]:

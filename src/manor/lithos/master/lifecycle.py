@@ -114,7 +114,7 @@ class MasterProcess:
         return False
 
     def prepare_execution(self) -> None:
-        """Keep the sockets and the lock open across exec. Signals stay blocked until the new loop runs."""
+        """Keep the sockets and the lock open across exec. Pending signals are left to the new loop."""
         notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         notify("EXTEND_TIMEOUT_USEC=900000000")  # as long as a start may take; otherwise the watchdog keeps counting
         self._sockets.let_inherit()

@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -19,12 +19,16 @@ from typing import Any, Final
 import msgspec
 
 from manor.container.launch import LaunchFailed, send_signal
+from manor.container.pid_one import discards_signal
 from manor.kernel import cgroups, pidfds, process
+from manor.kernel.cpu_meter import CpuMeter, has_advanced
 from manor.kernel.files import remove_tree
 from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.lithos import events as e
+from manor.lithos.dependencies import unready_dependency
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.final_exits import FinalExit, read_final_exits, write_final_exits
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, finished, read_life
@@ -45,12 +49,14 @@ from manor.lithos.instance.start import (
     with_oom_cause,
 )
 from manor.lithos.log import LEVELS, log
-from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS, block_signals
+from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS
 from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.master.notify_reader import NotifyReader
 from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
 from manor.lithos.master.reserve import SpaceReserve
+from manor.lithos.master.service_map import CachedServiceMap
 from manor.lithos.master.shipped_watcher import watch_shipped_volumes
+from manor.lithos.master.signals import SignalReader
 from manor.lithos.master.threads import in_thread
 from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
@@ -59,11 +65,14 @@ from manor.lithos.validation.results import DesiredState, Instance
 
 STARTS_AT_ONCE_MAX: Final = 8
 STARTS_PER_CPU: Final = 4  # a start spends much of its time waiting for the kernel
-START_WITHIN_S: Final = 90.0  # the launcher itself gives up after 60
+START_WITHIN_S: Final = 90.0  # without progress; the launcher itself gives up after 60
+PROGRESS_EVERY_S: Final = 1.0
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
-LAST_SIGNALS_TURNS: Final = 3  # event loop iterations from a signal to its handler
+LAST_SIGNALS_TURNS: Final = 0  # deprecated: signals that the loop does not read stay pending
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
+
+_ENDINGS: Final = (e.Ended, e.NotLaunched, e.LaunchInterrupted, e.ProcessChanged)
 
 
 class Outcome(Enum):
@@ -101,6 +110,8 @@ class Master:
         self._reserve = SpaceReserve(host.places.runtime, len(wanted.instances))
         boot_id = process.boot_id()
         self._network = NetworkWatcher(host.config, host.places)
+        self._services = CachedServiceMap(Path(host.config.services_file))
+        final_exits = _stored_final_exits(host.places.final_exits)
         self._supervisor = Supervisor(
             wanted,
             now=process.boottime(),
@@ -111,8 +122,13 @@ class Master:
             earlier=earlier,
             drain_delay=self._network.drain_delay,
             to_epoch_s=time.time() - process.boottime(),
+            final_exits=final_exits,
+            unready_dependency=self._unready_dependency,
         )
+        if self._supervisor.final_exits != final_exits:
+            self._write_final_exits(self._supervisor.final_exits)
         self._wanted = wanted
+        self._meters: dict[str, CpuMeter] = {}  # by sandbox, because its starts wait for each other's layers
         self._status = StatusPublisher(host.places.status_file, boot_id, self._look)
         self._pidfds: dict[str, int] = {}  # of the inits, by container
         self._launching: set[asyncio.Future[Any]] = set()
@@ -122,22 +138,21 @@ class Master:
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._restart_wanted = False
+        self._restart_requests = 0
         self._all_known = False
         self._converged = False
         self._sockets_stale = False
 
     async def run(self, records: Iterable[Record], leftovers: Iterable[Path]) -> Outcome:
         """Adopt `records`, remove the `leftovers` directories, and supervise until shutdown or reload."""
-        loop = asyncio.get_running_loop()
         self._ended = asyncio.Event()
         self._files = FileWatcher(self._host.layout, self._spawn)
         self._prober = Prober(self._host, in_thread)
-        for number in STOP_SIGNALS:
-            loop.add_signal_handler(number, self._stop)
-        for number in RESTART_SIGNALS:
-            loop.add_signal_handler(number, self._want_restart)
-        loop.add_signal_handler(signal.SIGCHLD, self._reap)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS, signal.SIGCHLD))
+        self._child_signals = SignalReader((signal.SIGCHLD,), self._reap)
+        signals = SignalReader(STOP_SIGNALS, self._stop), SignalReader(RESTART_SIGNALS, self._want_restart)
+        for reader in signals:
+            reader.resume()
+        self._reap()
         for record in records:
             try:
                 self._adopt(record)
@@ -156,6 +171,8 @@ class Master:
             self._spawn("", self._repeat(interval_s, "WATCHDOG=1"))
         notify("READY=1")
         await self._wait_ended()
+        for reader in (*signals, self._child_signals):
+            reader.close()
         await self._notify_reader.finish()
         if self._timer is not None:
             self._timer.cancel()
@@ -171,16 +188,10 @@ class Master:
         return Outcome.RESTART
 
     async def _wait_ended(self) -> None:
-        """Wait for shutdown or reload, then block signals, because closing the loop restores their default actions."""
-        while True:
-            await self._ended.wait()
-            block_signals()
-            for _ in range(LAST_SIGNALS_TURNS):
-                await asyncio.sleep(0)  # let the handler of a last-moment signal run
-            if self._supervisor.finished or self._supervisor.may_leave(process.boottime()):
-                return
+        """Wait for shutdown or reload. A stop signal may cancel a reload until the moment that this returns."""
+        while not (self._supervisor.finished or self._supervisor.may_leave(process.boottime())):
             self._ended.clear()
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, (*STOP_SIGNALS, *RESTART_SIGNALS))
+            await self._ended.wait()
 
     # --- shutdown and reload ------------------------------------------------------------------------------------------
 
@@ -191,17 +202,21 @@ class Master:
         self._feed(e.StopAll())
 
     def _want_restart(self) -> None:
+        self._restart_requests += 1
         if not self._restart_wanted and not self._supervisor.stopping:
             self._restart_wanted = True
             self._spawn("", self._restart())
 
     async def _restart(self) -> None:
         """Reload: wait for starts in progress, then leave the loop. Containers keep running."""
+        requests = self._restart_requests
         try:
             await in_thread(self._check_restart)
         except Exception as error:
             log.error("Restart refused, going on as before: %s", error)
             self._restart_wanted = False
+            if self._restart_requests != requests:  # the config may have been fixed during the check
+                self._want_restart()
             return
         if not self._supervisor.stopping:
             self._feed(e.Hold())
@@ -214,7 +229,7 @@ class Master:
     # --- events and actions -------------------------------------------------------------------------------------------
 
     def _feed(self, event: e.Event) -> None:
-        if isinstance(event, e.Ended | e.NotLaunched | e.ProcessChanged) and not self._sockets_stale:
+        if isinstance(event, _ENDINGS) and not self._sockets_stale:
             self._sockets_stale = True  # once for a batch of exits, and before the starts that follow from them
             asyncio.get_running_loop().call_soon(self._update_sockets)
         try:
@@ -280,7 +295,12 @@ class Master:
                         log.error("cannot write the record of %s: %s", record.id, error.strerror)
                         self._unwritten.add(record.id)
                         self._spawn(record.id, self._write_record_later(record.id))
-            case e.SendSignal(container_id, number):
+            case e.WriteFinalExits(exits):
+                self._write_final_exits(exits)
+            case e.SendSignal(container_id, number, or_kill):
+                record_now = self._supervisor.record_of(container_id)
+                if or_kill and record_now and record_now.main_pid and discards_signal(record_now.main_pid, number):
+                    number = signal.SIGKILL
                 with contextlib.suppress(ProcessLookupError):  # it has already exited
                     send_signal(self._pidfds[container_id], number)
             case e.Remove(record, retired):
@@ -309,6 +329,17 @@ class Master:
         self._records.write(record)
         self._unwritten.discard(record.id)
         self._network.record_changed(record)
+
+    def _write_final_exits(self, exits: Mapping[str, FinalExit]) -> None:
+        path = self._host.places.final_exits
+        try:
+            write_final_exits(path, exits)
+        except OSError as error:
+            log.error("cannot write %s: %s; completed instances may run again after a reload", path, error.strerror)
+
+    def _unready_dependency(self, instance: Instance, waited_s: float) -> str | None:
+        ready = {entry: count for entry, (_, _, count) in self._supervisor.levels().items()}
+        return unready_dependency(instance, self._services.read(), ready, waited_s)
 
     async def _write_record_later(self, container_id: str) -> None:
         """Retry a failed write, because the service network and the next master depend on the file."""
@@ -364,9 +395,12 @@ class Master:
             self._feed_end(record.id)
 
     async def _give_up(self, record: Record) -> None:
-        """Clean up a container whose master died during its start."""
+        """Clean up a container whose master exited or re-executed during its start."""
         await in_thread(partial(kill_leftovers, record, self._host))
-        self._feed(e.NotLaunched(record.id, "the master died during its start", refused=False))
+        if read_life(self._life_of(record.id)) is None:
+            self._feed(e.LaunchInterrupted(record.id))
+        else:  # its program did run
+            self._feed_end(record.id)
 
     async def _launch(self, instance: Instance, record: Record) -> None:
         task = asyncio.current_task()
@@ -385,8 +419,9 @@ class Master:
             request = Request(
                 instance=instance, record=record, sockets=sockets, notify=notices, term=term, owns_thread=True
             )
-            started = in_thread(partial(start, request, self._host))
-            await asyncio.wait({started}, timeout=START_WITHIN_S)
+            meter = self._meters.setdefault(instance.name.sandbox, CpuMeter())
+            started = in_thread(partial(meter.run, partial(start, request, self._host)))
+            await self._wait_while_advancing(record.id, started, meter)
             if not started.done():
                 self._late[record.id] = started
                 started.add_done_callback(self._kill_late_start)
@@ -413,6 +448,19 @@ class Master:
                 held.close()
             self._launching.discard(task)
             self._reap()
+
+    async def _wait_while_advancing(self, container_id: str, started: asyncio.Future[Started], meter: CpuMeter) -> None:
+        """Wait for a start until it is done, or has made no progress for START_WITHIN_S."""
+        advanced_at, before = time.monotonic(), dict[int, float]()
+        while time.monotonic() - advanced_at < START_WITHIN_S:
+            await asyncio.wait({started}, timeout=PROGRESS_EVERY_S)
+            if started.done():
+                return
+            after = meter.sample()
+            if has_advanced(before, after):
+                advanced_at = time.monotonic()
+                self._feed(e.LaunchAdvanced(container_id))
+            before = after
 
     @staticmethod
     def _kill_late_start(started: asyncio.Future[Started]) -> None:
@@ -503,15 +551,15 @@ class Master:
         return future
 
     def _suspend_reaping(self, work: asyncio.Future[Any]) -> None:
-        """SIGCHLD is blocked too: each start would wake the event loop three times for nothing."""
+        """SIGCHLD is left unread too: each start would wake the event loop three times for nothing."""
         self._launching.add(work)
-        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGCHLD,))
+        self._child_signals.pause()
 
     def _reap(self) -> None:
         """Reap zombies, unless a start in progress is waiting for its own children."""
         if self._launching:
             return
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGCHLD,))
+        self._child_signals.resume()
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
@@ -524,6 +572,14 @@ class Master:
             done = await self._prober.run(asked)
         finally:
             self._feed(done)
+
+
+def _stored_final_exits(path: Path) -> dict[str, FinalExit]:
+    try:
+        return read_final_exits(path)
+    except (OSError, ValueError) as error:
+        log.error("%s; completed instances run again", describe_error(error))
+        return {}
 
 
 def describe_error(error: BaseException) -> str:

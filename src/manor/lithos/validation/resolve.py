@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.sysctls import is_network_sysctl
 from manor.lithos.formats.container import (
     ContainerConfig,
     DataVolume,
@@ -186,6 +187,8 @@ def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[
     for option in ("writable_root", "pid_1"):
         if getattr(config, option) and not limits.own_ids:
             yield container(option, f"`{option.replace('_', '-')}` needs `own-ids: true` in the sandbox; add it there")
+    for name in filter(is_network_sysctl, config.sysctls) if limits.network == "host" else ():
+        yield container(("sysctls", name), f"the sandbox uses the node's network, so set `{name}` on the node")
     allowed = {*limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if limits.own_ids else ())}
     if missing := capability_names(config.add_capabilities) - allowed:
         line = f"capabilities: [{', '.join(sorted({*limits.kept_capabilities, *missing}))}]"

@@ -1,0 +1,37 @@
+"""The supervisor's rules that a container config chooses: when to probe, and whether to restart. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from manor.lithos.formats.container import ContainerConfig
+from manor.lithos.formats.state import Ending
+from manor.lithos.validation.results import ResolvedProbe
+
+FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
+
+
+def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
+    """The time between two runs of a probe."""
+    probe = settled.probe
+    if starting and uptime_s < probe.start_period:
+        return probe.start_interval
+    if starting and probe.interval is None:
+        return min(settled.interval_s, max(FIRST_PROBES_S, uptime_s / 10))
+    return settled.interval_s
+
+
+def first_probe_in_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
+    """The time until a probe's first run. Readiness counts from the process's start, so that no reload delays it."""
+    if not starting:
+        return settled.interval_s
+    if settled.probe.timing == "eager":
+        return 0.0
+    return max(0.0, probe_interval_s(settled, 0.0, starting=True) - uptime_s)
+
+
+def is_restarted(config: ContainerConfig, ending: Ending, restarts: int) -> bool:
+    """Whether a container that has exited by itself starts again, after that many restarts."""
+    if config.restart == "on-failure":
+        return ending.code != 0 and (config.restart_limit is None or restarts < config.restart_limit)
+    return config.restart == "always"

@@ -1,0 +1,174 @@
+"""Restart policies, probe timing, `depends-on` and slow starts, on the supervisor's state machine."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from manor.lithos import events as e
+from manor.lithos.dependencies import AWAITED_S, STALE_MAP_AWAITED_S, unready_dependency
+from manor.lithos.formats.container import Probe
+from manor.lithos.formats.services import Backend, ClusterNode, Service, ServiceMap
+from manor.lithos.formats.state import Ending
+from manor.lithos.supervisor import HOLD_WITHIN_S, Supervisor
+from tests.lithos.desired_state import entry, errors, instance, settled, wanted
+from tests.lithos.test_supervisor import KILLED, World, counts, launches, running, signals
+
+WEB = "shop/web.0"
+SUCCESS, FAILURE = Ending(code=0), Ending(code=3)
+
+
+@pytest.mark.parametrize(
+    ("policy", "ending", "state", "failures"),
+    [
+        ("always", SUCCESS, "starting", 1),
+        ("on-failure", SUCCESS, "completed", 0),
+        ("on-failure", FAILURE, "starting", 1),
+        ("on-failure", KILLED, "starting", 1),
+        ("no", SUCCESS, "completed", 0),
+        ("no", FAILURE, "failed", 1),
+    ],
+)
+def test_restart_policy(policy: str, ending: Ending, state: str, failures: int) -> None:
+    world = running(instance(restart=policy))
+    assert counts(world.end(WEB, ending)).get("failures", 0) == failures
+    assert launches(world.tick(100.0)) == [WEB] * (state == "starting")
+    assert world.status().state == state
+
+
+def test_restarts_are_limited() -> None:
+    world = running(instance(restart="on-failure", restart_limit=2))
+    for _ in range(2):
+        world.end(WEB, FAILURE)
+        assert launches(world.tick(2.0)) == [WEB]
+        world.launch()
+    world.end(WEB, FAILURE)
+    assert launches(world.tick(100.0)) == []
+    assert world.status().error == "exited with code 3, and its restart policy leaves it stopped"
+
+
+@pytest.mark.parametrize(
+    ("ending", "boot_id", "image", "runs_again"),
+    [
+        (SUCCESS, "boot", "first", False),
+        (SUCCESS, "next boot", "first", False),
+        (SUCCESS, "boot", "second", True),
+        (FAILURE, "boot", "first", False),
+        (FAILURE, "next boot", "first", True),
+    ],
+)
+def test_what_the_next_master_runs_again(ending: Ending, boot_id: str, image: str, runs_again: bool) -> None:
+    (stored,) = [one for one in running(instance(restart="no")).end(WEB, ending) if isinstance(one, e.WriteFinalExits)]
+    aims = wanted(instance(restart="no", of=entry(image=image)))
+    core = Supervisor(aims, now=0.0, boot_id=boot_id, starts_at_once=1, final_exits=stored.exits)
+    assert launches(core.tick(0.0)) == [WEB] * runs_again
+    assert not Supervisor(wanted(), now=0.0, boot_id=boot_id, starts_at_once=1, final_exits=stored.exits).final_exits
+
+
+def test_a_server_that_stops_cleanly_at_shutdown_has_not_completed() -> None:
+    world = running(instance(restart="no"))
+    world.tell(e.StopAll())
+    world.end(WEB, SUCCESS)
+    assert not world.core.final_exits
+
+
+def probe_times(world: World, seconds: int, *, takes_s: float = 0.0) -> list[float]:
+    """Fail each probe; return when they began."""
+    began, times = world.now, []
+    while world.now < began + seconds:
+        if any(isinstance(action, e.RunProbe) for action in world.tick(0.5)):
+            times.append(world.now - began)
+            world.now += takes_s
+            world.tell(e.ProbeDone(world.id(), "not yet"))
+    return times
+
+
+def test_dockers_timing() -> None:
+    plain = Probe(tcp="80", timing="docker", interval=10.0)
+    assert probe_times(running(instance(readiness=plain)), 35, takes_s=1.0) == [10, 21, 32]
+    quick = Probe(tcp="80", timing="docker", interval=10.0, start_period=5.0, start_interval=2.0)
+    assert probe_times(running(instance(readiness=quick)), 20) == [2, 4, 6, 16]
+
+
+@pytest.mark.parametrize(("action", "state"), [("restart", "stopping"), ("wait", "starting"), ("ready", "ready")])
+def test_a_missed_deadline(action: str, state: str) -> None:
+    world = running(instance(readiness=Probe(tcp="80", interval=1.0, deadline=5.0, on_deadline=action)))
+    times = probe_times(world, 8)
+    assert world.status().state == state
+    assert bool(signals(world.actions)) == (action == "restart")
+    assert (max(times) > 6) == (action == "wait")
+
+
+def test_a_reload_waits_for_a_start_that_advances_and_restarts_others_meanwhile() -> None:
+    world = running(instance(), instance("shop/slow.0"))
+    world.end("shop/slow.0", KILLED)
+    world.tick(2.0)
+    world.actions.clear()
+    world.tell(e.Hold())
+    world.end(WEB, KILLED)
+    world.tick(1.0)
+    for _ in range(5):
+        world.tell(e.LaunchAdvanced(world.id("shop/slow.0")))
+        world.tick(HOLD_WITHIN_S / 2)
+        assert not world.core.may_leave(world.now)
+    assert launches(world.actions) == [WEB]
+    world.tell(e.LaunchAdvanced(world.id(WEB)))
+    world.tick(HOLD_WITHIN_S / 2)
+    assert world.core.may_leave(world.now), "a later start does not put the reload off"
+
+
+def test_an_interrupted_start_is_repeated_and_counts_as_nothing() -> None:
+    first = World(wanted(instance()))
+    first.tick()
+    world = World(wanted(instance()))
+    world.tell(e.Found(first.record()))
+    assert counts(world.tell(e.LaunchInterrupted(first.id()))) == {}
+    world.now += 0.01
+    assert launches(world.tick()) == [WEB]
+    world.launch()
+    assert (world.status().restarts, world.status().error) == (0, None)
+
+
+def test_a_dependency_delays_the_first_start_only() -> None:
+    answers = ["db"]
+    aims = wanted(instance(depends_on=("db",)))
+    before = World(aims, unready_dependency=lambda *_: answers[-1])
+    assert launches(before.tick(20.0)) == []
+    world = World(aims, unready_dependency=lambda *_: answers[-1], earlier={WEB: before.status()})
+    assert launches(world.tick(20.0)) == []
+    assert (world.status().state, world.status().error) == ("waiting", "waits for db")
+    answers.append(None)
+    assert launches(world.tick(1.0)) == [WEB]
+    world.launch()
+    assert world.status().restarts == 0
+    answers.append("db")
+    world.end(WEB, Ending(signal=signal.SIGSEGV))
+    assert launches(world.tick(2.0)) == [WEB]
+
+
+def service_map(*, db_on: str, db_ready: int, web_ready: int, dead: bool = False) -> ServiceMap:
+    db = Service(sandbox="shop", number=1, ports={}, backends={db_on: Backend(entries=("db-a",), ready=db_ready)})
+    web = Service(sandbox="shop", number=2, ports={}, backends={"here": Backend(entries=("web",), ready=web_ready)})
+    nodes = {"here": ClusterNode(), "there": ClusterNode(dead=dead)}
+    return ServiceMap(version=1, node="here", nodes=nodes, services={"shop/db": db, "shop/web": web})
+
+
+def test_which_dependency_is_awaited() -> None:
+    web = instance(depends_on=("db", "unknown"))
+    local = service_map(db_on="here", db_ready=1, web_ready=1)
+    assert unready_dependency(web, local, {}, STALE_MAP_AWAITED_S) == "db"
+    assert unready_dependency(web, local, {"shop/db-a": 1}, 0) is None
+    assert unready_dependency(web, local, {}, AWAITED_S) is None
+    from_before_the_reboot = service_map(db_on="there", db_ready=1, web_ready=1)
+    assert unready_dependency(web, from_before_the_reboot, {}, 0) == "db"
+    assert unready_dependency(web, from_before_the_reboot, {}, STALE_MAP_AWAITED_S) is None
+    assert unready_dependency(web, service_map(db_on="there", db_ready=0, web_ready=0), {}, 0) == "db"
+    assert unready_dependency(web, service_map(db_on="there", db_ready=1, web_ready=0), {}, 0) is None
+    assert unready_dependency(web, service_map(db_on="there", db_ready=1, web_ready=0, dead=True), {}, 0) == "db"
+
+
+def test_the_nodes_network_parameters_cannot_be_set() -> None:
+    made, findings = settled(sysctls={"net.core.somaxconn": "7"})
+    assert made is None
+    assert errors(findings) == ["the sandbox uses the node's network, so set `net.core.somaxconn` on the node"]
