@@ -24,6 +24,7 @@ from manor.deployment.follow import follow_all
 from manor.deployment.published_routes import check_routes, site_urls
 from manor.deployment.release import Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes
+from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.updates import begin, destination, previous_version, roll_back, send_action, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
@@ -38,6 +39,9 @@ def _arguments(parser: Parser) -> None:
     add("--rollback", action="store_true", help="roll back to the version that served before, or undo a running update")
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add("--dry-run", action="store_true", help="list what would be built, sent and replaced, and change nothing")
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--strict", action="store_true", help="fail on another repository, an older commit or a replaced volume")
+    add("--yes", action="store_true", help="only warn about those, also on a terminal")
     add = parser.add_argument_group("Compose projects").add_argument
     add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")
     add(
@@ -67,10 +71,20 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     agent = cluster.any_agent()
     if options.rollback:
         return _roll_back_all(options, cluster, agent, list(roles), display)
+    reads = CachedReads(agent)
+    safeguard = _safeguard(options, reads, directory, display)
+    safeguard.check_roles(roles)
     if not build_roles(options, directory, roles, display):
         return 0
     releases = [release_of(directory, name, role) for name, role in roles.items()]
-    return _roll_out(options, cluster, CachedReads(agent), releases, display)
+    safeguard.check_releases(releases)
+    return _roll_out(options, cluster, reads, releases, display)
+
+
+def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path, display: Display) -> Safeguard:
+    given = vars(options)  # callers of `deploy` from before these options do not set them
+    may_ask = not (given.get("yes") or options.json or options.dry_run)
+    return Safeguard(reads, directory, choose_reaction(strict=given.get("strict", False), may_ask=may_ask), display)
 
 
 def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
@@ -100,9 +114,14 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
     reads = CachedReads(agent)
     present = reads.get("/v1/roles").get(compose.name) or {}
     role = compose.prepare(reads, present, destination(present), display)
+    assert compose.native is not None
+    safeguard = _safeguard(options, reads, compose.project.directory, display)
+    safeguard.check_project(compose.native, is_named=bool(options.project_name))
     if not build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file):
         return 0
-    return _roll_out(options, cluster, reads, [compose.release(role, display)], display)
+    releases = [compose.release(role, display)]
+    safeguard.check_releases(releases)
+    return _roll_out(options, cluster, reads, releases, display)
 
 
 def _roll_back_all(

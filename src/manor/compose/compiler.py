@@ -7,7 +7,7 @@ output is checked with the tools' own schemas, and their errors are reported at 
 from __future__ import annotations
 
 import graphlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from manor.compose.images import base_containers, project_root
 from manor.compose.mounts import Mounts
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.ports import check_routes, shared_networks
+from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
 from manor.compose.support import check_keys, check_usage
 from manor.compose.yaml_output import Tagged, dump, given
@@ -56,6 +57,7 @@ class NativeProject:
     containers: dict[str, Data]  # of vagga.yaml
     release: Data
     images: dict[str, str]  # daemon or command -> container
+    volumes: dict[str, Data] = field(default_factory=dict)  # the named ones that the file mounts, with their options
 
     @property
     def role(self) -> Data:
@@ -133,6 +135,9 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     mounts = Mounts(service, native.root)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options
+    check_secret_files(service)
+    mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
+    native.volumes.update({options["name"]: options for options in mounted if "name" in options})
     for problem in _schema_problems(config | {"executable": "/"}, ContainerConfig):
         service.error(_source_key(problem.path), problem.text)
     container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]

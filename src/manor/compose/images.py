@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -18,12 +17,11 @@ from manor.compose.yaml_output import Tagged, given
 from manor.config.dialect import MIB
 from manor.config.errors import ManorError
 from manor.config.files import read_at_most
+from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 
 VAGGA_PREFIX: Final = "vagga:"
 LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")
-
-_COPIES_CONTEXT: Final = re.compile(r"(?im)^[ \t]*(COPY|ADD)\s+(--(?!from)\S+\s+)*\./?\s")
 
 
 def project_root(project: Project) -> Path:
@@ -86,15 +84,20 @@ def _build(service: Service, build: Build, root: Path) -> Tagged:
 
 
 def copies_dotenv(build: Build | Data) -> bool:
-    """Whether a `COPY . …` would put .env into the image."""
-    build = build if isinstance(build, Build) else msgspec.convert(dict(build), Build)
+    """Whether the build would put .env into the image."""
+    return copies_file(build if isinstance(build, Build) else msgspec.convert(dict(build), Build), ".env")
+
+
+def copies_file(build: Build, name: str) -> bool:
+    """Whether a COPY or ADD would put this file of the build context into the final image."""
     context, dockerfile = Path(build.context), _dockerfile(build)
     ignore = next(filter(os.path.isfile, (Path(f"{dockerfile}.dockerignore"), context / ".dockerignore")), None)
     try:
-        return bool(
-            (context / ".env").is_file()
-            and _COPIES_CONTEXT.search(build.dockerfile_inline or _read(Path(dockerfile)))
-            and DockerIgnore(_read(ignore) if ignore else "").takes(".env", is_directory=False)
+        text = build.dockerfile_inline or _read(Path(dockerfile))
+        return (
+            (context / name).is_file()
+            and DockerIgnore(_read(ignore) if ignore else "").takes(name, is_directory=False)
+            and ParsedDockerfile(text, dockerfile, build.target or None, build.args).copies_file(name)
         )
     except (OSError, ManorError):  # the build reports it
         return False

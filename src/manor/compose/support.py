@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from manor.compose.images import copies_dotenv
 from manor.compose.keys import KEYS, Treatment, keys_treated
 from manor.compose.parser.readers import suggest
 from manor.compose.service import KeyPath, Service
@@ -65,8 +64,6 @@ def check_usage(service: Service) -> None:
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and set it in .env")
-    if service.spec.build and copies_dotenv(service.spec.build):
-        service.warn(("build",), "the Dockerfile copies .env into the image, unencrypted; list it in .dockerignore")
     if service.spec.restart == "no" and not service.is_command:
         remedy = "to run it once per deployment, wait for it with `condition: service_completed_successfully`"
         service.warn(("restart",), f"`{service.name}` is restarted whenever it exits; {remedy}")

@@ -64,6 +64,7 @@ class ComposeDeployment:
         self.vagga_file = self._generated / "vagga.yaml"
         self._facts = _ClusterFacts(encryptor=Encryptor(role=self.name))
         self._orphans: dict[str, str] = {}
+        self.native: NativeProject | None = None  # set by `prepare`
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
             self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
 
@@ -103,6 +104,7 @@ class ComposeDeployment:
         """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
         self._fetch_facts(agent, present, version)
         native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
+        self.native = native
         require_current_nodes(agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
         if changes := describe_new_behavior(self._facts.current):
             display.say(f"{self.name}: {changes}")

@@ -76,7 +76,8 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     documents = [node for file in files for node in loader.parse(file)]
     start = Position(shown_path(files[0]), 1, 1)
     name = scope.variables["COMPOSE_PROJECT_NAME"] = _project_name(selection.name, documents, scope, start)
-    project = Project(name, scope.directory, start.file, loader.merged(documents, scope, tuple(files)), scope.variables)
+    data = loader.merged(documents, scope, tuple(files))
+    project = Project(name, scope.directory, start.file, data, scope.variables, scope.env_files)
 
     profiles = {*(selection.profiles or map(str.strip, scope.variables.get("COMPOSE_PROFILES", "").split(",")))}
     services = project.data.setdefault("services", UserMap())
@@ -115,6 +116,7 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
     default = scope.directory / ".env"
     values: dict[str, str] = {}
     for file in files or ([default] if default.is_file() or default.is_fifo() else []):
+        scope.env_files.append(file)
         try:
             values = read_env_file(file, shown_path(file), scope.variables, scope.diagnostics, earlier=values)
         except OSError as error:

@@ -20,11 +20,12 @@ class Located(str):
 
     at: Position
     literal: bool
+    written: str  # before variables were substituted
 
 
-def located(text: str, at: Position, *, literal: bool = True) -> Located:
+def located(text: str, at: Position, *, literal: bool = True, written: str = "") -> Located:
     value = Located(text)
-    value.at, value.literal = at, literal
+    value.at, value.literal, value.written = at, literal, written
     return value
 
 
@@ -74,6 +75,7 @@ class Project:
     file: str  # the first file, as messages name it
     data: Data  # `services`, `volumes`, `networks`, `secrets`, `configs` and `x-…`
     variables: dict[str, str]  # the environment and `.env`
+    env_files: list[Path] = field(default_factory=list)  # all that were read
 
     @cached_property
     def spec(self) -> ProjectSpec:

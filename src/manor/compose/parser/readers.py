@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import os
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -32,6 +32,7 @@ class Scope:
     directory: Path
     variables: dict[str, str]
     diagnostics: Diagnostics
+    env_files: list[Path] = field(default_factory=list)  # those read so far; shared by a project's scopes
 
     def absolute(self, path: str) -> str:
         if path == "~" or path.startswith("~/"):
@@ -73,7 +74,8 @@ def text(node: Node, scope: Scope) -> Located:
     value = interpolate(node.text, scope.variables, lambda name: scope.diagnostics.warn(node.at, unset_warning(name)))
     if "\0" in value:
         raise ValueError("the value contains a NUL character; remove it")
-    return located(value, node.at, literal=value == node.text.replace("$$", "$"))
+    written = node.text.replace("$$", "$")
+    return located(value, node.at, literal=value == written, written=written)
 
 
 def string(node: Node, scope: Scope) -> Located:

@@ -46,6 +46,7 @@ def resolve_environment(service: Data, scope: Scope) -> None:
     from_files: dict[str, str] = {}
     for entry in service.pop("env_file", ()):
         path, shown = entry["path"], shown_path(entry["path"])
+        scope.env_files.append(Path(path))
         try:
             from_files = read_env_file(
                 Path(path), shown, known, scope.diagnostics, earlier=from_files, raw="format" in entry

@@ -45,13 +45,14 @@ VARIABLES: Final = assignments(None)
 
 
 def _command(node: Node, scope: Scope) -> list[str]:
-    words, dropped = short_syntax.parse_command(string(node, scope))
+    command = string(node, scope)
+    words, dropped = short_syntax.parse_command(command)
     if any("\xa0" in word for word in words):
         scope.diagnostics.warn(node.at, "a no-break space (U+00A0) does not separate words; use an ordinary space")
     if dropped.strip(";"):
         cause = "no shell runs this command, so it ends at the first `;`, `&`, `|`, `<` or `>`"
         scope.diagnostics.warn(node.at, f"{cause}; write `sh -c '…'`, or quote that character")
-    return words
+    return [located(word, node.at, literal=command.literal, written=command.written) for word in words]
 
 
 COMMAND: Final = nullable(short_or(_command, STRINGS))

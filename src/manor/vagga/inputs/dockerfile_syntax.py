@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import fnmatch
 import itertools
 import json
 import posixpath
@@ -64,13 +65,17 @@ class _StageFiles:
             name, _, value = word.partition("=")
             self.variables[name] = args.get(name, value) if keyword == "ARG" else value
 
-    def add_copy(self, sources: list[str], destination: str, copies_in_origin: set[str]) -> None:
+    def add_copy(self, sources: list[str], destination: str, copies_in_origin: set[str], *, is_file: bool) -> None:
         if (target := self.absolute(destination)) is None:
             return
-        for source, context in itertools.product(sources, copies_in_origin):
-            below = posixpath.relpath(context, posixpath.join("/", source))
-            if not below.startswith(".."):
-                self.copies.add(posixpath.normpath(posixpath.join(target, below)))
+        for source, copied in itertools.product(sources, copies_in_origin):
+            patterns, names = (posixpath.normpath(f"/{path.lstrip('/')}").split("/") for path in (source, copied))
+            patterns, names = list(filter(None, patterns)), list(filter(None, names))
+            if len(patterns) > len(names) or not all(map(fnmatch.fnmatchcase, names, patterns)):
+                continue
+            self.copies.add(posixpath.join(target, *names[len(patterns) :]))
+            if is_file and len(patterns) == len(names):  # the destination may be a directory
+                self.copies.add(posixpath.join(target, *names[-1:]))
 
 
 def _words(text: str) -> list[str]:
@@ -145,10 +150,18 @@ class ParsedDockerfile:
 
     def context_copies(self) -> set[str]:
         """Return the directories of the image to which the whole build context is certainly copied."""
+        return self._trace("/", None)
+
+    def copies_file(self, name: str) -> bool:
+        """Whether this file of the context is copied into the image. What a RUN does with it is not known."""
+        return bool(self._trace(f"/{name}", "/"))
+
+    def _trace(self, path: str, base_workdir: str | None) -> set[str]:
+        """Return where the image has a file of the context, or with `/` all of it."""
         states: dict[int, _StageFiles] = {}
         for number in sorted(self._needed):
             stage = self._stages[number]
-            state = _StageFiles(workdir="/" if stage.base.name == "scratch" else None)
+            state = _StageFiles(workdir="/" if stage.base.name == "scratch" else base_workdir)
             if self._is_stage(stage.base.name, before=number):
                 state = copy.deepcopy(states[self._by_name[stage.base.name.lower()]])
             for one in stage.body:
@@ -160,7 +173,8 @@ class ParsedDockerfile:
                     state.workdir = state.absolute(words[0])
                 elif one.keyword in ("COPY", "ADD") and words:
                     origin_state = states.get(self._by_name.get(origin or "", -1), _StageFiles())
-                    state.add_copy(words[:-1], words[-1], {"/"} if origin is None else origin_state.copies)
+                    copies = {path} if origin is None else origin_state.copies
+                    state.add_copy(words[:-1], words[-1], copies, is_file=path != "/")
             states[number] = state
         return states[max(self._needed)].copies
 

@@ -1,0 +1,88 @@
+"""Ask git about the checkout that is being deployed. Without git or a repository, nothing is known."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Final
+
+from manor.delivery.origin import Origin
+
+GIT_WITHIN_S: Final = 30.0
+TEXT_CHARACTERS_MAX: Final = 200
+
+_COMMIT: Final = re.compile("[0-9a-f]{40,64}")
+_URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.:-]*://)(?:.*@)?([^?#]*).*", re.DOTALL)
+_SCP_STYLE: Final = re.compile(r"(?:[^/]*@)?([^/:]+:.*)", re.DOTALL)
+
+
+def read_origin(directory: Path) -> Origin:
+    """Describe a deployment of the project in `directory`, by this user, now."""
+    now, deployer = time.time_ns() // 1_000_000, _git(directory, "config", "user.email") or _login()
+    head = _git(directory, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
+    if not head:
+        return Origin(deployer=_plain(deployer), deployed_at=now)
+    commit, committed_at, subject = f"{head} ".split(" ", 2)
+    remotes = _git(directory, "remote").splitlines()
+    remote = "origin" if "origin" in remotes else next(iter(remotes), None)
+    url = remote and _git(directory, "config", f"remote.{remote}.url")
+    is_shallow = _git(directory, "rev-parse", "--is-shallow-repository") == "true"
+    return Origin(
+        deployer=_plain(deployer),
+        deployed_at=now,
+        repository=_plain(without_credentials(url)) if url else None,
+        directory=_plain(_git(directory, "rev-parse", "--show-prefix").rstrip("/")),
+        branch=_plain(_git(directory, "symbolic-ref", "--quiet", "--short", "HEAD")) or None,
+        commit=commit,
+        subject=_plain(subject.strip()),
+        committed_at=int(committed_at) * 1000,
+        dirty=bool(_git(directory, "status", "--porcelain", "--untracked-files=no")),
+        root_commit=None if is_shallow else _git(directory, "rev-list", "--first-parent", "--max-parents=0", "HEAD"),
+    )
+
+
+def commits_apart(directory: Path, commit: str | None) -> tuple[int, int] | None:
+    """How many commits only HEAD has, and how many only `commit` has. None if this clone lacks `commit`."""
+    if commit is None or not _COMMIT.fullmatch(commit):
+        return None
+    counts = _git(directory, "rev-list", "--left-right", "--count", f"HEAD...{commit}").split()
+    return (int(counts[0]), int(counts[1])) if counts else None
+
+
+def without_credentials(url: str) -> str:
+    """Remove the user, password and query: CI systems put tokens in each of them."""
+    if found := _URL.fullmatch(url):
+        return found[1] + found[2]
+    return found[1] if (found := _SCP_STYLE.fullmatch(url)) else url
+
+
+def _git(directory: Path, *arguments: str) -> str:
+    """The output of a git command; empty if it fails."""
+    try:
+        done = subprocess.run(
+            ["git", "--no-optional-locks", "-C", directory, *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=GIT_WITHIN_S,
+            env=os.environ | {"GIT_NO_LAZY_FETCH": "1", "GIT_TERMINAL_PROMPT": "0"},
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.decode(errors="replace").strip() if done.returncode == 0 else ""
+
+
+def _login() -> str:
+    try:
+        user = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:  # an arbitrary id in a container
+        user = str(os.getuid())
+    return f"{user}@{socket.gethostname()}"
+
+
+def _plain(text: str) -> str:
+    return "".join(filter(str.isprintable, text))[:TEXT_CHARACTERS_MAX]

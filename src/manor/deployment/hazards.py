@@ -1,0 +1,89 @@
+"""Recognise deployments that are probably mistakes, and explain their consequences. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from datetime import UTC, datetime
+
+from manor.delivery.origin import Origin
+
+Distance = tuple[int, int] | None  # commits that only we have, and that only they have; None if we lack their commit
+
+
+def is_same_project(ours: Origin, theirs: Origin, distance: Distance) -> bool:
+    """Whether both come from one directory of one repository. A moved or forked one still has their commit."""
+    if ours.commit is None or theirs.commit is None or ours.directory != theirs.directory:
+        return False
+    if ours.repository and theirs.repository:
+        if _repository_key(ours.repository) == _repository_key(theirs.repository):
+            return True
+        return distance is not None and 0 in distance
+    if ours.root_commit and theirs.root_commit:
+        return ours.root_commit == theirs.root_commit
+    return True  # a shallow clone without a remote cannot be told from any other
+
+
+def name_taken(name: str, ours: Origin, theirs: Origin, distance: Distance) -> str | None:
+    if theirs.commit is None or is_same_project(ours, theirs, distance):
+        return None
+    return (
+        f"`{name}` was deployed from {_source(theirs)} {_deployed(theirs)}, but this is a different project, "
+        f"{_source(ours)}. It would replace that one and take over its volumes. To run both, give this one another name"
+    )
+
+
+def stale_checkout(name: str, ours: Origin, theirs: Origin, distance: Distance) -> str | None:
+    """Without their commit, as in a shallow clone, or on another branch, the commit times decide."""
+    if ours.commit is None or theirs.commit is None or ours.commit == theirs.commit:
+        return None
+    only_ours, only_theirs = distance or (None, None)
+    is_older = only_ours == 0 or (only_theirs != 0 and (ours.committed_at or 0) < (theirs.committed_at or 0))
+    if not is_older:
+        return None
+    undone = "the newer changes" if not only_theirs else f"{only_theirs} commit{'s' * (only_theirs > 1)}"
+    return (
+        f"`{name}` runs the commit {_commit(theirs)}, deployed {_deployed(theirs)}, and this checkout is older: "
+        f"{_commit(ours)}. Deploying it would undo {undone}. Run `git pull` first, or use `--rollback` to go back"
+    )
+
+
+def volumes_replaced(name: str, left: Collection[str], empty: Collection[str]) -> str | None:
+    if not left or not empty:
+        return None
+    return (
+        f"`{name}` would stop using {_volumes(left)} and start {_volumes(empty)} empty. The data stays on its node, "
+        "but no service would see it. Keep the old name, or copy the data with `manor volumes`"
+    )
+
+
+def project_renamed(name: str, other: str, shared: Collection[str]) -> str:
+    return (
+        f"this project already runs as `{other}`. As `{name}` it would run a second time and start {_volumes(shared)} "
+        f"empty, while the data stays with `{other}`. To update that one, write `name: {other}` in the Compose file"
+    )
+
+
+def _repository_key(url: str) -> str:
+    """Equal for the HTTPS and SSH addresses of a repository."""
+    address = re.sub(r"^[^/]*://([^/:]*)(:[0-9]+)?", r"\1", url.lower())
+    return re.sub("[:/]+", "/", address).rstrip("/").removesuffix(".git")
+
+
+def _source(origin: Origin) -> str:
+    if origin.commit is None:
+        return "a directory outside any git repository"
+    repository = origin.repository or f"the repository that starts with {(origin.root_commit or origin.commit)[:7]}"
+    return f"{origin.directory}/ in {repository}" if origin.directory else repository
+
+
+def _deployed(origin: Origin) -> str:
+    return f"by {origin.deployer} on {datetime.fromtimestamp(origin.deployed_at / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def _commit(origin: Origin) -> str:
+    return f"{(origin.commit or '')[:7]} ({origin.subject})"
+
+
+def _volumes(names: Collection[str]) -> str:
+    return f"the volume{'s' * (len(names) > 1)} {', '.join(f'`{name}`' for name in sorted(names))}"

@@ -1,0 +1,189 @@
+"""Deployments that are probably mistakes: real git repositories and Compose files, against canned API responses."""
+
+import io
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from manor.compose.compiler import compile_project
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Target
+from manor.delivery.origin import origin_of
+from manor.deployment.checkout import read_origin, without_credentials
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import DeployFailed, Release
+from manor.deployment.safeguard import OnHazard, Safeguard, choose_reaction
+from manor.vagga.steps.image_config import image_volume_name
+
+ACME = "https://ci:token@git.example.com/acme/shop.git"
+
+
+def git(directory, *words, day=1):
+    environ = {"PATH": os.environ["PATH"], "GIT_COMMITTER_DATE": f"2026-01-{day:02}T00:00:00Z"}
+    identity = ["-c", "user.name=a", "-c", "user.email=a@example.com"]
+    subprocess.run(["git", "-C", directory, *identity, *words], env=environ, check=True, capture_output=True)
+
+
+def commit(directory, subject, day):
+    git(directory, "commit", "--allow-empty", "-m", subject, day=day)
+
+
+def repository(directory, url):
+    directory.mkdir()
+    git(directory, "init")
+    commit(directory, f"start {directory.name}", 1)
+    if url:
+        git(directory, "remote", "add", "origin", url)
+    return directory
+
+
+class Cluster:
+    """The responses of a cluster where `shop` runs with the volume `data`. Also the display."""
+
+    def __init__(self, deployed_from, volumes=("data",), on_disk=()):
+        self.role = {"version": "v1", "versions": ["v1"], "sandbox": "shop", "volumes": dict.fromkeys(volumes, "node1")}
+        self.responses = {
+            "/v1/roles": {"shop": self.role},
+            "/v1/releases/shop": {"v1": read_origin(deployed_from)},
+            "/v1/nodes": {"node1": {"report": {"sandboxes": {"shop": {"volumes": [*volumes, *on_disk]}}}}},
+        }
+        self.said = []
+
+    def get(self, path, _into=None):
+        return self.responses.get(path, {})
+
+    def say(self, text):
+        self.said.append(text)
+
+    def check(self, directory, *, volume="data", name="shop", is_named=False, reaction=OnHazard.WARN):
+        text = f"services: {{db: {{image: db, volumes: ['{volume}:/data']}}}}\nvolumes: {{{volume}: }}"
+        (directory / "compose.yaml").write_text(text)
+        project = load_project(directory, {}, Selection(name=name), Diagnostics())
+        self.said, self.safeguard = [], Safeguard(self, directory, reaction, self)
+        self.safeguard.check_project(compile_project(project, Target(), Diagnostics()), is_named=is_named)
+        return "\n".join(self.said)
+
+    def check_built(self, *volumes):
+        metadata = {"daemons": {"db": {"named_volumes": list(volumes)}}}
+        self.said = []
+        self.safeguard.check_releases([Release("shop", ProjectRole(image="db"), Path(), "db", metadata)])
+        return "\n".join(self.said), metadata
+
+
+@pytest.fixture
+def acme(tmp_path):
+    commit(repository(tmp_path / "acme", ACME), "fix the cart", 5)
+    return tmp_path / "acme"
+
+
+@pytest.mark.parametrize(
+    ("url", "recorded"),
+    [
+        (ACME, "https://git.example.com/acme/shop.git"),
+        ("https://token@example.com/a?access_token=x#y", "https://example.com/a"),
+        ("https://ci:p@s/s?@example.com/a", "https://example.com/a"),
+        ("ssh://git@example.com:2222/a.git", "ssh://example.com:2222/a.git"),
+        ("git@example.com:a/b.git", "example.com:a/b.git"),
+        ("/srv/git/a.git", "/srv/git/a.git"),
+    ],
+)
+def test_credentials_are_not_recorded(url, recorded):
+    assert without_credentials(url) == recorded
+
+
+def test_a_release_records_its_origin(acme):
+    git(acme, "config", "user.email", "ann@example.com")
+    cluster = Cluster(acme)
+    assert cluster.check(acme) == ""
+    origin = origin_of(cluster.check_built("data")[1])
+    assert origin.repository == "https://git.example.com/acme/shop.git" and b"token" not in msgspec.json.encode(origin)
+    assert (origin.deployer, origin.subject, origin.dirty) == ("ann@example.com", "fix the cart", False)
+    assert origin.commit == (acme / ".git/refs/heads" / origin.branch).read_text().strip()
+    git(acme, "add", "compose.yaml")
+    assert read_origin(acme).dirty
+
+
+@pytest.mark.parametrize("url", ["https://git.example.com/globex/shop.git", None])
+def test_another_repository_under_a_taken_name(acme, tmp_path, url):
+    cluster, globex = Cluster(acme), repository(tmp_path / "globex", url)
+    warning = cluster.check(globex)
+    assert "from https://git.example.com/acme/shop.git" in warning and "take over its volumes" in warning
+    cluster.role.update(version=None, volumes={})  # removed, but its volumes are still there
+    assert "take over its volumes" in cluster.check(globex)
+
+
+def test_another_directory_of_the_repository_or_none_is_another_project(acme, tmp_path):
+    (acme / "admin").mkdir()
+    assert "admin/ in https://" in Cluster(acme).check(acme / "admin")
+    assert "outside any git repository" in Cluster(acme).check(tmp_path)
+    assert Cluster(tmp_path).check(acme) == ""
+
+
+@pytest.mark.parametrize("url", ["git@git.example.com:Acme/shop", "https://example.org/moved.git"])
+def test_a_newer_commit_from_another_address_is_no_hazard(acme, url):
+    cluster = Cluster(acme)
+    git(acme, "remote", "set-url", "origin", url)
+    commit(acme, "made with a slow clock", 2)
+    assert cluster.check(acme) == ""
+
+
+def test_an_older_commit(acme, tmp_path):
+    git(tmp_path, "clone", "--depth=1", f"file://{acme}", "clone")
+    clone = tmp_path / "clone"
+    git(clone, "remote", "set-url", "origin", "ssh://git@git.example.com:22/acme/shop")
+    commit(acme, "fix a leak", 6)
+    cluster = Cluster(acme)
+    assert "would undo the newer changes" in cluster.check(clone)
+    commit(clone, "as a shallow clone in CI has it", 7)
+    assert cluster.check(clone) == ""
+    git(acme, "checkout", "HEAD~2")
+    warning = cluster.check(acme)
+    assert "(fix a leak)" in warning and "would undo 2 commits" in warning
+
+
+def test_a_renamed_volume_is_reported_once(acme):
+    cluster = Cluster(acme)
+    assert "stop using the volume `data` and start the volume `dbdata` empty" in cluster.check(acme, volume="dbdata")
+    assert cluster.check_built("dbdata")[0] == ""
+    assert Cluster(acme, on_disk=["dbdata"]).check(acme, volume="dbdata") == ""
+    assert Cluster(acme, volumes=[]).check(acme, volume="dbdata") == ""
+
+
+def test_the_volume_of_an_image_is_checked_after_the_build(acme):
+    old, new = image_volume_name("db", "/var/lib/17"), image_volume_name("db", "/var/lib/18")
+    cluster = Cluster(acme, volumes=[old])
+    assert cluster.check(acme) == cluster.check_built(old, "data")[0] == ""
+    assert f"stop using the volume `{old}`" in cluster.check_built(new)[0]
+
+
+def test_a_renamed_project(acme, tmp_path):
+    cluster = Cluster(acme)
+    assert "already runs as `shop`" in cluster.check(acme, name="store")
+    assert cluster.check(acme, name="staging", is_named=True) == ""
+    assert cluster.check(repository(tmp_path / "blog", None), name="blog") == ""
+
+
+def test_only_a_yes_continues(acme, monkeypatch):
+    cluster = Cluster(acme)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n\nno\n"))
+    assert cluster.check(acme, volume="new", reaction=OnHazard.ASK).endswith("Deploy anyway? [y/N]")
+    for reaction in (OnHazard.ASK, OnHazard.ASK, OnHazard.ASK, OnHazard.REFUSE):  # the third meets the end of input
+        with pytest.raises(DeployFailed, match="nothing was deployed"):
+            cluster.check(acme, volume="new", reaction=reaction)
+    assert cluster.check(acme, reaction=OnHazard.REFUSE) == ""
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "ci", "reaction"),
+    [(True, "", OnHazard.ASK), (True, "true", OnHazard.WARN), (False, "", OnHazard.WARN)],
+)
+def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, reaction):
+    monkeypatch.setattr(os, "isatty", lambda _descriptor: is_terminal)
+    monkeypatch.setenv("CI", ci)
+    assert choose_reaction(strict=False, may_ask=True) is reaction
+    assert choose_reaction(strict=True, may_ask=True) is OnHazard.REFUSE

@@ -1,0 +1,49 @@
+"""Every env file and secret that a build would copy into an image is named before the build."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from manor.compose.compiler import compile_project
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Target
+
+COMPOSE = """
+services:
+  web: {build: ., secrets: [password]}
+  db: {image: postgres, env_file: [conf/db.env], volumes: ["./conf:/conf:ro"]}
+secrets: {password: {file: ./password.txt}}
+"""
+ALL = {".env", "staging.env", "conf/db.env", "password.txt"}
+
+
+def compile_with(directory, dockerfile, ignored=""):
+    (directory / "conf").mkdir()
+    files = {"compose.yaml": COMPOSE, "Dockerfile": dockerfile, ".dockerignore": ignored, "conf/db.conf": ""}
+    for name, text in (files | dict.fromkeys(ALL, "A=hunter2\n")).items():
+        (directory / name).write_text(text)
+    diagnostics = Diagnostics()
+    project = load_project(directory, {}, Selection(name="shop", env_files=[Path("staging.env")]), diagnostics)
+    return compile_project(project, Target(), diagnostics), "\n".join(map(str, diagnostics.warnings))
+
+
+@pytest.mark.parametrize(
+    ("dockerfile", "ignored", "copied"),
+    [
+        ("FROM a\nCOPY . .", "", ALL),
+        ("FROM a\nCOPY . /app", ".env\n**/*.env\n", {"password.txt"}),
+        ('FROM a\nADD --chown=1 ["conf", "/etc/app"]', "", {"conf/db.env"}),
+        ("FROM a\ncopy app.py \\\n *.env ./", "", {".env", "staging.env"}),
+        ("FROM a\nARG F=password.txt\nCOPY $F /", "", {"password.txt"}),
+        ("FROM a\nCOPY src conf/db.conf /app/", "", set()),
+        ("FROM a AS build\nCOPY . /src\nFROM b\nCOPY --from=build /src/dist /app", "", set()),
+        ("FROM a AS build\nWORKDIR /src\nCOPY . .\nFROM b\nCOPY --from=build /src/conf /app", "", {"conf/db.env"}),
+        ("FROM a AS build\nCOPY .env /src/\nFROM b\nCOPY --from=build /src/.env /", "", {".env"}),
+        ("FROM a AS base\nCOPY . .\nFROM base", "", ALL),
+    ],
+)
+def test_copied_secret_files_are_named(tmp_path, dockerfile, ignored, copied):
+    _, warnings = compile_with(tmp_path, dockerfile, ignored)
+    assert set(re.findall(r"copies (\S+) into the image", warnings)) == copied
