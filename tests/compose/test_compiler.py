@@ -105,8 +105,8 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
     expected = {
         4: "`privileged` is not supported",
         6: "x-manor: { domains:",
-        7: "`writable-paths: { /etc/files: /etc/files }`",
-        8: "`capabilities: [NET_ADMIN]`",
+        7: "`manor sandbox allow shop --write-path /etc/files`",
+        8: "`manor sandbox allow shop --capability NET_ADMIN`",
         9: "`runtime` is not supported",
         10: "a.example; return",
         11: "nightly",

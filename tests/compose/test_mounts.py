@@ -8,6 +8,7 @@ from manor.config.errors import ConfigError
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, RootDir, SecretFile
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.files import Copy
+from manor.verwalter.allowances import Allowances
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (a fixture)
 
 
@@ -93,7 +94,9 @@ def test_system_paths_files_and_paths_that_nobody_writes_are_refused(project, mo
 
 def test_a_host_path_that_the_sandbox_offers_stays_one(project):
     services = {"a": ["/srv/files/a:/a", "/srv/other:/b"]}
-    volumes = project(services, own_sandbox=True, host_paths=["/srv/files"]).config("a").volumes
+    volumes = (
+        project(services, own_sandbox=True, allowances=Allowances(writable_paths=("/srv/files",))).config("a").volumes
+    )
     assert (type(volumes["/a"]), type(volumes["/b"])) == (Persistent, DataVolume)
     assert isinstance(project(services, own_sandbox=True).config("a").volumes["/b"], Persistent)  # an older node
 

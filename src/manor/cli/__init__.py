@@ -30,6 +30,7 @@ SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, su
     "remove": ("manor.cli.lifecycle:remove", "stop a whole project; its volumes are kept"),
     "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
     "certificate": ("manor.cli.certificate:main", "list, add or renew TLS certificates"),
+    "sandbox": ("manor.cli.sandbox:main", "show what a project may use on the nodes, or allow it more"),
     "encrypt": ("manor.cli.encrypt:main", "encrypt a secret for a role in the default sandbox"),
 }
 

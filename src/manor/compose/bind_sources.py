@@ -22,6 +22,7 @@ from manor.compose.parser.model import Project
 from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
 from manor.compose.spec import Mount
+from manor.verwalter.allowances import Allowances
 
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})
 SECRET_NAME: Final = re.compile(r"(^|\.)env($|\.)|\.(key|pem)$")
@@ -152,8 +153,8 @@ class BindSources:
 
     def _must_be_on_host(self, path: Path, key: str) -> bool:
         """Whether the project's sandbox mounts it, or it is a file or belongs to the system."""
-        offered = self._target.host_paths
-        if self._target.own_sandbox and (offered is None or any(map(path.is_relative_to, offered))):
+        allowed = self._target.allowances
+        if self._target.own_sandbox and (allowed is None or allowed.covers(Allowances(readonly_paths=(str(path),)))):
             return True
         if any(path.is_relative_to(tree) or Path(tree).is_relative_to(path) for tree in _SYSTEM_TREES):
             return True

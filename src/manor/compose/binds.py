@@ -16,6 +16,7 @@ from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import image_has_files, is_source_tree
 from manor.compose.spec import Mount
 from manor.compose.yaml_output import Tagged, given
+from manor.verwalter.allowances import Allowances
 
 CONTENT_DIRECTORY: Final = "/.manor/mounts"
 TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
@@ -109,8 +110,8 @@ class Binds:
         return Tagged("Volume", given(options | {"ship": inside}))
 
     def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> Tagged:
-        line = f"{'readonly' if read_only else 'writable'}-paths: {{ {path}: {path} }}"
-        self._service.require_sandbox(key, f"the host path {path}", line, "use a named volume")
+        needed = Allowances(readonly_paths=(str(path),)) if read_only else Allowances(writable_paths=(str(path),))
+        self._service.require_sandbox(key, f"the host path {path}", needed, "use a named volume")
         return Tagged("Readonly", str(path)) if read_only else Tagged("Persistent", {"path": str(path)})
 
     def _copy(self, source: Source, real: Path) -> str:

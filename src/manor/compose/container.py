@@ -18,6 +18,7 @@ from manor.compose.ports import listening_ports
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
+from manor.verwalter.allowances import Allowances
 
 NO_HEALTH_CHECK: Final = {"test": ["NONE"]}
 
@@ -80,9 +81,19 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
             name: service.target.encrypt(name, os.fsencode(f"{value}\n")) for name, value in environment
         },
     }
-    if more := ", ".join(sorted(set(_capabilities(spec.cap_add)) - set(OWN_ROOT_CAPABILITIES))):
-        service.require_sandbox(("cap_add",), f"adding {more}", f"capabilities: [{more}]")
+    _check_sandbox(service)
     return given(options)
+
+
+def _check_sandbox(service: Service) -> None:
+    spec, limits = service.spec, service.spec.limits
+    if added := tuple(sorted(set(_capabilities(spec.cap_add)) - set(OWN_ROOT_CAPABILITIES))):
+        service.require_sandbox(("cap_add",), f"adding {', '.join(added)}", Allowances(capabilities=added))
+    for key, is_short, what, needed in (
+        ("mem_limit", spec.mem_limit, "this much memory", Allowances(memory=limits.memory)),
+        ("pids_limit", spec.pids_limit, "this many processes", Allowances(pids=limits.pids)),
+    ):
+        service.require_sandbox((key,) if is_short else ("deploy", "resources", "limits"), what, needed, "lower it")
 
 
 def extension_command(value: Any) -> list[str]:

@@ -8,6 +8,7 @@ from typing import Final
 
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.service import KeyPath, Service, Target
+from manor.verwalter.allowances import Allowances
 from manor.verwalter.ingress.routes import Route, grant, parse_domain, parse_published
 
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
@@ -121,7 +122,7 @@ def shared_networks(service: Service) -> list[str]:
         network = declared.get(key, {})
         if network.get("external"):
             shared.append(name := network["name"])
-            service.require_sandbox(("networks", key), f"the shared network `{name}`", f"allow-networks: [{name}]")
+            service.require_sandbox(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
         for option in network.keys() - {"name", "external", "attachable"}:
             if network[option] and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
                 warning = f"`{option}` is ignored; containers get routed IPv4 addresses and can reach the internet"

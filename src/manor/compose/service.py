@@ -10,6 +10,7 @@ from typing import Any, Final
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
 from manor.compose.spec import Condition, ServiceSpec
+from manor.verwalter.allowances import Allowances
 from manor.verwalter.ingress.routes import Route
 
 NOT_ENCRYPTED_YET: Final = "(encrypted by manor deploy)"
@@ -25,7 +26,7 @@ class Target:
     encrypt: Callable[[str, bytes], str] = field(default=lambda _name, _value: NOT_ENCRYPTED_YET)
     architecture: str | None = None  # None: this machine's
     own_sandbox: bool = False  # an administrator has written a sandbox for the project
-    host_paths: Collection[str] | None = None  # those that its own sandbox offers; None if unknown
+    allowances: Allowances | None = None  # of the project's sandbox; None if unknown
     volumes: Collection[str] | None = None  # those that exist; None if unknown
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
 
@@ -78,11 +79,9 @@ class Service:
     def warn(self, path: KeyPath, text: str) -> None:
         self.diagnostics.warn(self.project.at("services", self.name, *path), text)
 
-    def require_sandbox(self, path: KeyPath, what: str, line: str, alternative: str = "remove it") -> None:
-        """Refuse something that the default sandbox does not allow, and name the line that would allow it."""
-        if not self.target.own_sandbox:
-            self.error(
-                path,
-                f"{what} is not allowed in the default sandbox; {alternative}, or have an administrator copy "
-                f"/etc/lithos/default-sandbox.yaml to sandboxes/{self.project.name}.yaml and add `{line}`",
-            )
+    def require_sandbox(self, path: KeyPath, what: str, needed: Allowances, alternative: str = "remove it") -> None:
+        """Refuse something that the project's sandbox does not allow, and name the command that would allow it."""
+        allowed = self.target.allowances or (None if self.target.own_sandbox else Allowances())
+        if allowed is not None and not allowed.covers(needed):
+            remedy = f"have an administrator run `{allowed.missing(needed).command(self.project.name)}`"
+            self.error(path, f"the project's sandbox does not allow {what}; {alternative}, or {remedy}")

@@ -31,6 +31,7 @@ from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_defaul
 from manor.deployment.volume_notices import review_volumes
 from manor.http.client import Client
 from manor.kernel.files import write_whole
+from manor.verwalter.allowances import Allowances
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.scheduler.reports import CONTAINER_FORMAT
 
@@ -43,7 +44,7 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
     encryptor: Encryptor
     architecture: str | None = None
     own_sandbox: bool = False
-    host_paths: list[str] | None = None
+    allowances: Allowances | None = None
     volumes: list[str] | None = None
     current: dict[str, Any] = {}  # the release that runs
 
@@ -83,7 +84,7 @@ class ComposeDeployment:
             encrypt=encryptor.encrypt,
             architecture=facts.architecture,
             own_sandbox=facts.own_sandbox,
-            host_paths=facts.host_paths,
+            allowances=facts.allowances,
             volumes=facts.volumes,
             check_routes=check_routes,
         )
@@ -153,7 +154,7 @@ class ComposeDeployment:
             ),
             architecture=None if base["machine"] == os.uname().machine else ARCHITECTURES.get(base["machine"]),
             own_sandbox=self.name in default.own_sandboxes,
-            host_paths=default.host_paths.get(self.name),
+            allowances=default.allowances_of(self.name),
             volumes=sorted(present.get("volumes") or ()),
             current=base["release"],
         )

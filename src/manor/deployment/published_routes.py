@@ -6,12 +6,9 @@ import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from manor.config.dialect import LITHOS
-from manor.config.loader import load
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
 from manor.http.client import Client, ClientError
-from manor.lithos.process_config import SandboxConfig
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
 from manor.verwalter.models import CertificateInfo
 
@@ -33,11 +30,10 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     held = [one for one in scheduled_routes(envelope.get("schedule") or envelope.get("data")) if one.role not in names]
     problems = grant([*held, *wanted], held)[1]
     default = fetch_default_sandbox(agent)
-    if default.config is not None:
-        sandbox = load(default.config.encode(), "default-sandbox.yaml", SandboxConfig, LITHOS).value
-        for route in wanted:
-            if route.role not in default.own_sandboxes and (problem := sandbox_problem(route, sandbox)):
-                problems[route] = problem
+    allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
+    for route in wanted:
+        if (allowed := allowances[route.role]) and (problem := sandbox_problem(route, allowed)):
+            problems[route] = problem
     return problems
 
 

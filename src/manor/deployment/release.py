@@ -207,7 +207,7 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
     if errors:
         raise DeployFailed(
             f"{release.name} cannot run in the default sandbox:{''.join(dict.fromkeys(errors))}\n"
-            "To allow more, an administrator "
+            f"To allow more, an administrator runs `manor sandbox allow {release.name}`, or "
             f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{release.name}.yaml and edits it."
         )
 

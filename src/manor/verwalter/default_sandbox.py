@@ -7,7 +7,10 @@ from pathlib import Path
 
 import msgspec
 
+from manor.config.dialect import LITHOS
+from manor.config.loader import load
 from manor.lithos import process_config as lithos
+from manor.verwalter.allowances import Allowances
 from manor.verwalter.settings import Settings
 
 
@@ -18,7 +21,13 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     config: str | None = None  # the text of default-sandbox.yaml; null if the node has none
     public_key: str | None = None  # an age recipient
     own_sandboxes: list[str] = []  # those that have a file
-    host_paths: dict[str, list[str]] = {}  # the keys of their `readonly-paths` and `writable-paths`, if they are valid
+    allowances: dict[str, Allowances] = {}  # of those whose file is valid
+
+    def allowances_of(self, role: str) -> Allowances | None:
+        """What a role's sandbox allows; None if it has none, or the node does not say. Raises ConfigError."""
+        if role in self.own_sandboxes or self.config is None:
+            return self.allowances.get(role)
+        return Allowances.of(load(self.config.encode(), "default-sandbox.yaml", lithos.SandboxConfig, LITHOS).value)
 
 
 def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
@@ -28,15 +37,15 @@ def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
         return DefaultSandbox(roles_from_releases=settings.roles_from_releases)
     places = lithos.Places.of(lithos.read_master(master).value, master)
     own_sandboxes = lithos.sandbox_names(places.sandboxes) if places.sandboxes.exists() else []
-    host_paths = {}
+    allowances = {}
     for name in own_sandboxes:
         with contextlib.suppress(lithos.ConfigError):  # reported with the node's errors
             sandbox = lithos.read_sandbox(places.sandbox_file(name), warn=lambda _: None).value
-            host_paths[name] = sorted({*sandbox.readonly_paths, *sandbox.writable_paths})
+            allowances[name] = Allowances.of(sandbox)
     return DefaultSandbox(
         roles_from_releases=settings.roles_from_releases,
         config=places.default_sandbox.read_text() if places.default_sandbox.exists() else None,
         public_key=places.default_public_key.read_text().strip() if places.default_public_key.exists() else None,
         own_sandboxes=own_sandboxes,
-        host_paths=host_paths,
+        allowances=allowances,
     )

@@ -12,6 +12,7 @@ import msgspec
 from manor.config.units import Check
 from manor.lithos import process_config as lithos
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.verwalter.allowances import Allowances
 from manor.verwalter.schedule import found_at
 
 HTTP_PORTS: Final = (80, 443)
@@ -133,11 +134,11 @@ def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], 
     return sorted(granted.values(), key=str), refused
 
 
-def sandbox_problem(route: Route, sandbox: lithos.SandboxConfig) -> str | None:
-    """Why the sandbox does not allow the route, with the line that would."""
-    allowed = sandbox.allow_published_ports
-    needed = HTTP_PORTS if route.domain else (route.port,)
-    if missing := [port for port in needed if not any(port in span for span in allowed)]:
-        line = f"allow-published-ports: [{', '.join(map(str, [*allowed, *missing]))}]"
-        return f"the sandbox does not allow {route}; an administrator can set `{line}` in it"
-    return None
+def sandbox_problem(route: Route, sandbox: lithos.SandboxConfig | Allowances) -> str | None:
+    """Why the sandbox does not allow the route, with the command that would."""
+    allowed = sandbox if isinstance(sandbox, Allowances) else Allowances.of(sandbox)
+    needed = Allowances(ports=tuple((port, port) for port in (HTTP_PORTS if route.domain else (route.port,))))
+    if allowed.covers(needed):
+        return None
+    command = allowed.missing(needed).command(route.role)
+    return f"the sandbox does not allow {route}; an administrator can run `{command}`"

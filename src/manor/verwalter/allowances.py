@@ -1,0 +1,89 @@
+"""What a sandbox allows, or what a project needs it to allow, in the terms of `manor sandbox allow`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from pathlib import PurePosixPath
+
+import msgspec
+
+from manor.lithos import process_config as lithos
+
+
+class Allowances(msgspec.Struct, frozen=True, kw_only=True):
+    """A limit of None is unlimited in a sandbox, and no requirement in a project."""
+
+    ports: tuple[tuple[int, int], ...] = ()  # ranges that it may publish
+    capabilities: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
+    readonly_paths: tuple[str, ...] = ()
+    writable_paths: tuple[str, ...] = ()
+    memory: int | None = None
+    pids: int | None = None
+
+    @classmethod
+    def of(cls, sandbox: lithos.SandboxConfig) -> Allowances:
+        return cls(
+            ports=tuple((span.low, span.high) for span in sandbox.allow_published_ports),
+            capabilities=sandbox.kept_capabilities,
+            networks=sandbox.allow_networks,
+            readonly_paths=tuple(sandbox.readonly_paths),
+            writable_paths=tuple(sandbox.writable_paths),
+            memory=sandbox.memory_limit,
+            pids=sandbox.pids_limit,
+        )
+
+    def missing(self, needed: Allowances) -> Allowances:
+        """Return the part of `needed` that this sandbox does not allow."""
+        return Allowances(
+            ports=tuple(span for span in needed.ports if not self._has_ports(*span)),
+            capabilities=tuple(name for name in needed.capabilities if name not in self.capabilities),
+            networks=tuple(name for name in needed.networks if name not in self.networks),
+            readonly_paths=_outside(needed.readonly_paths, (*self.readonly_paths, *self.writable_paths)),
+            writable_paths=_outside(needed.writable_paths, self.writable_paths),
+            memory=_above(needed.memory, self.memory),
+            pids=_above(needed.pids, self.pids),
+        )
+
+    def covers(self, needed: Allowances) -> bool:
+        return self.missing(needed) == Allowances()
+
+    def options(self) -> list[tuple[str, str]]:
+        """The options of `manor sandbox allow` that grant this."""
+        return [
+            *(("--port", format_ports(span)) for span in self.ports),
+            *(("--capability", name) for name in self.capabilities),
+            *(("--network", name) for name in self.networks),
+            *(("--read-path", path) for path in self.readonly_paths),
+            *(("--write-path", path) for path in self.writable_paths),
+            *([("--memory", format_memory(self.memory))] if self.memory else ()),
+            *([("--pids", str(self.pids))] if self.pids else ()),
+        ]
+
+    def command(self, role: str) -> str:
+        return shlex.join(["manor", "sandbox", "allow", role, *(word for pair in self.options() for word in pair)])
+
+    def _has_ports(self, low: int, high: int) -> bool:
+        for first, last in sorted(self.ports):
+            if first <= low <= last:
+                low = last + 1
+        return low > high
+
+
+def format_ports(span: tuple[int, int]) -> str:
+    return "-".join(map(str, dict.fromkeys(span)))
+
+
+def format_memory(size: int) -> str:
+    """An exact size, in the largest unit that divides it."""
+    units = (("Gi", 2**30), ("Mi", 2**20), ("Ki", 2**10), ("", 1))
+    return next(f"{size // factor}{unit}" for unit, factor in units if size % factor == 0)
+
+
+def _outside(paths: Iterable[str], trees: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(path for path in paths if not any(map(PurePosixPath(path).is_relative_to, trees)))
+
+
+def _above(needed: int | None, limit: int | None) -> int | None:
+    return needed if needed and limit and needed > limit else None

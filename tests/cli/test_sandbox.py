@@ -1,0 +1,65 @@
+"""A refusal names the one command that allows the project what it needs, and that command does."""
+
+import re
+import shlex
+
+import pytest
+
+from manor.cli import sandbox
+from manor.config.dialect import LITHOS
+from manor.config.errors import ConfigError
+from manor.config.loader import load
+from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT, SandboxConfig
+from manor.provision.sandboxes import widen
+from manor.verwalter.allowances import Allowances
+from tests.compose.test_compiler import Compiled
+
+NEEDY = """
+services:
+  a:
+    image: a
+    cap_add: [NET_ADMIN, CHOWN]
+    mem_limit: 6g
+    pids_limit: 5000
+    networks: [shared]
+    volumes: ["/etc/it's here:/a:ro", "/run/private/b:/b"]
+networks: {shared: {external: true}}
+"""
+
+
+def config(text):
+    return load(text.encode(), "shop.yaml", SandboxConfig, LITHOS).value
+
+
+def test_the_commands_in_the_refusals_make_the_project_compile(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    texts = [DEFAULT_SANDBOX_TEXT]
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda name: None)
+    monkeypatch.setattr(sandbox, "allow", lambda _, role, needed, say: texts.append(widen(texts[-1], role, needed)))
+    for left in range(6, 0, -1):  # a sandbox of its own does not hide the other refusals
+        with pytest.raises(ConfigError) as caught:
+            Compiled(tmp_path, NEEDY, own_sandbox=left < 6, allowances=Allowances.of(config(texts[-1])))
+        commands = re.findall("`manor sandbox (allow shop .*)`", str(caught.value))
+        assert len(commands) == left
+        assert sandbox.main(shlex.split(commands[0])) == 0
+    Compiled(tmp_path, NEEDY, own_sandbox=True, allowances=Allowances.of(config(texts[-1])))
+    final = config(texts[-1])
+    assert (final.kept_capabilities, final.memory_limit, final.pids_limit) == (("NET_ADMIN",), 6 * 2**30, 5000)
+    assert final.readonly_paths == {"/etc/it's here": "/etc/it's here"} and final.own_ids
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "allow_published_ports:\n  - 80\n  - 90-95\n# the reason\nnetwork: routed\n",
+        "\ufeffnetwork: routed # the reason\r\nallow-published-ports: [80, 90-95]\r\n",
+        '{"network": "routed", "allow-published-ports": [80, "90-95"]} # the reason',
+        "---\n  network: routed\n  allow-published-ports: [80, 90-95] # the reason",
+    ],
+)
+def test_the_rest_of_a_sandbox_file_is_kept(text):
+    needed = Allowances(ports=((25, 25), (91, 92)), networks=("data",))
+    widened = widen(text, "shop.yaml", needed)
+    assert Allowances.of(config(widened)).ports == ((80, 80), (90, 95), (25, 25))
+    assert (config(widened).network, config(widened).allow_networks) == ("routed", ("data",))
+    assert "# the reason" in widened and widen(widened, "shop.yaml", needed) == widened
