@@ -24,6 +24,7 @@ from manor.compose.service import RouteCheck, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
@@ -66,6 +67,7 @@ class ComposeDeployment:
         self._facts = _ClusterFacts(encryptor=Encryptor(role=self.name))
         self._orphans: dict[str, str] = {}
         self.native: NativeProject | None = None  # set by `prepare`
+        self._mounted: dict[str, dict[str, Path]] = {}  # by daemon or command
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
             self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
 
@@ -92,6 +94,8 @@ class ComposeDeployment:
             native = compile_project(self.project, target, self._diagnostics)
         finally:
             self._print_warnings()
+        for process, container in native.images.items():
+            self._mounted[process] = mounted_paths(native.containers[container]["setup"], self.root)
         native.release["encrypted"] = encryptor.used
         native.release[FORMAT_KEY] = CONTAINER_FORMAT
         self._orphans = find_orphans(native.release, facts.current)
@@ -137,6 +141,8 @@ class ComposeDeployment:
             if not release.metadata["daemons"][name].get("exposed_ports"):
                 at = self.project.at("services", name)
                 display.say(f"{at}: warning: `{name}` declares no port and cannot be reached; add `expose: [PORT]`")
+        processes = release.metadata["daemons"] | release.metadata["commands"]
+        release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
         for notice in review_volumes(self.project, release, self._facts.current, self._facts.volumes or ()):
             display.say(notice)
         return release

@@ -18,6 +18,7 @@ from manor.delivery.progress import Display
 from manor.delivery.push import read_release
 from manor.delivery.source import find_source
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
 from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig, read_container
@@ -51,6 +52,7 @@ class Release:
     begun: float = field(default_factory=time.monotonic)
     other_images: dict[str, Path] = field(default_factory=dict)  # by name
     explain: Callable[[str, Finding], str] | None = None  # words a process's finding, if its config is generated
+    mounted: dict[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
 
     @property
     def sandbox(self) -> str:
@@ -60,6 +62,11 @@ class Release:
         """The root directory of one of its images; None for an image that is delivered by other means."""
         path = self.image if image_name == self.image_name else self.other_images.get(image_name)
         return None if path is None else find_source(path).root
+
+    def times_of(self, image_name: str) -> dict[bytes, int] | None:
+        """The file times of a Compose service's image. Other images are delivered without."""
+        root = self.root_of(image_name)
+        return None if root is None or image_name not in self.mounted else image_times(root, self.mounted[image_name])
 
     def contents(self) -> Version:
         """The metadata as the scheduler reads it. Raises DeployFailed."""

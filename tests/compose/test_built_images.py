@@ -1,0 +1,54 @@
+"""What a deployment learns from a service's built image: its VOLUMEs, the files that volumes hide, and file times."""
+
+import os
+import shutil
+
+import pytest
+
+from manor.deployment.file_times import image_times, mounted_paths
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import release_of
+from manor.deployment.volume_notices import review_volumes
+from tests.compose.test_compiler import Compiled
+from tests.vagga.conftest import project  # noqa: F401 (a fixture)
+from tests.vagga.oci_images import layer, write_layout
+
+COMPOSE = "services: {web: {image: 'oci:image', volumes: ['assets:/static', './pages:/pages']}}\nvolumes: {assets: }"
+
+
+@pytest.mark.system
+def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    (project.root / "pages").mkdir()
+
+    def build(style, page_time):
+        shutil.rmtree(project.root / "image", ignore_errors=True)
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        files = layer("app", ("static/site.css", style, 0o644, 0))
+        write_layout(project.root / "image", [files], Cmd=["/app"], Volumes={"/var/lib/app": {}})
+        (project.root / "pages/index.html").write_text("page")
+        os.utime(project.root / "pages/index.html", (page_time, page_time))
+        compiled = Compiled(project.root, COMPOSE)
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", "--force", "shop-web")
+        release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
+        mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
+        times = image_times(release.root_of(release.image_name), mounted)
+        assert (times[b".manor/mounts/0/index.html"], times[b"static/site.css"]) == (page_time, 0)
+        return compiled.project, release
+
+    spec, first = build(b"old", 1000)
+    web = first.metadata["daemons"]["web"]
+    assets, kept = web["named_volumes"]
+    assert assets == "assets" and len(web["shipped_volumes"]) == 1
+    (notice,) = review_volumes(spec, first, {}, ())
+    assert f"/var/lib/app is kept in the volume `{kept}`" in notice and "keep-image-volumes: false" in notice
+
+    spec, checked_out_again = build(b"old", 2000)
+    assert list(review_volumes(spec, checked_out_again, first.metadata, [assets, kept])) == []
+    assert checked_out_again.metadata == first.metadata
+
+    spec, changed = build(b"new", 2000)
+    (notice,) = review_volumes(spec, changed, first.metadata, [assets, kept])
+    assert "warning: the volume `assets` hides files in /static" in notice
