@@ -836,6 +836,36 @@ static char **requested_environment(char **variables)
     return *marker ? environment : variables;
 }
 
+/* In a child: exec a requested program. If its first word is EXEC_OPTIONS, these follow: a directory and
+ * UID:GID[:GROUP...], either of which may be empty; then NAME=VALUE entries, "--", and the program. An older manor-init
+ * fails to find a program of that name, so it never runs the real one as the wrong user. */
+#define EXEC_OPTIONS "restart this container to use exec options"
+static void execute_request(char **words, char **variables)
+{
+    if (strcmp(words[0], EXEC_OPTIONS) != 0 || !words[1] || !words[2]) {
+        execute(words, variables);
+    }
+    directory = *words[1] ? words[1] : directory;
+    gid_t numbers[64];
+    size_t count = 0;
+    for (char *part = strtok(words[2], ":"); part && count < 64; part = strtok(NULL, ":")) {
+        numbers[count++] = (gid_t)strtoul(part, NULL, 10);
+    }
+    if (count >= 2 && (numbers[0] != getuid() || numbers[1] != getgid())) {
+        must(setgroups(count - 2, numbers + 2), "cannot switch user");
+        must(setresgid(numbers[1], numbers[1], numbers[1]), "cannot switch user");
+        must(setresuid(numbers[0], numbers[0], numbers[0]), "cannot switch user");
+    }
+    environ = variables;
+    for (words += 3; *words && strcmp(*words, "--") != 0; words++) {
+        must(putenv(*words) ? -1 : 0, "environment");
+    }
+    if (!words[0] || !words[1]) {
+        die(EXIT_OWN, "exec", "a program is missing");
+    }
+    execute(words + 1, environ);
+}
+
 /* Serve one exec request: run a program as the main process's user and reply with its status in decimal.
  *
  * The request is one packet of NUL-terminated strings: argument count, arguments, environment. It may carry three
@@ -895,7 +925,7 @@ static void serve(int connection)
         ioctl(STDIN_FILENO, TIOCSCTTY, 0); /* succeeds only for an unclaimed terminal */
         syscall(SYS_close_range, STDERR_FILENO + 1, ~0U, 0);
         report = -1;
-        execute(program, requested_environment(variables));
+        execute_request(program, requested_environment(variables));
     }
     sigset_t child;
     sigemptyset(&child);

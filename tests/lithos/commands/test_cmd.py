@@ -164,6 +164,11 @@ def test_looking_around_in_a_running_container(machine: Machine) -> None:
     script = "busybox cat; exit 7"
     ran = machine.run("lithos_cmd", *inside, "busybox", "sh", "-c", script, input="through a pipe\n")
     assert (ran.stdout, ran.returncode) == ("through a pipe\n", 7), ran.stderr
+    options = ("--workdir=/bin", "--env=COLOUR=red", "--env=NEW=a b")
+    ran = machine.run("lithos_cmd", *options, *inside, "./busybox", "sh", "-c", 'echo "$PWD $COLOUR $NEW $PATH"')
+    assert ran.stdout == "/bin red a b /bin\n", ran.stderr
+    assert "no privileges to become root" in machine.run("lithos_cmd", "--user=root", *inside, "sh").stderr
+    assert "cannot switch user" in machine.run("lithos_cmd", "--user=2:2", *inside, "sh").stderr
     assert "does not run" in machine.run("lithos_cmd", *inside[:-1], "shop/web.1", "sh").stderr
     terminal = Terminal(BIN / "lithos_cmd", *inside, "sh")
     terminal.read_until("$ ")
@@ -242,3 +247,26 @@ def test_a_job_is_resumed_after_its_lithos_cmd_was_killed(machine, ends_meanwhil
     assert second.wait(PATIENCE_S) == 7
     assert (machine.said("up"), machine.groups()) == (1, [])
     assert subprocess.run([*words, "--resume=nightly.1"]).returncode == 125
+
+
+def test_a_one_off_container_is_like_its_daemon_but_runs_another_command(machine: Machine) -> None:
+    daemon = {
+        "executable": "/bin/busybox",
+        "arguments": ["env", "VIA=entrypoint", "busybox", "sleep", "100000"],
+        "_entrypoint": ["busybox", "env", "VIA=entrypoint"],
+        "environ": {**PATH, "COLOUR": "blue"},
+        "readiness": {"exec": ["/bin/busybox", "false"]},
+    }
+    machine.image("first", {"base": {**SLEEPER, **daemon}, "web": {"extends": "/config/base.yaml"}})
+    machine.processes({"web": {"image": "first", "config": "/config/web.yaml", "instances": 0}})
+    script = 'read line; echo "$line $VIA $COLOUR $PWD $0"; exit 7'
+
+    def run(*words: str) -> tuple[str, int]:
+        ran = machine.run("lithos_cmd", "--master", machine.config, "--one-off", *words, input="in\n")
+        return ran.stdout or ran.stderr, ran.returncode
+
+    assert run("shop", "web", "sh", "-c", script, "@{x}") == ("in entrypoint blue / @{x}\n", 7)
+    options = ("--entrypoint=sh -c", "--env=COLOUR=@{red}", "--workdir=/bin", "--image", "first", "/config/web.yaml")
+    assert run(*options, "shop", "other", script, "x") == ("in  @{red} /bin x\n", 7)
+    assert "user id 61234 is not allowed" in run("--user=61234:1", "shop", "web", "sh")[0]
+    assert "has no entry `db`" in run("shop", "db")[0]

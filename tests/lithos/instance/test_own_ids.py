@@ -184,6 +184,11 @@ def test_a_daemon_that_switches_user_and_environment_is_checked_entered_and_stop
     assert machine.said("CapPrm:\t00000000000000c0")
     entered = machine.run("lithos_cmd", "--master", machine.config, "--in", "shop/web.0", "sh", "-c", "echo $WORD")
     assert entered.stdout == "hunter2\n"
+    script = "id -u; id -g; grep CapEff /proc/self/status"
+    as_app = machine.run(
+        "lithos_cmd", "--master", machine.config, "--user=app", "--in", "shop/web.0", "sh", "-c", script
+    )
+    assert as_app.stdout.split() == ["999", "999", "CapEff:", "0" * 16], as_app.stderr
     assert machine.stop() == 0 and "killed by signal SIGTERM" in machine.output()
 
 

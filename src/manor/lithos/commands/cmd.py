@@ -19,7 +19,8 @@ from manor.container.launch import Container, LaunchFailed
 from manor.kernel import process
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
-from manor.lithos.errors import Fatal, StartRefused, UsageError
+from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
+from manor.lithos.errors import Fatal, StartRefused
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.output import JOURNAL, log_of
@@ -67,7 +68,8 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made.usage = (
         "lithos_cmd [OPTION...] SANDBOX NAME [ARGUMENT...]\n"
         "       lithos_cmd [--master FILE] --in SANDBOX/PROCESS.N PROGRAM [ARGUMENT...]\n"
-        "       lithos_cmd [--master FILE] --resume ID"
+        "       lithos_cmd [--master FILE] --resume ID\n"
+        "       lithos_cmd [OPTION...] --one-off SANDBOX NAME [PROGRAM [ARGUMENT...]]"
     )
     made.add_argument(
         "--master",
@@ -81,6 +83,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     made.add_argument("--batch", action="store_true", help="ignore `interactive: true`: no stdin, output to the log")
     made.add_argument("--job", metavar="ID", help="name this run, for --resume")
     made.add_argument("--resume", metavar="ID", help="start nothing, but wait for a run whose lithos_cmd was killed")
+    add_override_options(made)
     add_log_options(made)
     made.add_argument(
         "words",
@@ -91,6 +94,10 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     options = made.parse_args(argv)
     if options.resume is None and len(options.words) < (1 if options.inside else 2):
         made.error("a program is missing" if options.inside else "SANDBOX and NAME are missing")
+    if not options.one_off and (options.image or options.entrypoint is not None):
+        made.error("--image and --entrypoint need --one-off")
+    if not (options.one_off or options.inside) and Overrides.from_options(options) != Overrides():
+        made.error("--env, --workdir and --user need --in or --one-off")
     return options
 
 
@@ -98,12 +105,16 @@ def run(options: argparse.Namespace) -> int:
     require_root(PROGRAM)
     config, places = read_master_config(options.master)
     if options.inside is not None:
-        return _exec_in_instance(places, options.inside, options.words)
+        return _exec_in_instance(places, options.inside, options.words, Overrides.from_options(options))
     if options.resume is not None:
         open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
         return _resume(options.resume, prepare(config, places))
     sandbox, name, *arguments = options.words
-    instance = _instance(_configured(places, sandbox), name)
+    configured = _configured(places, sandbox)
+    if options.one_off:
+        instance, arguments = one_off_instance(configured, name, arguments, options), []
+    else:
+        instance = _instance(configured, name)
     host = prepare(config, places)
     open_log(config, places.logs, level=options.log_level, to_stderr=options.log_stderr, is_master=False)
     if instance.ports:
@@ -273,10 +284,8 @@ def exit_status(ending: Ending, normal_exit_codes: Sequence[int]) -> int:
     return 0 if ending.code in normal_exit_codes else ending.code
 
 
-def _exec_in_instance(places: Places, name: str, command: Sequence[str]) -> int:
+def _exec_in_instance(places: Places, name: str, command: Sequence[str], overrides: Overrides) -> int:
     """Run a program in a running container, with the environment of its main process."""
-    if not command[0].startswith("/") and "/" in command[0]:
-        raise UsageError(f"`{command[0]}`: write a path from the root, or a name to be found in PATH")
     records = (record for record in RecordStore(places.records).read_all()[0] if record.name == name)
     record = next((one for one in records if one.state in ("running", "stopping") and one.init_pid is not None), None)
     if record is None or record.init_pid is None:
@@ -289,11 +298,12 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str]) -> int:
         environ = Path(f"/proc/{main_pid}/environ").read_bytes().split(b"\0")
         uid = Path(f"/proc/{main_pid}").stat().st_uid
         variables = [os.fsdecode(variable) for variable in environ if variable]
-        found = _find_program(record.init_pid, command[0], [*variables, _configured_path(record)])
+        found = find_program(Path(f"/proc/{record.init_pid}/root"), command[0], [*overrides.variables, *variables, _configured_path(record)])
+        words = overrides.exec_request(record.init_pid, [found, *command[1:]])
         # Servers that set their process title overwrite /proc/PID/environ, so prefer the copy in manor-init.
         term = [f"TERM={os.environ['TERM']}"] if os.isatty(0) and "TERM" in os.environ else []
         variables = [*term, MAIN_ENVIRON, *variables]
-        return run_inside(places.files_of(record.id), record.init_pid, uid, [found, *command[1:]], variables)
+        return run_inside(places.files_of(record.id), record.init_pid, uid, words, variables)
     except OSError as error:
         raise Fatal(f"{name}: {error.strerror}; it may have just exited") from error
 
@@ -304,19 +314,6 @@ def _configured_path(record: Record) -> str:
     except ConfigError:  # the image has changed or is gone
         return "PATH="
     return f"PATH={config.value.environ.get('PATH', '')}"
-
-
-def _find_program(init_pid: int, program: str, variables: Sequence[str]) -> str:
-    """Look up a program in the container's PATH and the usual directories."""
-    if program.startswith("/"):
-        return program
-    given = next((one.partition("=")[2] for one in variables if one.startswith("PATH=")), "")
-    for directory in [*given.split(":"), "/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin"]:
-        path = f"{directory}/{program}"
-        with contextlib.suppress(OSError):
-            if directory.startswith("/") and stat_inside(f"/proc/{init_pid}/root", path).st_mode & 0o111:
-                return path
-    raise Fatal(f"there is no `{program}` in the container; write its path")
 
 
 if __name__ == "__main__":

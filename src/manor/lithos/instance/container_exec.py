@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 MAIN_ENVIRON: Final = "MANOR_MAIN_ENVIRON=1"  # see requested_environment() in init.c
+EXEC_OPTIONS: Final = "restart this container to use exec options"  # see execute_request() in init.c
 ANSWER_BYTES_MAX: Final = 32
 PACKET_BYTES_MAX: Final = 60_000  # just below manor-init's limit
 BLOCK_BYTES: Final = 65_536

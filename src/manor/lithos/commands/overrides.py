@@ -1,0 +1,176 @@
+"""The options of lithos_cmd that change how a program runs: in a one-off container, or inside a running one."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import os
+import posixpath
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.config import nodes
+from manor.config.loader import Document
+from manor.container.accounts import find_account
+from manor.kernel.rooted_paths import stat_inside
+from manor.lithos.errors import Fatal
+from manor.lithos.formats.container import ContainerConfig
+from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
+from manor.lithos.formats.processes import ProcessEntry
+from manor.lithos.instance.container_exec import EXEC_OPTIONS
+from manor.lithos.process_config import read_container
+from manor.lithos.validation.machine_config import ConfiguredSandbox
+from manor.lithos.validation.resolve import image_name_problem, resolve_instance
+from manor.lithos.validation.results import Instance
+
+CAP_SETUID: Final = 7
+
+
+def add_override_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--one-off", action="store_true", help="run a new container like those of the entry NAME, even a daemon")
+    add("--image", nargs=2, metavar=("IMAGE", "CONFIG"), help="with --one-off: use these instead of an entry")
+    add("--entrypoint", metavar="COMMAND", type=shlex.split, help="with --one-off: replace the image's entrypoint")
+    add("--env", metavar="NAME=VALUE", type=_variable, action="append", default=[], help="set a variable; repeatable")
+    add("--workdir", metavar="DIR", default="", help="with --in or --one-off: the working directory")
+    add("--user", metavar="USER[:GROUP]", default="", help="with --in or --one-off: names or numbers in the container")
+
+
+def _variable(text: str) -> str:
+    if not re.match("[^=]+=", text):
+        raise argparse.ArgumentTypeError(f"`{text}` is not NAME=VALUE")
+    return text
+
+
+@dataclasses.dataclass(frozen=True)
+class Overrides:
+    """`--env`, `--workdir` and `--user`. Empty values leave the container's own."""
+
+    variables: tuple[str, ...] = ()
+    workdir: str = ""
+    user: str = ""
+
+    @classmethod
+    def from_options(cls, options: argparse.Namespace) -> Overrides:
+        return cls(tuple(options.env), options.workdir, options.user)
+
+    def exec_request(self, init_pid: int, command: Sequence[str]) -> list[str]:
+        """The words that make a container's manor-init run `command` with these overrides. Raises ManorError."""
+        if self == Overrides():
+            return list(command)
+        ids, variables = "", list(self.variables)
+        if self.user:
+            account = find_account(Path(f"/proc/{init_pid}/root"), self.user)
+            ids = ":".join(map(str, (account.uid, account.gid, *account.groups)))
+            variables.insert(0, f"HOME={account.home}")
+            if account.uid == 0 and not _may_switch_user(init_pid):
+                raise Fatal("this container has no privileges to become root; use a new one: `manor run -u root`")
+        return [EXEC_OPTIONS, self.workdir, ids, *variables, "--", *command]
+
+
+def _may_switch_user(pid: int) -> bool:
+    found = re.search(r"(?m)^CapEff:\s+(\w+)", Path(f"/proc/{pid}/status").read_text())
+    return found is not None and bool(int(found[1], 16) >> CAP_SETUID & 1)
+
+
+def find_program(root: Path, program: str, variables: Sequence[str]) -> str:
+    """Look up a name without a slash in the first PATH of `variables` and the usual directories. Raises Fatal."""
+    if "/" in program:
+        return program
+    given = next((one.partition("=")[2] for one in variables if one.startswith("PATH=")), "")
+    for directory in [*given.split(":"), "/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin"]:
+        path = f"{directory}/{program}"
+        with contextlib.suppress(OSError):
+            if directory.startswith("/") and stat_inside(root, path).st_mode & 0o111:
+                return path
+    raise Fatal(f"there is no `{program}` in the container; write its path")
+
+
+def one_off_instance(
+    sandbox: ConfiguredSandbox, name: str, command: Sequence[str], options: argparse.Namespace
+) -> Instance:
+    """A Command with the image, volumes and environment of an entry, but no ports and no health checks.
+
+    It passes the same sandbox rules as any instance. Raises ManorError.
+    """
+    assert sandbox.document is not None
+    limits, overrides = sandbox.document.value, Overrides.from_options(options)
+    entry = _entry(sandbox, name, options.image)
+    image = Path(limits.image_dir, entry.image)
+    if problem := image_name_problem(entry.image, limits.image_dir_levels):
+        raise Fatal(problem)
+    if not image.is_dir():
+        raise Fatal(f"the image `{entry.image}` is not on this node")
+    document = read_container(image, entry.config)
+    variables = dict(text.split("=", 1) for text in overrides.variables)
+    config = _as_command(document.value)
+    config = msgspec.structs.replace(
+        config,
+        workdir=posixpath.normpath(posixpath.join(config.workdir, overrides.workdir)),
+        secret_environ={key: value for key, value in config.secret_environ.items() if key not in variables},
+    )
+    if overrides.user:
+        account = find_account(image, overrides.user)
+        variables.setdefault("HOME", account.home)
+        config = msgspec.structs.replace(
+            config, user_id=account.uid, group_id=account.gid, supplementary_groups=tuple(account.groups)
+        )
+    own_name = InstanceName(sandbox.name, f"{COMMAND_PREFIX}{name}", os.getpid())
+    instance, findings = resolve_instance(own_name, entry, limits, config, image)
+    if instance is None:
+        raise Fatal("\n".join(f"{sandbox.name}/{name}: {finding.text}" for finding in findings if not finding.warning))
+    # The user's words go in after validation, so that `@{…}` in them stays text.
+    words = [config.executable, *instance.arguments]
+    if options.entrypoint is not None:
+        words = [*options.entrypoint, *command]
+    elif command:
+        words = [*words[: _entrypoint_length(document)], *command]
+    if not words:
+        raise Fatal("with an empty --entrypoint, name a program")
+    environ = dict(instance.environ) | variables
+    program = find_program(image, words[0], [f"PATH={environ.get('PATH', '')}"])
+    return dataclasses.replace(
+        instance,
+        container=msgspec.structs.replace(
+            config, executable=posixpath.normpath(posixpath.join(config.workdir, program))
+        ),
+        arguments=tuple(words[1:]),
+        environ=tuple(environ.items()),
+    )
+
+
+def _entry(sandbox: ConfiguredSandbox, name: str, image_and_config: Sequence[str] | None) -> ProcessEntry:
+    if not is_process_name(name):
+        raise Fatal(f"`{name}` cannot be the name of an entry; use letters, digits and `_.-`")
+    if image_and_config is not None:
+        return ProcessEntry(kind="Command", image=image_and_config[0], config=image_and_config[1])
+    if name not in sandbox.entries:
+        raise Fatal(f"sandbox {sandbox.name} has no entry `{name}`; it has: {', '.join(sandbox.entries) or 'none'}")
+    return msgspec.structs.replace(sandbox.entries[name].entry, kind="Command", after=())
+
+
+def _as_command(config: ContainerConfig) -> ContainerConfig:
+    return msgspec.structs.replace(
+        config,
+        kind="Command",
+        interactive=True,
+        tcp_ports={},
+        readiness=None,
+        health=None,
+        restart_process_only=False,
+        depends_on=(),
+    )
+
+
+def _entrypoint_length(document: Document[ContainerConfig]) -> int:
+    """How many of the config's words are an OCI entrypoint, which vagga notes beside `executable`."""
+    for key, value in document.root.entries if isinstance(document.root, nodes.Mapping) else ():
+        if key.text == "_entrypoint" and isinstance(value, nodes.Sequence):
+            return len(value.items) if value.at.file == document.at("executable").file else 0
+    return 0
