@@ -89,7 +89,7 @@ def _deploy(run, fault, quality):
             code = f"{quality}-{time.time_ns() // 1000 % 10**10}"
             (checkout / "deploy/code").write_text(code)
             facts = {"code": code, "must_fail": quality == "broken"}
-            operators.call("manor", "deploy", "site", directory=checkout, kill_after=fault.kill_after, **facts)
+            operators.call("manor", "deploy", "site", "-v", directory=checkout, kill_after=fault.kill_after, **facts)
             return
     raise NotApplicable("both developers are deploying already")
 

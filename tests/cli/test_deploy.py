@@ -17,10 +17,11 @@ import pytest
 from manor.cli import deploy, project
 from manor.cli.clusters import Cluster, ClusterFile
 from manor.config.errors import ManorError
-from manor.delivery.progress import LinesDisplay
+from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.delivery.push import read_release
-from manor.deployment import build_images, follow, last_lines, updates
+from manor.deployment import build_images, follow, last_lines, rollout, updates
 from manor.deployment.release import DeployFailed
+from manor.deployment.rollback import start_rollbacks
 from manor.http.client import Client, NoConnection, Refused
 from manor.provision import clusters
 from manor.verwalter.api.output_page import OutputPage
@@ -46,23 +47,23 @@ def test_versions_count_up_within_a_day() -> None:
 @pytest.mark.parametrize(
     ("role", "expected"),
     [
-        ({}, follow.Progress("waits for v2 to begin")),
-        ({"version": "v2", "ready": 1, "wanted": 4}, follow.Progress("1 of 4 ready", 25)),
+        ({}, rollout.Progress("waits for v2 to begin")),
+        ({"version": "v2", "ready": 1, "wanted": 4}, rollout.Progress("1 of 4 ready", 25)),
         (
             {"version": "v2", "ready": 0, "wanted": 4, "failed": {"a": "no user id"}},
-            follow.Progress("0 of 4 ready; a: no user id", 0),
+            rollout.Progress("0 of 4 ready; a: no user id", 0),
         ),
-        ({"version": "v2", "ready": 4, "wanted": 4}, follow.Progress("v2, 4 of 4 ready", 100, done=True)),
+        ({"version": "v2", "ready": 4, "wanted": 4}, rollout.Progress("v2, 4 of 4 ready", 100, done=True)),
         (
             {
                 "version": "v1",
                 "update": {"from": "v1", "to": "v2", "step": "share 20%", "waits_for": "hold until 9:17"},
             },
-            follow.Progress("share 20% to v2, waits for hold until 9:17"),
+            rollout.Progress("share 20% to v2, waits for hold until 9:17"),
         ),
     ],
 )
-def test_progress_in_words(role: Mapping[str, Any], expected: follow.Progress) -> None:
+def test_progress_in_words(role: Mapping[str, Any], expected: rollout.Progress) -> None:
     assert follow.progress(role, "v2") == expected
 
 
@@ -92,11 +93,11 @@ def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: p
     monkeypatch.setattr(Cluster, "any_agent", any_agent)
     monkeypatch.setattr(Client, "get", get)
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
-    assert follow.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(cluster, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True) == 0
     others[:] = [NoConnection("for good")] * 3
     monkeypatch.setattr(clusters, "BACK_WITHIN_S", 0.0)
     with pytest.raises(NoConnection, match="for good"):
-        follow.follow_all(cluster, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True)
+        follow.follow_all(cluster, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True)
 
 
 def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_path: Path) -> None:
@@ -113,7 +114,7 @@ def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_pa
 
 
 def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch, capsys):
-    monkeypatch.setattr(follow, "FIRST_RELEASE_WITHIN_S", 0.0)
+    monkeypatch.setattr(rollout, "FIRST_RELEASE_WITHIN_S", 0.0)
     role = {"nodes": [], "failed": {"node1": "`lithos_switch`: exit status 1; no such image"}}
     problems = [
         Problem(kind="x", severity="critical", role=name, since=0, message=f"{name} fails", remedy="fix it")
@@ -123,9 +124,13 @@ def test_a_role_that_does_not_come_up_is_reported_with_its_problems(monkeypatch,
     monkeypatch.setattr(Client, "get", lambda _, path, *_into: responses[path])
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile())
     with pytest.raises(DeployFailed) as caught:
-        follow.follow_all(cluster, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True)
-    assert str(caught.value).splitlines() == ["site: does not come up", "    site fails; fix it"]
-    assert "site: waits for v1 to begin; node1: `lithos_switch`: exit" in capsys.readouterr().out
+        follow.follow_all(cluster, Client("a"), {"site": "v1"}, JsonDisplay(), follow=True)
+    assert str(caught.value).splitlines() == [
+        "site: does not come up",
+        "    site fails; fix it",
+        "The cluster keeps trying. Fix the cause and deploy again; `manor logs site` shows more.",
+    ]
+    assert "waits for v1 to begin; node1: `lithos_switch`: exit" in capsys.readouterr().out
 
 
 def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
@@ -138,19 +143,8 @@ def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
     monkeypatch.setattr(follow, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), sleep=lambda _: None))
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", get)
-    assert follow.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(None, Client("a"), {"site": "v1"}, JsonDisplay(), follow=True) == 0
     assert len(polls) == 5
-
-
-def test_the_output_of_a_failing_first_migration_is_shown_once_while_it_is_retried(monkeypatch, capsys):
-    ready = {"version": "v1", "ready": 1, "wanted": 1}
-    states = [ready | {"waits_for": "migrate, which failed: exit status 1"}] * 2 + [ready]
-    monkeypatch.setattr(follow, "POLL_S", 0.0)
-    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
-    monkeypatch.setattr(follow, "last_log_lines", lambda *_: "\n    wrong password")
-    monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
-    assert follow.follow_all(None, Client("a"), {"site": "v1"}, LinesDisplay(), follow=True) == 0
-    assert capsys.readouterr().out.count("wrong password") == 1
 
 
 @pytest.mark.parametrize(("running", "before"), [("v5", "v2"), ("v2", "v1"), ("v0", "v2")])
@@ -162,10 +156,10 @@ def test_a_rollback_returns_to_what_was_good(running: str, before: str) -> None:
     }  # fmt: skip
     if running == "v0":  # no longer listed
         role["failed_versions"] = {"v6": {}, "v5": {}, "v4": {}}
-    assert deploy.previous_version("site", role) == before
+    assert updates.previous_version("site", role) == before
     role["versions"] = ["v6", running]
     with pytest.raises(ManorError, match="there is no good version before"):
-        deploy.previous_version("site", role)
+        updates.previous_version("site", role)
 
 
 def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,7 +179,7 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
     found = Path(), project.Project(roles={"site": project.ProjectRole(image="")})
     monkeypatch.setattr(deploy, "find_project", lambda _: found)
-    assert deploy.main(["--rollback"]) == 0
+    assert deploy.main(["--rollback", "--json"]) == 0
     assert said == [{"role": "site", "action": "revert"}]
     assert answers == []
 
@@ -268,7 +262,7 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action(monkey
 def test_a_crash_loop_is_not_a_finished_deployment():
     loop = Problem(kind="crash_loop", severity="critical", role="site", since=0, message="site: web crashes", remedy="")
     role = {"version": "v1", "ready": 2, "wanted": 2}
-    assert follow.progress(role, "v1", [loop]) == follow.Progress("2 of 2 ready; web crashes", 100, done=False)
+    assert follow.progress(role, "v1", [loop]) == rollout.Progress("2 of 2 ready; web crashes", 100, done=False)
 
 
 def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatch, capsys):
@@ -277,7 +271,7 @@ def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatc
     monkeypatch.setattr(follow, "POLL_S", 0.0)
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
-    assert follow.follow_all(None, Client("a"), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(None, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True) == 0
     assert "an update to v3 has started since" in capsys.readouterr().out
 
 
@@ -293,10 +287,10 @@ def test_an_update_is_followed_in_the_majority_of_a_partition(monkeypatch):
         }[path]
 
     monkeypatch.setattr(Client, "get", get)
-    monkeypatch.setattr(follow, "FIRST_RELEASE_WITHIN_S", 0.0)
+    monkeypatch.setattr(rollout, "FIRST_RELEASE_WITHIN_S", 0.0)
     hosts = tuple(clusters.Host(login=name, name=name, address="") for name in "ab")
     cluster = Cluster("c", Path("/nonexistent"), ClusterFile(hosts=hosts))
-    assert follow.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, LinesDisplay(), follow=True) == 0
+    assert follow.follow_all(cluster, cluster.agent(hosts[0]), {"site": "v2"}, JsonDisplay(), follow=True) == 0
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -312,3 +306,13 @@ def test_a_build_ends_when_its_output_cannot_be_shown(tmp_path, monkeypatch):
     with pytest.raises(ManorError, match="the build failed"):
         build_images.build(tmp_path, ["app"], SimpleNamespace(node=closed))
     assert int((tmp_path / "status").read_text()) == 128 + signal.SIGPIPE
+
+
+def test_a_rollback_goes_to_the_named_version_or_nowhere():
+    role = {"version": "v3", "versions": ["v3", "v2", "v1"], "rollback_to": "v2"}
+    sent = []
+    agent = SimpleNamespace(get=lambda _: {"site": role}, send=lambda *request: sent.append(request[2]))
+    with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):
+        start_rollbacks(agent, ["site"], "v0", LinesDisplay())
+    assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}
+    assert sent == [{"role": "site", "action": "rollback", "version": "v1", "exact": True}]

@@ -157,7 +157,7 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     output = manor("deploy")
     assert "no longer in compose.yaml: extra" in output and "nothing has changed" in output
     (project / "app/page").write_text("second")
-    assert re.findall(r"would build and send (\S+),", manor("deploy", "--dry-run")) == ["wiki-web"]
+    assert re.findall(r"would replace (\S+)", manor("deploy", "--dry-run")) == ["web"]
 
     shutil.rmtree(project)
     project = checkout(tmp_path / "ci")  # no build cache, and none of the ciphertexts

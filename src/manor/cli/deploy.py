@@ -17,15 +17,18 @@ from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.delivery.names import check_role_version
-from manor.delivery.progress import Display
+from manor.delivery.progress import Display, QuietDisplay, show_step
 from manor.deployment.build_images import build_roles
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.follow import follow_all
 from manor.deployment.published_routes import check_routes, site_urls
 from manor.deployment.release import Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes
+from manor.deployment.rollback import start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
-from manor.deployment.updates import begin, destination, previous_version, roll_back, send_action, update_target
+from manor.deployment.scaling import describe_manual_counts
+from manor.deployment.services import schedule_of
+from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
 
@@ -36,9 +39,10 @@ def _arguments(parser: Parser) -> None:
     add("--version", metavar="V", help="name of the new release, such as v1.4.0 (default: vYYYYMMDD.N)")
     add("--no-build", action="store_true", help="deploy the images as last built")
     add("--no-follow", action="store_true", help="exit once the updates have started")
-    add("--rollback", action="store_true", help="roll back to the version that served before, or undo a running update")
+    add("--rollback", action="store_true", help="as `manor rollback`, to --version or the one that served before")
     add("--pull", action="store_true", help="fetch base images and downloads again")
-    add("--dry-run", action="store_true", help="list what would be built, sent and replaced, and change nothing")
+    add("--dry-run", action="store_true", help="build, and list what would change on the cluster")
+    add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--strict", action="store_true", help="fail on another repository, an older commit or a replaced volume")
     add("--yes", action="store_true", help="only warn about those, also on a terminal")
@@ -56,7 +60,7 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> int:
     options = context.options
     options.file, options.env_file, options.profile = options.compose_files, options.env_files, options.profiles
-    return deploy(options, context.display)
+    return deploy(options, context.display if options.verbose or options.json else QuietDisplay(context.display))
 
 
 def deploy(options: argparse.Namespace, display: Display) -> int:
@@ -74,8 +78,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     reads = CachedReads(agent)
     safeguard = _safeguard(options, reads, directory, display)
     safeguard.check_roles(roles)
-    if not build_roles(options, directory, roles, display):
-        return 0
+    build_roles(options, directory, roles, display)
     releases = [release_of(directory, name, role) for name, role in roles.items()]
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)
@@ -117,8 +120,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
     assert compose.native is not None
     safeguard = _safeguard(options, reads, compose.project.directory, display)
     safeguard.check_project(compose.native, is_named=bool(options.project_name))
-    if not build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file):
-        return 0
+    build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
     releases = [compose.release(role, display)]
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)
@@ -127,16 +129,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
 def _roll_back_all(
     options: argparse.Namespace, cluster: Cluster, agent: Client, roles: list[str], display: Display
 ) -> int:
-    present = agent.get("/v1/roles")
-    targets = {name: previous_version(name, present.get(name) or {}) for name in roles}
-    for name, version in targets.items():
-        if options.dry_run:
-            display.say(f"{name}: would roll back to {version}")
-        elif "rollback_to" in present[name]:
-            send_action(agent, name, action="rollback", version=version)
-            display.node(name, f"rolling back to {version}")
-        else:
-            roll_back(agent, name, version, present[name].get("update"), display)
+    targets = start_rollbacks(agent, roles, options.version, display, dry_run=options.dry_run)
     return follow_all(cluster, agent, targets, display, follow=not (options.no_follow or options.dry_run))
 
 
@@ -147,6 +140,10 @@ def _roll_out(
     for one in releases:
         declare_role(reads, one, present.get(one.name) or {}, display)
     domains = check_routes(reads, releases, present)
+    for one in (one for one in releases if one.name in present):
+        schedule = schedule_of(reads.get("/v1/schedule"))
+        for warning in describe_manual_counts(schedule, one.name, set(one.metadata.get("daemons") or ())):
+            display.say(warning)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
     if not changed:
         names = [one.name for one in releases if not options.dry_run]
@@ -162,15 +159,17 @@ def _roll_out(
         return follow_all(cluster, agent, running, display, follow=not options.no_follow)
     if options.dry_run:
         for one in changed:
-            for line in describe_changes(agent, one, (present.get(one.name) or {}).get("version")):
+            for line in describe_changes(agent, one, destination(present.get(one.name) or {})):
                 display.say(f"{one.name}: {line}")
         return 0
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
         check_role_version(one.name, version)
         one.version = version
+        show_step(display, one.name, "uploading")
     deliver_all(cluster, agent, changed, present, display, renumber=not options.version)
     for one in changed:
+        show_step(display, one.name, f"deploying {one.version}")
         begin(agent, one, display)
     status = follow_all(
         cluster, agent, {one.name: one.version for one in changed}, display, follow=not options.no_follow

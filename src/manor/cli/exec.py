@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import argparse
-import shlex
 import subprocess
-import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
+from manor.cli.containers import (
+    REQUIRE_NEW_NODE,
+    add_instance_options,
+    add_process_options,
+    process_flags,
+    reachable_hosts,
+    script_command,
+)
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.services import schedule_of
 from manor.verwalter.schedule import count_of, entries, found_at
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
@@ -30,30 +37,30 @@ def _arguments(parser: Parser) -> None:
     parser.add_argument(
         "words", metavar="PROGRAM", nargs=argparse.REMAINDER, help="program and arguments (default: a shell)"
     )
-    parser.add_argument(
-        "--node", metavar="NAME", help="use an instance on this node (default: a node with a ready one)"
-    )
-    parser.add_argument(
-        "--index", type=int, metavar="N", help="use instance N on that node (default: the first running)"
-    )
+    add_process_options(parser)
+    add_instance_options(parser)
 
 
 def _run(context: Context) -> int:
     options = context.options
     if options.words and options.words[0].startswith("-"):
         context.usage_error(f"options such as {options.words[0]} go before the service's name")
-    cluster, agent = context.cluster, context.agent
-    envelope = agent.get("/v1/schedule")
-    schedule = envelope.get("schedule") or envelope.get("data") or {}
-    # The one host of an unsaved cluster has no address, and is known by its ssh name only.
-    hosts = {one.name if one.address else agent.get("/v1/status")["hostname"]: one for one in cluster.file.hosts}
+    inside = instance_command(context, options.service, process_flags(options), terminal=not options.no_tty)
+    return subprocess.run(inside(options.words or SHELL)).returncode
+
+
+def instance_command(
+    context: Context, service: str, flags: Sequence[str] = (), *, terminal: bool
+) -> Callable[[Sequence[str]], list[str]]:
+    """Choose an instance. Returns a function from a command in it to the local command that runs that."""
+    options, hosts = context.options, reachable_hosts(context)
+    schedule = schedule_of(context.agent.get("/v1/schedule"))
     reachable = [name for name in hosts if options.node in (None, name)]
-    node, instances = choose_instances(
-        schedule, *context.project.service(options.service, schedule), reachable, options.index
+    node, instances = choose_instances(schedule, *context.project.service(service, schedule), reachable, options.index)
+    script = REQUIRE_NEW_NODE + _SCRIPT if flags else _SCRIPT
+    return lambda words: script_command(
+        context, hosts[node], script, [" ".join(instances), *flags, *words], terminal=terminal
     )
-    words = shlex.join(["sh", "-c", _SCRIPT, " ".join(instances), *(options.words or SHELL)])
-    command = cluster.remote(hosts[node]).command(words, "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T")
-    return subprocess.run(command).returncode
 
 
 def choose_instances(

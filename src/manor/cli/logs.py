@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
 from manor.cli.tunnel import tunnel
 from manor.config.errors import ManorError
@@ -40,8 +41,7 @@ COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 
 
 def _run(context: Context) -> None:
-    options, query = context.options, _query(context)
-    role = options.role.partition("/")[0]
+    options, sources = context.options, _sources(context)
     try:
         cluster = context.cluster
         preload_msgspec_types()
@@ -54,13 +54,15 @@ def _run(context: Context) -> None:
                 return connection.enter_context(tunnel(cluster))
 
             known = sorted(agent.get("/v1/nodes"))
-            nodes = [_NodeLog(name, role, query) for name in known if options.node in (None, name)]
+            chosen = [name for name in known if options.node in (None, name)]
+            nodes = [_NodeLog(name, role, query) for role, query in sources for name in chosen]
             if not nodes:
                 raise ManorError(f"unknown node `{options.node}`; the nodes are {', '.join(known)}")
             _print_available(agent, nodes, options)
             if not options.follow and all(node.error for node in nodes):
-                raise NoConnection(f"no node returned the logs of `{role}`")
-            _report_omissions(nodes, query)
+                raise NoConnection(f"no node returned the logs of `{sources[0][0]}`")
+            for role, query in sources:
+                _report_omissions([node for node in nodes if node.source == (role, query)], query)
             if options.follow:
                 _follow(agent, nodes, options, reconnect)
     except BrokenPipeError:
@@ -69,43 +71,68 @@ def _run(context: Context) -> None:
 
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
-    add("role", metavar="ROLE[/PROCESS]", help="a role, or one daemon, command or instance of it, such as site/web-a.0")
+    text = "services of this project (default: all); or PROJECT, PROJECT/SERVICE, or an instance such as site/web-a.0"
+    add("names", metavar="SERVICE", nargs="*", help=text)
     add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
     default = f"default: {DEFAULT_LINES}, or all with --since"
-    add("-n", "--lines", metavar="N", type=int, help=f"show the last N matching lines of each node ({default})")
+    text = f"show the last N matching lines of each node, or `all` ({default})"
+    add("-n", "--tail", "--lines", dest="lines", metavar="N", type=_parse_count, help=text)
     add("--since", metavar="TIME", type=_parse_time, help="start at an age (10m) or a time (2027-01-31T14:00)")
     add("--until", metavar="TIME", type=_parse_time, help="stop at an age or a time")
     add("--node", metavar="NAME", help="show only this node's output")
     add("--grep", metavar="TEXT", default="", help="show only lines that contain TEXT; searches rotated logs too")
     add("-i", "--ignore-case", action="store_true", help="make --grep case-insensitive")
     add("-C", dest="context", metavar="N", type=int, default=0, help="show N lines of context around each match")
+    add("--no-color", action="store_true", help="print without colours")
+    add("--no-log-prefix", action="store_true", help="leave out the node and instance of each line")
     add("-t", "--timestamps", action="store_true", help="start each line with its time")
+
+
+def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
+    """The projects to read, each with a query for one of its services or for all."""
+    query, selection = _query(context), context.project
+    named = [_locate(selection, name) for name in context.options.names]
+    named = named or [(project, "") for project in selection.roles or [selection.name]]
+    distinct = [
+        (project, process) for project, process in dict.fromkeys(named) if not process or (project, "") not in named
+    ]
+    return [(project, msgspec.structs.replace(query, process=process)) for project, process in distinct]
+
+
+def _locate(selection: ProjectSelection, name: str) -> tuple[str, str]:
+    """A bare name is a service of the selected project if it has one of that name, and else a project."""
+    project, services = selection.local_services() or (None, [])
+    if name != project and ("/" in name or name in services or selection.chosen_name is not None):
+        return selection.service(name)
+    return name, ""
 
 
 def _query(context: Context) -> OutputQuery:
     options = context.options
-    if options.project_name is not None and options.role.partition("/")[0] != options.project_name:
-        options.role = "/".join(context.project.service(options.role))
-    elif (local := context.project.local_services()) and options.role != local[0] and options.role in local[1]:
-        options.role = f"{local[0]}/{options.role}"  # a service of the Compose project here
     if not 0 <= options.context <= CONTEXT_MAX:
         context.usage_error(f"-C takes a number from 0 to {CONTEXT_MAX}")
-    if options.lines is not None and options.lines < 0:
+    if isinstance(options.lines, int) and options.lines < 0:
         context.usage_error("--lines cannot be negative")
     if options.until and options.follow:
         context.usage_error("--until cannot be combined with --follow")
     if options.until and options.since and options.until < options.since:
         context.usage_error("--until is earlier than --since")
-    last = None if options.since else DEFAULT_LINES
+    last = None if options.since or options.lines == "all" else DEFAULT_LINES
     return OutputQuery(
-        process=options.role.partition("/")[2],
         since=options.since or 0,
         until=options.until or 0,
         grep=options.grep,
         ignore_case=options.ignore_case,
         context=options.context,
-        last=last if options.lines is None else min(options.lines, LINES_MAX),
+        last=min(options.lines, LINES_MAX) if isinstance(options.lines, int) else last,
     )
+
+
+def _parse_count(text: str) -> int | str:
+    try:
+        return text if text == "all" else int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"`{text}` is not a number, nor `all`") from None
 
 
 def _parse_time(text: str) -> int:
@@ -129,7 +156,7 @@ class _NodeLog:
         self.error: ManorError | None = None
         self.truncated = False
         self.instances: set[str] = set()
-        self._role, self._query = role, query
+        self.source = self._role, self._query = role, query
         self._cursor: str | None = None
         self._is_legacy = False
         self._filters: dict[str, LineFilter] = defaultdict(lambda: LineFilter(query))
@@ -172,7 +199,7 @@ class _NodeLog:
         """Download the whole range from a node that cannot filter, and filter it here."""
         query, cursor = self._query, self._cursor
         last = query.last if cursor is None else None
-        if cursor is None and (query.since or query.until or query.grep or last == LINES_MAX):
+        if cursor is None and (query.since or query.until or query.grep or last in (None, LINES_MAX)):
             cursor = f"0-{max(0, query.since - 1)}"  # a node resumes an unknown cursor after the time that it ends in
         process, _, index = query.process.rpartition(".")
         process = process if index.isdecimal() else query.process
@@ -208,12 +235,15 @@ def _follow(
 
 
 def _print_available(agent: Client, nodes: Sequence[_NodeLog], options: argparse.Namespace) -> None:
-    colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
+    colour = sys.stdout.isatty() and not options.no_color and not os.environ.get("NO_COLOR")
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
         streams = list(pool.map(lambda node: node.read(agent), nodes))
     for name, line in heapq.merge(*streams, key=lambda item: item[1].at):
         if options.json:
             print(msgspec.json.encode({"node": name, **msgspec.to_builtins(line)}).decode())
+        elif options.no_log_prefix:
+            moment = f"{_format_time(line.at)} " if options.timestamps else ""
+            print(moment + printable(line.text, colour=colour))
         else:
             print(format_line(name, line, colour=colour, timestamp=options.timestamps))
     sys.stdout.flush()
@@ -225,9 +255,13 @@ def format_line(node: str, line: OutputLine, *, colour: bool = False, timestamp:
     if colour:
         prefix = f"\x1b[{COLOURS[sum(prefix.encode()) % len(COLOURS)]}m{prefix}\x1b[0m"
     if timestamp:
-        prefix = f"{datetime.fromtimestamp(line.at // 1000).astimezone().isoformat()} {prefix}"
+        prefix = f"{_format_time(line.at)} {prefix}"
     rows = [row for text in line.text.split("\r") if (row := printable(text, colour=colour))] or [""]
     return "\n".join(f"{prefix} {'-' if line.context else '|'} {row}" for row in rows)
+
+
+def _format_time(moment_ms: int) -> str:
+    return datetime.fromtimestamp(moment_ms // 1000).astimezone().isoformat()
 
 
 def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
@@ -244,9 +278,10 @@ def _warn(text: str) -> None:
 
 logs = Command(
     "logs",
-    "Show the output of a role's instances and jobs from all nodes, merged by time.",
+    "Show the output of a project's services and jobs from all nodes, merged by time.",
     _run,
     _arguments,
     project=True,
     json="print one JSON object per line",
+    intermixed=True,
 )

@@ -174,6 +174,13 @@ class ProjectSelection:
         except (ManorError, OSError):
             return None
 
+    def services(self, texts: Sequence[str]) -> tuple[str, list[str]]:
+        """Resolve any number of `[PROJECT/]SERVICE`, which must be of one project."""
+        resolved = [self.service(text) for text in texts]
+        if len({project for project, _ in resolved}) > 1:
+            raise NoProject("name services of one project only")
+        return resolved[0][0] if resolved else self.name, [service for _, service in resolved]
+
     def service(self, text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
         """Resolve `[PROJECT/]SERVICE` to project and service.
 
@@ -191,6 +198,8 @@ class ProjectSelection:
         found = [(owner, name) for owner, name in known if name == service and (not roles or owner in roles)]
         if len(found) != 1:
             names = ", ".join(map("/".join, found or known)) or "none"
+            if len(roles) == 1:
+                raise ManorError(f"no instance of `{roles[0]}/{service}` runs; these services run: {names}")
             raise ManorError(f"{'ambiguous' if found else 'unknown'} service `{text}`; scheduled services: {names}")
         return found[0]
 

@@ -1,16 +1,21 @@
-"""`manor run`: run a one-off command of a role's image on a node, over SSH."""
+"""`manor run`: run a one-off container of a service, or a declared command of a role, on a node."""
 
 from __future__ import annotations
 
 import argparse
-import shlex
+import contextlib
 import subprocess
 import sys
+from collections.abc import Sequence
 from typing import Final
 
-from manor.cli.clusters import Cluster, Host
+from manor.cli.containers import REQUIRE_NEW_NODE, add_process_options, process_flags, reachable_hosts, script_command
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.one_off import deployed_setup, plan_one_off
+from manor.deployment.services import ClusterView
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.state import Setup
 
 # Runs on the node. An older lithos_cmd rejects --tee.
 _SCRIPT: Final = """
@@ -21,37 +26,93 @@ exec lithos_cmd "$@"
 
 
 def _arguments(parser: Parser) -> None:
-    parser.add_argument("role", metavar="ROLE", help="role whose current version to use")
-    parser.add_argument("command", metavar="COMMAND", help="a command that the image declares with `kind: Command`")
-    parser.add_argument("arguments", metavar="ARG", nargs=argparse.REMAINDER, help="arguments appended to the command")
+    add = parser.add_argument
+    add("service", metavar="SERVICE", help="a service of this project, or PROJECT/SERVICE")
+    add("words", metavar="COMMAND", nargs=argparse.REMAINDER, help="replaces the service's `command`")
+    add_process_options(parser)
+    add("--entrypoint", metavar="COMMAND", help="replace the image's entrypoint")
+    add("--rm", action="store_true", help="no effect: the container is always removed")
+    add("--no-deps", action="store_true", help="no effect: other services are never started")
 
 
 def _run(context: Context) -> int:
-    options, cluster = context.options, context.cluster
-    host, sandbox = _host_with(cluster, options.role, options.command)
-    words = shlex.join(["sh", "-c", _SCRIPT, options.role, sandbox, options.command, *options.arguments])
-    terminal = "-t" if sys.stdin.isatty() and sys.stdout.isatty() else "-T"
-    return subprocess.run(cluster.remote(host).command(words, terminal)).returncode
+    options, view = context.options, ClusterView.fetch(context.agent)
+    flags = process_flags(options) + ([] if options.entrypoint is None else [f"--entrypoint={options.entrypoint}"])
+    if _names_a_role(context, view):
+        if flags:
+            context.usage_error(f"with -e, -u, -w or --entrypoint, write {options.service}/{options.words[0]}")
+        return _run_declared_command(context, view, options.service, options.words)
+    project, service = context.project.service(options.service)
+    view.project(project)
+    setup = deployed_setup(view, project, service) or _deliver_undeployed(context, view, project, service)
+    hosts = reachable_hosts(context)
+    plan = plan_one_off(view, project, service, setup, hosts)
+    script, words = f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *flags, *plan.words, *options.words]
+    return subprocess.run(
+        script_command(context, hosts[plan.node], script, words, terminal=not options.no_tty)
+    ).returncode
 
 
-def _host_with(cluster: Cluster, role: str, command: str) -> tuple[Host, str]:
-    """Find a node on which the command is scheduled, and the role's sandbox."""
-    agent = cluster.any_agent()
-    envelope = agent.get("/v1/schedule")
-    schedule = envelope.get("schedule") or envelope.get("data") or {}
-    known: set[str] = set()
-    for host in cluster.file.hosts:
-        name = host.name if host.address else agent.get("/v1/status")["hostname"]  # an unsaved cluster
-        part = ((schedule.get("nodes") or {}).get(name) or {}).get("roles", {}).get(role) or {}
-        commands = part.get("commands") or {}
-        known |= commands.keys()
-        if command in commands:
-            return host, (schedule.get("roles") or {}).get(role, {}).get("sandbox") or role
-    if role not in (schedule.get("roles") or {}):
-        raise ManorError(f"unknown role `{role}`; the roles are {', '.join(schedule.get('roles') or {}) or 'none'}")
-    raise ManorError(f"`{role}` has no command `{command}`; it has {', '.join(sorted(known)) or 'none'}")
+def _names_a_role(context: Context, view: ClusterView) -> bool:
+    """Whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
+    name, words = context.options.service, context.options.words
+    if not words or name not in (view.schedule.get("roles") or {}) or context.project.chosen_name not in (None, name):
+        return False
+    project, services = context.project.local_services() or (None, [])
+    if project is None or not (name in services or deployed_setup(view, project, name)):
+        return True
+    return project == name and any(words[0] in _commands(view, node, name) for node in view.nodes)
+
+
+def _commands(view: ClusterView, node: str, role: str) -> list[str]:
+    commands = found_at(view.schedule, "nodes", node, "roles", role, "commands")
+    return list(commands) if isinstance(commands, dict) else []
+
+
+def _run_declared_command(context: Context, view: ClusterView, role: str, words: Sequence[str]) -> int:
+    hosts = reachable_hosts(context)
+    node = next((node for node in hosts if words[0] in _commands(view, node, role)), None)
+    if node is None and deployed_setup(view, role, words[0]) is not None:
+        raise ManorError(f"`{role}` has no command `{words[0]}` scheduled; run that service as {role}/{words[0]}")
+    if node is None:
+        known = sorted({command for node in hosts for command in _commands(view, node, role)})
+        raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
+    sandbox = str(found_at(view.schedule, "roles", role, "sandbox") or role)
+    command = script_command(
+        context, hosts[node], _SCRIPT, [role, sandbox, *words], terminal=not context.options.no_tty
+    )
+    return subprocess.run(command).returncode
+
+
+def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:
+    from manor.delivery.progress import LinesDisplay, QuietDisplay
+    from manor.deployment.compose_project import ComposeDeployment
+    from manor.deployment.undeployed_service import deliver_service
+
+    selection = context.project
+    local = selection.compose if selection.compose_name == project else None
+    if local is None or service not in local.data["services"]:
+        known = dict.fromkeys([*view.services(project), *(local.data["services"] if local else ())])
+        raise ManorError(f"`{project}` has no service `{service}`; it has {', '.join(known) or 'none'}")
+    options = argparse.Namespace(
+        file=selection.files,
+        env_file=selection.env_files,
+        profile=[*selection.profiles, *local.data["services"][service].get("profiles", ())],
+        project_name=project,
+        remove_orphans=False,
+        show=None,
+    )
+    with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
+        display = QuietDisplay(LinesDisplay())
+        return deliver_service(context.cluster, context.agent, ComposeDeployment(options), service, display)
 
 
 run = Command(
-    "run", "Run a command of a role's image on a node, print its output and exit with its status.", _run, _arguments
+    "run",
+    "Run a command in a new container with a service's image, environment and volumes, and exit with its status. "
+    "The service may be stopped, crashing, or in a profile that is not deployed.",
+    _run,
+    _arguments,
+    project=True,
+    epilog="`manor run ROLE COMMAND [ARG...]` runs a command that a role declares, with ARG appended.",
 )

@@ -16,6 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from manor.cli.habits import missing_options
 from manor.config.errors import ManorError
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
@@ -25,6 +26,7 @@ if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.http.client import Client
 
 FAILED: Final = 1
+USAGE: Final = 2
 INTERRUPTED: Final = 130
 BROKEN_PIPE: Final = 141
 
@@ -130,6 +132,10 @@ class Command:
         parser = Parser(prog=f"manor {self.name}", description=self.description, epilog=self.epilog)
         parser.set_defaults(json=False, cluster=None, project_name=None, compose_files=[], env_files=[], profiles=[])
         self._add_options(parser, None)
+        for flag, advice in missing_options(self.name).items():
+            parser.add_argument(
+                flag, action=_Advice, const=advice, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS
+            )
         if self.subcommands:
             subparsers = parser.add_subparsers(metavar="COMMAND")
             for command in self.subcommands:
@@ -153,6 +159,13 @@ class Command:
             add("--cluster", metavar="NAME", default=unset, help=text)
         if self.project or (parent is not None and parent.project):
             _add_project_options(parser, "" if parent is None else "later_")
+
+
+class _Advice(argparse.Action):
+    """Rejects an option of `docker compose` with one line that says what to type instead."""
+
+    def __call__(self, parser: Parser, _namespace: object, _values: object, flag: str | None = None) -> None:
+        parser.exit(USAGE, f"{parser.prog}: {flag}: {self.const}\n")
 
 
 def _add_project_options(parser: Parser, prefix: str) -> None:

@@ -120,6 +120,8 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     yield ""
     rows = []
     for name, role in sorted(msgspec.convert(found["roles"], dict[str, RoleInfo]).items()):
+        if role.version is None and role.declared_by == "release" and not role.wanted:
+            continue  # removed
         update, text = role.update, ""
         if update is not None:
             is_forward = update.direction == "forward"

@@ -113,3 +113,47 @@ class TerminalDisplay:
 
     def close(self) -> None:
         self._live.stop()
+
+
+class QuietDisplay:
+    """Passes on messages and failures, but not the progress of single nodes. See `say_detail` and `show_row`."""
+
+    def __init__(self, inner: Display) -> None:
+        self.inner = inner
+
+    def say(self, text: str) -> None:
+        self.inner.say(text)
+
+    def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
+        if error:
+            self.inner.node(name, state, percent, error)
+
+    def done(self, summary: Mapping[str, Any]) -> None:
+        self.inner.done(summary)
+
+    def close(self) -> None:
+        self.inner.close()
+
+
+def say_detail(display: Display, text: str) -> None:
+    """Show a message, unless the display is quiet."""
+    if not isinstance(display, QuietDisplay):
+        display.say(text)
+
+
+def show_row(display: Display, name: str, state: str) -> None:
+    """Show a state, even if the display is quiet."""
+    (display.inner if isinstance(display, QuietDisplay) else display).node(name, state)
+
+
+def show_step(display: Display, name: str, state: str) -> None:
+    """Show a state that stands in for the details which a quiet display leaves out."""
+    if isinstance(display, QuietDisplay):
+        display.inner.node(name, state)
+
+
+def show_result(display: Display, text: str) -> None:
+    """End a quiet display's rows, and show a result below them. Other displays have it in their rows."""
+    if isinstance(display, QuietDisplay):
+        display.close()
+        display.say(text)

@@ -28,7 +28,7 @@ from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name, flat
 from manor.delivery.packs import write_packs
-from manor.delivery.progress import Display
+from manor.delivery.progress import Display, say_detail
 from manor.delivery.releases import check_metadata
 from manor.delivery.retry import retrying
 from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
@@ -149,7 +149,9 @@ class _Push:
         if self.manifest.version > 1:
             self._negotiate_format(asked, targets, nodes)
         size = sum(entry.size for entry in self.manifest.objects.values())
-        display.say(f"{options.sandbox}/{self.name} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}")
+        say_detail(
+            display, f"{options.sandbox}/{self.name} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}"
+        )
         if options.dry_run:
             return 0
         first = self._deliver_to_first(asked, targets, nodes)
@@ -347,7 +349,7 @@ class _Push:
 def report_publication(release: str, response: Mapping[str, Any], display: Display) -> list[str]:
     """Show which nodes have a release, and return those that refused it."""
     errors = {host: text for host, text in response["nodes"].items() if text != "ready"}
-    display.say(f"{release}: published to {len(response['nodes']) - len(errors)} nodes")
+    say_detail(display, f"{release}: published to {len(response['nodes']) - len(errors)} nodes")
     for host in response.get("unreachable", ()):
         del errors[host]
         report_down(display, host)

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.delivery.progress import Display
+from manor.delivery.progress import Display, QuietDisplay, show_row
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed
 
@@ -31,22 +31,13 @@ def build_roles(
     display: Display,
     file: Path | None = None,
 ) -> bool:
-    """Build as the options say. Return False after a dry run that found outdated images."""
+    """Build, and return True. A dry run builds too: only the result tells which services would change."""
     if options.no_build:
         return True
     command = [*(["--file", str(file)] if file else []), "_build"]
-    users: dict[str, list[str]] = {}
-    for name, role in roles.items():
-        for process, image in role.images.items():
-            users.setdefault(image, []).append(f"{name}/{process}")
-        users.setdefault(role.image, [name])
-    if not options.dry_run:
-        build(directory, list(users), display, command + ["--refresh"] * options.pull)
-        return True
-    outdated = [image for image in users if "/" not in image and _is_outdated(directory, command, image)]
-    for image in outdated:
-        display.say(f"would build and send {image}, and replace {', '.join(users[image])}")
-    return not outdated
+    images = [image for role in roles.values() for image in (*role.images.values(), role.image)]
+    build(directory, images, display, command + ["--refresh"] * options.pull)
+    return True
 
 
 def build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str] = ("_build",)) -> None:
@@ -69,7 +60,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
                 if "vagga: warning: " in line:  # it may be why the release will not start
                     display.say(line)
                 elif not is_built.is_set():
-                    display.node("build", line[:100] if sys.stdout.isatty() else line)
+                    _show_progress(display, line)
         running.wait(BUILD_TIMEOUT_S)
 
     (relaying := threading.Thread(target=relay)).start()  # Python waits for it at exit
@@ -80,14 +71,15 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
         relaying.join()
         raise DeployFailed("\n    ".join(["the build failed:", *last]))
     is_built.set()
-    display.node("build", "ready")
+    if last or not isinstance(display, QuietDisplay):
+        show_row(display, "build", "ready")
 
 
-def _is_outdated(directory: Path, command: Sequence[str], image: str) -> bool:
-    done = subprocess.run([_vagga(), *command, "--explain", image], cwd=directory, capture_output=True, text=True)
-    if done.returncode not in (0, OUTDATED):
-        raise DeployFailed(done.stderr.strip())
-    return done.returncode == OUTDATED
+def _show_progress(display: Display, line: str) -> None:
+    if sys.stdout.isatty():
+        show_row(display, "build", line[:100])
+    else:
+        show_row(display, "build", "running" if isinstance(display, QuietDisplay) else line)
 
 
 def _vagga() -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -26,6 +26,11 @@ def read_output(agent: Client, role: str, node: str, **question: object) -> Outp
 def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: str) -> str:
     """The last output of the role's processes on all nodes, for an error; only of the failed ones, if known."""
     entries = (role.get("failed_versions") or {}).get(version, {}).get("entries") or [""]
+    return process_log_lines(agent, name, role.get("nodes") or (), entries)
+
+
+def process_log_lines(agent: Client, name: str, nodes: Iterable[str], processes: Iterable[str]) -> str:
+    """The last output of some of a role's processes, as indented lines. `""` stands for all processes."""
 
     def ask(place: tuple[str, str]) -> list[tuple[str, OutputLine]]:
         node, entry = place
@@ -37,6 +42,6 @@ def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: s
 
     preload_msgspec_types()
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
-        found = [one for lines in pool.map(ask, itertools.product(role.get("nodes") or (), entries)) for one in lines]
+        found = [one for lines in pool.map(ask, itertools.product(nodes, processes)) for one in lines]
     found.sort(key=lambda one: one[1].at)
     return "".join(f"\n    {node} {line.instance}: {line.shown}" for node, line in found[-LAST_LINES:])

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
+
+import msgspec
 
 from manor.delivery.retry import retrying
 from manor.delivery.source import find_source
 from manor.deployment.release import Release
 from manor.http.client import Client, Refused
+from manor.verwalter.scheduler.roles.releases import declared_role
+from manor.verwalter.scheduler.roles.role import _setup as daemon_setup
+from manor.verwalter.scheduler.versions import Version, read_versions
 
 
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
@@ -32,10 +38,38 @@ def describe_changes(agent: Client, release: Release, version: str | None) -> It
             raise
         yield f"would replace {version}"  # an older node does not show its releases
         return
-    for kind in ("daemons", "commands"):
-        old, new = current.get(kind) or {}, release.metadata.get(kind) or {}
-        for name in sorted(old | new):
-            if old.get(name) != new.get(name):
-                yield f"would {'add' if name not in old else 'replace' if name in new else 'remove'} {name}"
-    if current and current.get("role") != release.metadata.get("role"):
-        yield "would change the role's settings, such as instance counts or ports"
+    yield from describe_differences(_contents(current), release.contents(), is_first=not current)
+
+
+def _contents(metadata: Mapping[str, Any]) -> Version:
+    return read_versions({"v0": metadata}).usable.get("v0") or Version()
+
+
+def describe_differences(old: Version, new: Version, *, is_first: bool = False) -> Iterator[str]:
+    """What the scheduler does when `new` follows `old`, by its own rule for which instances are replaced."""
+    before, after = (declared_role(one.role or {}, one.daemons, one.commands) for one in (old, new))
+    for name in sorted(old.daemons | new.daemons):
+        if name not in old.daemons or name not in new.daemons:
+            yield f"would {'add' if name in new.daemons else 'remove'} {name}"
+            continue
+        was, will_be = before.daemons[name], after.daemons[name]
+        is_same = daemon_setup(old.daemons[name], was) == daemon_setup(new.daemons[name], will_be)
+        if not is_same or was.placement != will_be.placement:
+            yield f"would replace {name}"
+        if was.instances != will_be.instances and isinstance(was.instances, int) and isinstance(will_be.instances, int):
+            yield f"would scale {name} from {was.instances} to {will_be.instances}"
+            was = msgspec.structs.replace(was, instances=will_be.instances)
+        if changed := _changed_options(was, will_be, "placement", "variables", "resources", "volumes"):
+            yield f"would change {changed} of {name}"
+    for name in sorted(old.commands | new.commands):
+        if (old.commands.get(name), before.commands.get(name)) != (new.commands.get(name), after.commands.get(name)):
+            verb = "add" if name not in old.commands else "update" if name in new.commands else "remove"
+            yield f"would {verb} the job {name}"
+    yield from (f"would run {step.run}" for step in after.steps if step.run is not None)
+    if not is_first and (changed := _changed_options(before, after, "daemons", "commands")):
+        yield f"would change the settings for {changed}"
+
+
+def _changed_options(old: msgspec.Struct, new: msgspec.Struct, *ignored: str) -> str:
+    names = [name for name in old.__struct_fields__ if name not in ignored and getattr(old, name) != getattr(new, name)]
+    return ", ".join(f"`{name.strip('_').replace('_', '-')}`" for name in names)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-from manor.delivery.progress import Display
+from manor.delivery.progress import Display, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, ClientError
@@ -40,7 +40,7 @@ def begin(agent: Client, release: Release, display: Display) -> None:
         else:
             return
         if was_rolling_back:
-            display.node(release.name, "waiting for the rollback to finish")
+            show_row(display, release.name, "waiting for the rollback to finish")
             time.sleep(POLL_S)
 
 
@@ -68,7 +68,7 @@ def roll_back(agent: Client, role: str, version: str, update: Mapping[str, Any] 
         send_action(agent, role, action="revert")
 
 
-def send_action(agent: Client, role: str, **action: str) -> None:
+def send_action(agent: Client, role: str, **action: object) -> None:
     answer = act(agent, role=role, **action)
     if not answer.get("ok", True):
         raise DeployFailed(f"{role}: {answer.get('error')}")

@@ -17,7 +17,6 @@ import msgspec
 from manor.container import terminal
 from manor.container.launch import Container, LaunchFailed
 from manor.kernel import process
-from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
 from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
 from manor.lithos.errors import Fatal, StartRefused
@@ -298,7 +297,11 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str], overrid
         environ = Path(f"/proc/{main_pid}/environ").read_bytes().split(b"\0")
         uid = Path(f"/proc/{main_pid}").stat().st_uid
         variables = [os.fsdecode(variable) for variable in environ if variable]
-        found = find_program(Path(f"/proc/{record.init_pid}/root"), command[0], [*overrides.variables, *variables, _configured_path(record)])
+        found = find_program(
+            Path(f"/proc/{record.init_pid}/root"),
+            command[0],
+            [*overrides.variables, *variables, _configured_path(record)],
+        )
         words = overrides.exec_request(record.init_pid, [found, *command[1:]])
         # Servers that set their process title overwrite /proc/PID/environ, so prefer the copy in manor-init.
         term = [f"TERM={os.environ['TERM']}"] if os.isatty(0) and "TERM" in os.environ else []

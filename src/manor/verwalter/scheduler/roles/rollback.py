@@ -40,6 +40,14 @@ def roll_back(this: RoleRound) -> None:
             _return_to(role, version)
 
 
+def roll_back_to(this: RoleRound, version: str) -> None:
+    """An operator's rollback to any version of the history, while no update runs. Partners that had it go along."""
+    linked = [one for one in this.partners if one.state.version == this.state.version and one.state.update is None]
+    for role in [this, *linked]:
+        if version in slots.history(role) and version in role.versions.usable:
+            _return_to(role, version)
+
+
 def _return_to(this: RoleRound, version: str) -> None:
     slots.begin(this, version)
     if (update := this.state.update) is not None:

@@ -1,0 +1,61 @@
+"""`manor config`: print the Compose project with its files merged and its variables resolved."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import yaml
+
+from manor.cli.runner import Command, Context, Parser
+from manor.compose.parser.config_json import format_config
+from manor.compose.parser.loader import load_project
+from manor.compose.parser.model import Diagnostics
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--format", choices=("yaml", "json"), default="yaml", help="output format (default: yaml)")
+    add("-q", "--quiet", action="store_true", help="only check the files")
+    for listing in ("services", "volumes", "profiles", "images"):
+        add(f"--{listing}", dest="listing", action="store_const", const=listing, help=f"print only the {listing}")
+
+
+def _run(context: Context) -> None:
+    options, diagnostics = context.options, Diagnostics()
+    selection = context.project.for_loader(scheduled=False)
+    if options.listing == "profiles":
+        selection = replace(selection, profiles=["*"])
+    project = load_project(Path.cwd(), os.environ, selection, diagnostics)
+    for warning in sorted(diagnostics.warnings, key=lambda problem: problem.at):
+        print(warning, file=sys.stderr)
+    diagnostics.raise_errors()
+    if options.quiet:
+        return
+    text = format_config(project)
+    document, as_json = json.loads(text), options.json or options.format == "json"
+    if options.listing:
+        services = document["services"].values()
+        names = {
+            "profiles": {name for service in services for name in service.get("profiles", ())},
+            "images": {service["image"] for service in services if "image" in service},
+        }.get(options.listing, document.get(options.listing, ()))
+        text = json.dumps(sorted(names)) if as_json else "\n".join(sorted(names))
+    elif not as_json:
+        text = yaml.safe_dump(document, allow_unicode=True, sort_keys=False, width=1 << 30).removesuffix("\n")
+    if text:
+        sys.stdout.buffer.write(f"{text}\n".encode(errors="surrogateescape"))
+
+
+main = Command(
+    "config",
+    "Print the Compose project as `manor deploy` reads it. The output includes the values of variables.",
+    _run,
+    _arguments,
+    cluster=False,
+    project=True,
+    json="the same as --format json",
+)

@@ -1,0 +1,63 @@
+"""What `manor exec`, `run` and `cp` share: their options, and calling lithos_cmd on a node over SSH."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from manor.cli.runner import Context, Parser
+from manor.provision.clusters import Host
+
+# Runs on the node, ahead of a script that uses options of lithos_cmd which older nodes lack.
+REQUIRE_NEW_NODE: Final = """
+case "$(lithos_cmd --help)" in *--one-off*) ;; *)
+    echo 'manor: this node is too old for that; upgrade it with `manor setup`' >&2; exit 1;;
+esac
+"""
+
+
+def add_process_options(parser: Parser) -> None:
+    add = parser.add_argument
+    add("-e", "--env", metavar="NAME[=VALUE]", action="append", default=[], help="set a variable; repeatable")
+    add("-u", "--user", metavar="USER[:GROUP]", help="run as this user of the container")
+    add("-w", "--workdir", metavar="DIR", help="run in this directory")
+    add("-T", "--no-TTY", "--no-tty", dest="no_tty", action="store_true", help="do not allocate a terminal")
+    add("-i", "--interactive", action="store_true", help="no effect: standard input is always connected")
+    add("-t", "--tty", action="store_true", help="no effect: on a terminal, the program gets one")
+
+
+def add_instance_options(parser: Parser) -> None:
+    add = parser.add_argument
+    add("--node", metavar="NAME", help="use an instance on this node (default: a node with a ready one)")
+    add("--index", type=int, metavar="N", help="use instance N on that node (default: the first running)")
+
+
+def process_flags(options: argparse.Namespace) -> list[str]:
+    """The options of lithos_cmd for `-e`, `-u` and `-w`. `-e NAME` passes on this machine's value, if there is one."""
+    variables = [
+        text if "=" in text else f"{text}={os.environ[text]}"
+        for text in options.env
+        if "=" in text or text in os.environ
+    ]
+    flags = [f"--env={text}" for text in variables]
+    return flags + [f"--{name}={value}" for name in ("user", "workdir") if (value := getattr(options, name))]
+
+
+def reachable_hosts(context: Context) -> dict[str, Host]:
+    """The hosts by node name. The one host of an unsaved cluster has no address, and only its ssh name."""
+    return {
+        host.name if host.address else context.agent.get("/v1/status")["hostname"]: host
+        for host in context.cluster.file.hosts
+    }
+
+
+def script_command(context: Context, host: Host, script: str, words: Sequence[str], *, terminal: bool) -> list[str]:
+    """The local command that runs a shell script on a node, with `words` as $0, $1 and so on."""
+    has_terminal = terminal and sys.stdin.isatty() and sys.stdout.isatty()
+    return context.cluster.remote(host).command(
+        shlex.join(["sh", "-c", script, *words]), "-t" if has_terminal else "-T"
+    )

@@ -1,0 +1,81 @@
+"""`manor ps`: list the services of a project, or of all projects."""
+
+from __future__ import annotations
+
+import time
+
+from manor.cli.runner import Command, Context, Parser
+from manor.deployment.services import ClusterView, ServiceStatus, pick_services
+from manor.verwalter.ctl.tables import ago, span_ms
+from manor.verwalter.models import JobInfo
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("names", metavar="SERVICE", nargs="*", help="list only these services")
+    add("--instances", action="store_true", help="print a row for each instance")
+    add("--services", action="store_true", help="print only the names")
+    add("-a", "--all", action="store_true", help="no effect: stopped services are always listed")
+
+
+def _run(context: Context) -> None:
+    options = context.options
+    projects = [context.project.name] if options.names else context.project.roles
+    view = ClusterView.fetch(context.agent)
+    if len(projects) != 1:
+        projects = [name for name in view.projects if not projects or name in projects]
+    services = [one for name in projects for one in pick_services(view.services(name), options.names, name)]
+
+    def label(service: ServiceStatus) -> str:
+        return service.service if projects == context.project.roles[:1] else f"{service.project}/{service.service}"
+
+    if options.services and not options.json:
+        print("".join(f"{label(service)}\n" for service in services), end="")
+    elif options.instances:
+        rows = [
+            (label(service), one.name, one.node, one.state, ago(one.since), str(one.restarts), one.version)
+            for service in services
+            for one in service.instances
+        ]
+        header = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION")
+        context.print_listing([one for service in services for one in service.instances], header, rows)
+    else:
+        header = ("SERVICE", "STATE", "READY", "RESTARTS", "NODES", "PUBLISHED", "NOTE")
+        context.print_listing(services, header, [(label(service), *_cells(service)) for service in services])
+
+
+def _cells(service: ServiceStatus) -> tuple[str, ...]:
+    if service.state == "job":
+        return "job", "-", "-", "-", "-", _describe_job(service.job or JobInfo())
+    notes = [service.error] if service.error else []
+    if service.manual_count is not None:
+        what = f"scaled to {service.manual_count}" if service.manual_count else "stopped"
+        notes.append(f"{what} by {service.scaled_by or 'hand'}, overrides the file")
+    nodes = sorted({instance.node for instance in service.instances})
+    return (
+        service.state,
+        f"{service.ready}/{service.wanted}",
+        str(sum(instance.restarts for instance in service.instances)),
+        f"{len(nodes)} nodes" if len(nodes) > 3 else ", ".join(nodes) or "-",
+        ", ".join(service.published) or "-",
+        "; ".join(notes),
+    )
+
+
+def _describe_job(job: JobInfo) -> str:
+    notes = ["running"] if job.running else []
+    if job.last is not None:
+        notes.append(f"{job.last.status} {ago(job.last.ended)} ago")
+    if job.next_at is not None:
+        notes.append(f"next run in {span_ms(max(0.0, job.next_at - time.time() * 1000))}")
+    return "; ".join(notes)
+
+
+main = Command(
+    "ps",
+    "List the services of this project; outside a project, those of all.",
+    _run,
+    _arguments,
+    project=True,
+    json="print JSON instead of a table",
+)

@@ -1,0 +1,103 @@
+"""`manor scale`, `stop` and `start`: override the instance counts of the file, or return to them."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Mapping
+
+from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import ManorError
+from manor.deployment.scaling import set_counts
+from manor.deployment.services import ClusterView, ServiceStatus, pick_services, role_state
+from manor.verwalter.schedule import COUNT_MAX
+from manor.verwalter.scheduler.roles.releases import declared_role
+
+_INTERRUPTED = "the counts that were set stay; see `manor ps`"
+
+
+def _count(text: str) -> tuple[str, int | None]:
+    found = re.fullmatch(r"([^=]+)=(auto|[0-9]{1,9})", text)
+    if found is None or (found[2] != "auto" and int(found[2]) > COUNT_MAX):
+        raise argparse.ArgumentTypeError(f"`{text}` is not SERVICE=COUNT, with a count up to {COUNT_MAX} or `auto`")
+    return found[1], None if found[2] == "auto" else int(found[2])
+
+
+def _scale_arguments(parser: Parser) -> None:
+    text = "such as web=3; `web=auto` returns to the file's count"
+    parser.add_argument("counts", metavar="SERVICE=COUNT", nargs="+", type=_count, help=text)
+
+
+def _service_arguments(parser: Parser) -> None:
+    parser.add_argument("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+
+
+def _long_running(view: ClusterView, project: str, names: list[str]) -> list[ServiceStatus]:
+    """The named services, or all that are not jobs. Every name is checked before anything changes."""
+    services = pick_services(view.services(project), names, project)
+    for service in services if names else ():
+        if service.state == "job":
+            raise ManorError(f"`{service.service}` is a job and has no instances; `manor run` starts it once")
+    return [service for service in services if service.state != "job"]
+
+
+def _apply(context: Context, project: str, counts: Mapping[str, int | None]) -> None:
+    def report(service: ServiceStatus) -> None:
+        text = f"{service.ready} of {service.wanted} ready" if service.wanted else "stopped"
+        print(f"{service.project}/{service.service}: {text}", flush=True)
+
+    set_counts(context.agent, project, counts, report)
+
+
+def _scale(context: Context) -> None:
+    project, names = context.project.services([name for name, _ in context.options.counts])
+    _long_running(ClusterView.fetch(context.agent), project, names)
+    _apply(context, project, {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)})
+
+
+def _stop(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view = ClusterView.fetch(context.agent)
+    _apply(context, project, {service.service: 0 for service in _long_running(view, project, names)})
+    jobs = view.project(project).jobs
+    if not names and (scheduled := [name for name, job in jobs.items() if job.schedule]):
+        context.warn(f"scheduled jobs still run: {', '.join(scheduled)}; `manor down` stops them too")
+
+
+def _start(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view = ClusterView.fetch(context.agent)
+    names = [service.service for service in _long_running(view, project, names)]
+    if (state := role_state(view.schedule, project)) and (slot := state.slots[state.slot]).declaration:
+        role = declared_role(slot.declaration, slot.daemons, slot.commands)
+        names += role.with_dependencies(name for name in names if name in role.daemons)
+    stopped = [name for name, service in view.services(project).items() if name in names and service.manual_count == 0]
+    if not stopped:
+        print("nothing is stopped")
+    _apply(context, project, dict.fromkeys(stopped))
+
+
+scale = Command(
+    "scale",
+    "Set the number of instances of services. It overrides the file, also in later deployments, until SERVICE=auto.",
+    _scale,
+    _scale_arguments,
+    project=True,
+    interrupted=_INTERRUPTED,
+)
+stop = Command(
+    "stop",
+    "Stop services until `manor start`. Later deployments leave them stopped.",
+    _stop,
+    _service_arguments,
+    project=True,
+    interrupted=_INTERRUPTED,
+)
+start = Command(
+    "start",
+    "Start stopped services and those they depend on, with the instance counts of the file.",
+    _start,
+    _service_arguments,
+    project=True,
+    interrupted=_INTERRUPTED,
+)

@@ -1,0 +1,67 @@
+"""Decide where and from which image a one-off container of a service runs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from manor.config.errors import ManorError
+from manor.deployment.services import ClusterView, role_state
+from manor.verwalter.scheduler.roles.state import Setup
+
+
+@dataclass(frozen=True)
+class OneOff:
+    """A node, and the words that name the container for `lithos_cmd --one-off`."""
+
+    node: str
+    words: Sequence[str]
+
+
+def deployed_setup(view: ClusterView, project: str, service: str) -> Setup | None:
+    """How the serving version starts a service; for one that only a running update brings, how that does."""
+    state = role_state(view.schedule, project)
+    slots = [state.slots[state.slot], *state.slots.values()] if state is not None and state.slots else []
+    return next((setup for slot in slots if (setup := (slot.commands | slot.daemons).get(service))), None)
+
+
+def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, reachable: Collection[str]) -> OneOff:
+    """Choose the node with the service's volumes, else one that runs it or its project. Raises ManorError."""
+    role = view.project(project)
+    sandbox, required = role.sandbox or project, _volume_node(view, project, setup.volumes)
+    instances = [one for one in view.instances if (one.role, one.daemon) == (project, service)]
+    entries = {one.node: one.process for one in sorted(instances, key=lambda one: one.version == role.version)}
+    candidates = [required] if required else [*entries, *role.nodes, *view.nodes]
+    usable = [
+        name for name in candidates if name in reachable and name in view.nodes and view.nodes[name].state == "alive"
+    ]
+    if not usable:
+        where = f"{required}, which has its volume" if required else "a live node"
+        raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")
+    node = usable[0]
+    if node in entries:  # its entry also has the variables and ports that the scheduler gives
+        return OneOff(node, [sandbox, entries[node]])
+    return OneOff(node, ["--image", setup.image, setup.config, sandbox, service])
+
+
+def _volume_node(view: ClusterView, project: str, volumes: Collection[str]) -> str | None:
+    hosts = set()
+    for volume in volumes:
+        pin = view.volume_pin(project, volume)
+        if pin is None:
+            if any(volume in setup.volumes for setup in _running_setups(view, project)):
+                continue  # of a service on every node, or not yet written to
+            raise ManorError(f"the volume `{volume}` has no node yet; deploy a service that mounts it first")
+        if pin.lock is not None:
+            raise ManorError(f"the volume `{volume}` is locked ({pin.lock.reason}); try again when that has finished")
+        hosts.add(pin.host)
+    if len(hosts) > 1:
+        raise ManorError(
+            f"its volumes are on {' and '.join(sorted(hosts))}; bring them together with `manor volumes move`"
+        )
+    return hosts.pop() if hosts else None
+
+
+def _running_setups(view: ClusterView, project: str) -> list[Setup]:
+    services = {one.daemon for one in view.instances if one.role == project}
+    return [setup for service in services if (setup := deployed_setup(view, project, service))]

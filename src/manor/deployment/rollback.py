@@ -1,0 +1,45 @@
+"""Roll roles back, to the version that served before or to a named one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from manor.delivery.progress import Display, show_row
+from manor.deployment.release import DeployFailed
+from manor.deployment.updates import previous_version, roll_back, send_action, update_target
+from manor.http.client import Client
+
+
+def start_rollbacks(
+    agent: Client, names: Sequence[str], version: str | None, display: Display, *, dry_run: bool = False
+) -> dict[str, str]:
+    """Check every role, then start their rollbacks. Returns the version that each leads to. Raises DeployFailed."""
+    present = agent.get("/v1/roles")
+    targets = {name: _target(name, present.get(name) or {}, version) for name in names}
+    for name, target in targets.items():
+        role = present[name]
+        if dry_run:
+            display.say(f"{name}: would roll back to {target}")
+            continue
+        if "rollback_to" in role:
+            # A scheduler that does not know `exact` refuses any version but its own choice.
+            exact = {"exact": True} if version is not None else {}
+            send_action(agent, name, action="rollback", version=target, **exact)
+        else:
+            roll_back(agent, name, target, role.get("update"), display)
+        show_row(display, name, f"rolling back to {target}")
+    return targets
+
+
+def _target(name: str, role: Mapping[str, Any], version: str | None) -> str:
+    if not role.get("version"):
+        raise DeployFailed(f"`{name}` is not deployed; run `manor deploy`")
+    if version is None or version == role.get("rollback_to"):
+        return previous_version(name, role)
+    if version not in (known := role.get("versions") or ()):
+        raise DeployFailed(f"{name}: the nodes do not keep a release {version}; they keep {', '.join(known)}")
+    if role.get("update") and version not in (role["update"].get("from"), role.get("rollback_to")):
+        running = f"an update to {target}" if (target := update_target(role)) else "a rollback"
+        raise DeployFailed(f"{name}: {running} is running; wait for its end, or undo it with `manor rollback`")
+    return version

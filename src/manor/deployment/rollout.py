@@ -1,0 +1,279 @@
+"""The core of following a rollout: observations of the cluster go in, events to show come out. It does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import UNSET
+
+from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo
+
+FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress
+LEADER_WITHIN_S: Final = 180.0
+WAIT_SHOWN_AFTER_S: Final = 15.0  # shorter waits are the ordinary steps of an update
+BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
+PROBLEMS_MAX: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    now: float  # seconds, monotonic
+    roles: Mapping[str, RoleInfo]
+    problems: Sequence[Problem] = ()
+    instances: Sequence[InstanceInfo] | None = None  # None: not fetched this time
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """The new state of a project, service or job."""
+
+    name: str
+    text: str
+    percent: int | None = None
+    is_detail: bool = False  # the scheduler's own words
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """Something that holds up a rollout, or ends it. The output of `processes` explains it; `""` stands for all."""
+
+    role: str
+    cause: str
+    processes: Sequence[str] = ()
+    remedy: str = ""
+    is_final: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    text: str
+    percent: int | None = None
+    done: bool = False
+    failure: str | None = None
+
+
+def leader_problem(problems: Sequence[Problem]) -> Problem | None:
+    return next((one for one in problems if one.kind == Kind.NO_LEADER or one.subject == "leader"), None)
+
+
+@dataclass
+class _Followed:
+    """What is remembered about one role."""
+
+    version: str
+    has_begun: bool = False
+    was_overtaken: bool = False
+    stages: set[object] = field(default_factory=set)
+    wait: tuple[str | None, float] = (None, 0.0)  # what it waits for, and since when
+    earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
+    old_processes: set[str] = field(default_factory=set)
+    old_counts: dict[str, int] = field(default_factory=dict)
+    explained: set[tuple[str, str | None]] = field(default_factory=set)
+
+
+class Rollout:
+    """Follows roles until each runs its target version. A row that was shown is not repeated, so flapping is silent."""
+
+    def __init__(self, targets: Mapping[str, str], now: float) -> None:
+        self.left = {name: _Followed(version) for name, version in targets.items()}
+        self.results: dict[str, str] = {}  # of the roles that are done
+        self._prefixed = len(targets) > 1
+        self._progressed_at = self._led_at = now
+        self._shown: set[Row] = set()
+        self._latest: dict[tuple[str, bool], Row] = {}
+
+    def observe(self, seen: Observation) -> list[Row | Trouble]:
+        """Return what is new. The rollout is over after a final Trouble, or when `left` is empty."""
+        events: list[Row | Trouble] = []
+        if lost := leader_problem(seen.problems):
+            for name, followed in self.left.items():
+                followed.was_overtaken = False
+                if seen.now - self._led_at > LEADER_WITHIN_S:
+                    remedy = "The update continues afterwards; run this command again to follow it."
+                    return [Trouble(name, lost.message, remedy=remedy, is_final=True)]
+                events += self._if_new(Row(name, "waits for a leader"))
+            return events
+        self._led_at = seen.now
+        for name, followed in list(self.left.items()):
+            events += self._observe_role(name, followed, seen)
+        is_updating = any(seen.roles[name].update for name in self.left if name in seen.roles)
+        if self.left and not is_updating and seen.now - self._progressed_at > FIRST_RELEASE_WITHIN_S:
+            events.append(self._timeout(next(iter(self.left)), seen))
+        return events
+
+    def _observe_role(self, name: str, followed: _Followed, seen: Observation) -> Iterator[Row | Trouble]:
+        role = seen.roles.get(name) or RoleInfo()
+        if (stage := (role.version, role.ready, role.waits_for)) not in followed.stages:
+            followed.stages.add(stage)
+            self._progressed_at = seen.now
+        problems = [one for one in seen.problems if one.role == name]
+        state = summarize(role, followed.version, problems)
+        overtaken = None
+        if _destination(role) == followed.version:
+            followed.has_begun = True
+        elif followed.has_begun and state.failure is None:
+            overtaken = _overtaken(role, followed.version)
+        if overtaken and followed.was_overtaken:  # one response may come from a node that is just rejoining
+            state = overtaken
+        followed.was_overtaken = overtaken is not None
+        yield from self._if_new(Row(name, state.text, state.percent, is_detail=True), again=state.done)
+        if state.failure is not None:
+            yield _failure(name, role, followed.version, state.failure)
+            return
+        prefix = f"{name}/" if self._prefixed else ""
+        for row in (*_job_rows(prefix, role, followed), *_service_rows(prefix, name, role, followed, seen)):
+            yield from self._if_new(row, again=state.done)
+        waits_for = role.update.waits_for if role.update else role.waits_for
+        if waits_for != followed.wait[0]:
+            followed.wait = (waits_for, seen.now)
+        elif waits_for and seen.now - followed.wait[1] >= WAIT_SHOWN_AFTER_S:
+            yield from self._if_new(Row(name, f"waits for {waits_for}"))
+        yield from _new_troubles(name, role, followed, problems)
+        if state.done:
+            self.results[name] = state.text
+            del self.left[name]
+
+    def _if_new(self, row: Row, *, again: bool = False) -> Iterator[Row]:
+        key = (row.name, row.is_detail)
+        if row not in self._shown or (again and self._latest[key] != row):
+            self._shown.add(row)
+            self._latest[key] = row
+            yield row
+
+    def _timeout(self, name: str, seen: Observation) -> Trouble:
+        role = seen.roles.get(name) or RoleInfo()
+        unready = (Kind.CRASH_LOOP, Kind.NOT_READY)
+        suspects = [one.subject for one in seen.problems if one.role == name and one.kind in unready and one.subject]
+        processes = list(dict.fromkeys([*_failed_jobs(role, self.left[name]), *suspects]))
+        remedy = (
+            f"The cluster keeps trying. Fix the cause and deploy again; `{_logs_command(name, processes)}` shows more."
+        )
+        cause = f"does not come up{format_problems(role, name, seen.problems)}"
+        return Trouble(name, cause, processes or [""], remedy, is_final=True)
+
+
+def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) -> Progress:
+    """How far a role is on its way to `version`, in the scheduler's words."""
+    update, failed = role.update, role.failed_versions.get(version)
+    is_reverting = update is not None and update.direction == "backward" and update.from_ != version
+    if failed or is_reverting:
+        reason = (failed.reason if failed else update and update.reason) or "at an operator's request"
+        return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
+    if why := role.bad_versions.get(version):
+        return Progress("refused", failure=f"{version} cannot be used: {why}")
+    causes = [_cause(one) for one in problems if one.kind in BLOCKING]
+    causes += [f"{node}: {error}" for node, error in role.failed.items()]
+    trouble = f"; {causes[0]}" if causes else ""
+    if update:
+        waits = f", waits for {update.waits_for}" if update.waits_for else ""
+        percent = int(update.percent) if isinstance(update.percent, int | float) else None
+        return Progress(f"{update.step or 'updating'} to {version}{waits}{trouble}", percent)
+    if role.version != version:
+        return Progress(f"waits for {version} to begin{trouble}")
+    missing = "".join(f"; `{daemon}` is declared, but {why}" for daemon, why in role.missing_daemons.items())
+    if role.waits_for:
+        return Progress(f"waits for {role.waits_for}{trouble}")
+    if missing and not role.wanted:
+        return Progress("nothing to run", failure=f"nothing runs{missing}")
+    is_crashing = any(one.kind == Kind.CRASH_LOOP for one in problems)  # it may be ready between two crashes
+    if role.ready < role.wanted or is_crashing or (not role.wanted and role.rollback_to is UNSET):
+        return Progress(f"{role.ready} of {role.wanted} ready{trouble}", 100 * role.ready // max(1, role.wanted))
+    return Progress(f"{version}, {role.ready} of {role.wanted} ready{missing}", 100, done=True)
+
+
+def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem]) -> str:
+    """What the role waits for and the cluster's problems with it, as indented lines for an error."""
+    found = [f"waits for {role.waits_for}"] if role.waits_for else []
+    crashing = {one.subject for one in problems if one.role == name and one.kind == Kind.CRASH_LOOP}
+    for problem in problems:
+        is_symptom = problem.kind == Kind.NOT_READY and problem.subject in crashing
+        if (problem.role == name and not is_symptom) or (problem.role is None and problem.severity == "critical"):
+            found.append(f"{problem.message}; {problem.remedy}")
+    return "".join(f"\n    {text}" for text in found[:PROBLEMS_MAX])
+
+
+def _cause(problem: Problem) -> str:
+    """A problem in words that stay the same while it lasts. A crash loop's own message counts the restarts."""
+    if problem.kind == Kind.CRASH_LOOP and problem.subject:
+        return f"{problem.subject} is in a crash loop"
+    return problem.message.removeprefix(f"{problem.role}: ")
+
+
+def _destination(role: RoleInfo) -> str | None:
+    return role.update.to if role.update and role.update.direction == "forward" else role.version
+
+
+def _overtaken(role: RoleInfo, version: str) -> Progress | None:
+    """The result for a version that was rolling out earlier, if somebody has started another since."""
+    if role.version == version:
+        return Progress(f"{version}; an update to {_destination(role)} has started since", 100, done=True)
+    if role.rollback_to == version:
+        return Progress("replaced", failure=f"the update to {version} is over, but {role.version} runs")
+    return None
+
+
+def _failure(name: str, role: RoleInfo, version: str, cause: str) -> Trouble:
+    failed = role.failed_versions.get(version)
+    if role.version in (None, version) or (failed is not None and failed.manual):
+        return Trouble(name, cause, is_final=True)
+    remedy = f"{name} stays on {role.version}. Fix the cause and deploy again; `{_logs_command(name)}` shows more."
+    return Trouble(name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
+
+
+def _logs_command(project: str, services: Sequence[str] = ()) -> str:
+    return " ".join(["manor logs", *([f"{project}/{service}" for service in services] or [project])])
+
+
+def _failed_jobs(role: RoleInfo, followed: _Followed) -> list[str]:
+    """The migrations that have failed during this rollout."""
+    runs = {name: job.last for name, job in role.jobs.items() if job.last is not None and job.schedule is None}
+    return [name for name, run in runs.items() if run.status != "done" and run.id not in (followed.earlier_runs or ())]
+
+
+def _job_rows(prefix: str, role: RoleInfo, followed: _Followed) -> Iterator[Row]:
+    if followed.earlier_runs is None:
+        followed.earlier_runs = {job.last.id for job in role.jobs.values() if job.last is not None}
+    for name, job in role.jobs.items():
+        if job.schedule is None and job.running:
+            yield Row(prefix + name, "running")
+        elif job.schedule is None and job.last is not None and job.last.id not in followed.earlier_runs:
+            yield Row(prefix + name, job.last.status)
+
+
+def _service_rows(prefix: str, name: str, role: RoleInfo, followed: _Followed, seen: Observation) -> Iterator[Row]:
+    """A row for each service that gets new instances. An unchanged one keeps its process, under the new version."""
+    services: dict[str, list[InstanceInfo]] = {}
+    for instance in seen.instances or ():
+        if instance.role == name:
+            services.setdefault(instance.daemon, []).append(instance)
+            if instance.version != followed.version:
+                followed.old_processes.add(instance.process)
+    for service, instances in services.items():
+        new = [one for one in instances if one.process not in followed.old_processes]
+        old_count = followed.old_counts.setdefault(service, len(instances) - len(new))
+        wanted = max(len(new) + role.unplaced.get(service, 0), old_count if role.update else 0)
+        ready = sum(one.state == "ready" for one in new)
+        if any(one.state == "failing" or (one.restarts and one.state != "ready") for one in new):
+            yield Row(prefix + service, "failing")
+        elif new:
+            yield Row(prefix + service, f"{ready} of {wanted} ready" if ready else "starting")
+
+
+def _new_troubles(name: str, role: RoleInfo, followed: _Followed, problems: Sequence[Problem]) -> Iterator[Trouble]:
+    """Explain each obstacle once. A failure during an update is left to the rollback that it causes."""
+    found: dict[tuple[str, str | None], Trouble] = {}
+    is_retried = role.update is None and role.version == followed.version
+    for job in _failed_jobs(role, followed) if is_retried and role.waits_for else ():
+        found[Kind.JOB_FAILED, job] = Trouble(name, f"{job} failed; retrying", [job])
+    for node, error in role.failed.items():
+        found[Kind.RENDER_FAILED, None] = Trouble(name, f"{node}: {error}")
+    for problem in problems:
+        message = problem.message.removeprefix(f"{name}: ")
+        if problem.kind == Kind.CRASH_LOOP and is_retried:
+            found[problem.kind, problem.subject] = Trouble(name, f"{message}; retrying", [problem.subject or ""])
+        elif problem.kind in (Kind.ROLE_FROZEN, Kind.UNPLACEABLE):
+            found[problem.kind, problem.subject] = Trouble(name, message, remedy=problem.remedy)
+    yield from (trouble for key, trouble in found.items() if key not in followed.explained)
+    followed.explained.update(found)

@@ -1,0 +1,33 @@
+"""Build and deliver the image of a service that is not deployed, such as one in a profile, for `manor run`."""
+
+from __future__ import annotations
+
+from manor.delivery.progress import Display
+from manor.delivery.source import find_source
+from manor.deployment.build_images import build
+from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import Release
+from manor.deployment.updates import destination
+from manor.deployment.upload import deliver
+from manor.http.client import Client
+from manor.lithos.process_config import read_container
+from manor.provision.clusters import Cluster
+from manor.verwalter.scheduler.roles.state import Setup
+
+CONFIG = "/config/service.yaml"
+
+
+def deliver_service(
+    cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
+) -> Setup:
+    """Send the service's image to the nodes. No release is published, so nothing that runs changes."""
+    present = agent.get("/v1/roles")[compose.name]
+    container = compose.prepare(agent, present, destination(present), display).images[service]
+    build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build"])
+    image = compose.root / ".vagga" / container
+    source = find_source(image)
+    name = source.name or image.name
+    deliver(cluster, Release(compose.name, ProjectRole(image=container), image, name, {}), display, publish=False)
+    volumes = read_container(source.root, CONFIG).value.named_volumes
+    return Setup(image=name, config=CONFIG, volumes=sorted(volumes))

@@ -1,0 +1,116 @@
+"""What following a rollout shows, and what a dry run predicts."""
+
+import msgspec
+
+from manor.deployment.release_diff import describe_differences
+from manor.deployment.rollout import Observation, Rollout, Row, Trouble
+from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
+from manor.verwalter.scheduler.versions import read_versions
+
+UPDATE = {"from": "v1", "to": "v2", "step": "share 100%"}
+
+
+def instance(process, version, state="ready", restarts=0):
+    return InstanceInfo(
+        name=f"shop/{process}.0",
+        role="shop",
+        daemon=process[:-2],
+        process=process,
+        version=version,
+        node="a",
+        state=state,
+        restarts=restarts,
+    )
+
+
+def observe(rollout, now, role, instances=(), problems=()):
+    return rollout.observe(Observation(now, {"shop": msgspec.convert(role, RoleInfo)}, problems, instances))
+
+
+def quiet(events):
+    return [f"{event.name}: {event.text}" for event in events if isinstance(event, Row) and not event.is_detail]
+
+
+def test_an_update_shows_each_change_of_a_changed_service_once():
+    rollout, role = Rollout({"shop": "v2"}, 0), {"version": "v1", "update": UPDATE}
+    database, old, new = instance("db-a", "v1"), instance("web-a", "v1"), instance("web-b", "v2")
+    starting = instance("web-b", "v2", "starting")
+    events = []
+    for web in ([old, old], [old, old, starting], [old, old, starting], [old, new], [old, new, starting]):
+        events += observe(rollout, 1, role, [database, *web])
+    events += observe(rollout, 2, {"version": "v2", "ready": 3, "wanted": 3}, [instance("db-a", "v2"), new, new])
+    assert quiet(events) == ["web: starting", "web: 1 of 2 ready", "web: 2 of 2 ready"]
+    assert (rollout.left, rollout.results) == ({}, {"shop": "v2, 3 of 3 ready"})
+
+
+def test_a_crash_loop_is_explained_once_and_ends_with_that_services_output():
+    rollout, events = Rollout({"shop": "v1"}, 0), []
+    for restarts in range(3, 190):
+        message = f"shop: db is in a crash loop on a ({restarts} restarts)"
+        loop = Problem(
+            kind="crash_loop", severity="critical", role="shop", subject="db", since=0, message=message, remedy=""
+        )
+        role = {"version": "v1", "ready": restarts % 2, "wanted": 1}
+        database = instance("db-a", "v1", "ready" if restarts % 2 else "failing", restarts)
+        events += observe(rollout, restarts, role, [database], [loop])
+        if events and getattr(events[-1], "is_final", False):
+            break
+    troubles = [(event.processes, event.is_final) for event in events if isinstance(event, Trouble)]
+    assert troubles == [(["db"], False), (["db"], True)]
+    assert len(events) == 6, "two states of the project, two of the service, and the two explanations"
+    assert "`manor logs shop/db`" in events[-1].remedy
+
+
+def test_only_a_migration_that_fails_now_is_explained_and_only_once():
+    def role(run):
+        last = {"id": run, "node": "a", "status": "failed", "exit": 1, "last_line": "", "started": 0, "ended": 1}
+        return {"version": "v1", "waits_for": "migrate", "jobs": {"migrate": {"last": last}}}
+
+    rollout = Rollout({"shop": "v1"}, 0)
+    troubles = [
+        [event for event in observe(rollout, 1, role(run)) if isinstance(event, Trouble)] for run in ("old", "1", "2")
+    ]
+    assert troubles == [[], [Trouble("shop", "migrate failed; retrying", ["migrate"])], []]
+
+
+def test_a_wait_is_shown_when_it_lasts():
+    rollout, role = Rollout({"shop": "v2"}, 0), {"version": "v1", "update": UPDATE | {"waits_for": "the image on b"}}
+    shown = [quiet(observe(rollout, now, role)) for now in (0, 5, 20, 400)]
+    assert shown == [[], [], ["shop: waits for the image on b"], []]
+
+
+def test_a_rolled_back_update_names_the_failed_process_and_what_still_runs():
+    role = {"version": "v1", "failed_versions": {"v2": {"reason": "it crashes", "entries": ["web-b"]}}}
+    trouble = observe(Rollout({"shop": "v2"}, 0), 1, role)[-1]
+    assert (trouble.cause, trouble.processes, trouble.is_final) == ("v2 was rolled back: it crashes", ["web-b"], True)
+    assert trouble.remedy.startswith("shop stays on v1.")
+
+
+def test_a_dry_run_replaces_only_what_the_scheduler_would():
+    old = {
+        "daemons": {
+            "db": {"image": "db.1"},
+            "web": {"image": "web.1"},
+            "cache": {"image": "c"},
+            "gone": {"image": "g"},
+        },
+        "role": {},
+    }
+    new = {
+        "daemons": {"db": {"image": "db.1", "min_age_once": True}, "web": {"image": "web.2"}, "cache": {"image": "c"}},
+        "commands": {"migrate": {"image": "web.2"}},
+        "role": {
+            "daemons": {"db": {"instances": 2, "aliases": ["pg"]}, "cache": {"placement": {"require": ["host=a"]}}},
+            "commands": {"migrate": {"before-deploy": True}},
+        },
+    }
+    versions = read_versions({"v1": old, "v2": new}).usable
+    assert list(describe_differences(versions["v1"], versions["v2"])) == [
+        "would replace cache",
+        "would scale db from 1 to 2",
+        "would change `aliases` of db",
+        "would remove gone",
+        "would replace web",
+        "would add the job migrate",
+        "would run migrate",
+    ]
