@@ -167,6 +167,7 @@ class ServiceSpec(_Section, frozen=True, kw_only=True):
     ports: list[Port] = []
     expose: list[str] = []
     networks: dict[str, Attachment] = {}
+    network_mode: str | None = None
     links: list[str] = []
     extra_hosts: list[str] = []  # NAME=ADDRESS
     dns: list[str] = []

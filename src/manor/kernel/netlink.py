@@ -35,7 +35,7 @@ def create_bridge(name: str, address: str | None = None, *, mac: str | None = No
 
     Without `mac` it borrows the MAC address of a port, which changes when that port is removed.
     """
-    with _netlink(name) as ip:
+    with route_socket(name) as ip:
         ip.link("add", ifname=name, kind="bridge")
         try:
             if mac is not None:
@@ -56,7 +56,7 @@ def create_veth(
     Isolated ports of a bridge do not reach each other. Neither link exists if this fails. The pair is removed
     together with the other namespace.
     """
-    with _netlink(host_name) as ip:
+    with route_socket(host_name) as ip:
         master = _index(bridge) if bridge is not None else None
         ip.link("add", ifname=host_name, kind="veth", peer={"ifname": inner_name, "net_ns_fd": netns_fd})
         try:
@@ -79,7 +79,7 @@ def create_routed_veth(host_name: str, inner_name: str, netns_fd: int, address: 
     """
 
     def configure_inside() -> None:
-        with _netlink(inner_name) as ip:
+        with route_socket(inner_name) as ip:
             index = _index(inner_name)
             ip.link("set", index=_index("lo"), state="up")
             ip.link("set", index=index, state="up")
@@ -87,7 +87,7 @@ def create_routed_veth(host_name: str, inner_name: str, netns_fd: int, address: 
             ip.route("add", dst=f"{gateway}/32", oif=index, scope=_RT_SCOPE_LINK)
             ip.route("add", dst="default", gateway=gateway, oif=index)
 
-    with _netlink(host_name) as ip:
+    with route_socket(host_name) as ip:
         mac = (b"\x02\x4d" + socket.inet_aton(address)).hex(":")  # udev would replace a random one a moment later
         peer = {"ifname": inner_name, "net_ns_fd": netns_fd}
         ip.link("add", ifname=host_name, kind="veth", address=mac, group=group, peer=peer)
@@ -102,7 +102,7 @@ def create_routed_veth(host_name: str, inner_name: str, netns_fd: int, address: 
 
 def route_to_loopback(networks: Iterable[str], *, source: str) -> None:
     """Add the address `source` to `lo` and route the networks there. Idempotent."""
-    with _netlink("lo") as ip:
+    with route_socket("lo") as ip:
         index = _index("lo")
         ip.link("set", index=index, state="up")
         ip.addr("replace", index=index, address=source, prefixlen=32, scope=_RT_SCOPE_LINK)
@@ -110,9 +110,16 @@ def route_to_loopback(networks: Iterable[str], *, source: str) -> None:
             ip.route("replace", dst=network, oif=index, prefsrc=source, scope=_RT_SCOPE_LINK)
 
 
+def make_unreachable(addresses: Iterable[str]) -> None:
+    """Add routes that make connections to these IPv4 addresses fail at once."""
+    with route_socket("lo") as ip:
+        for address in addresses:
+            ip.route("add", dst=f"{address}/32", type="unreachable")
+
+
 def delete_loopback_address(address: str) -> None:
     """Undo `route_to_loopback`. The kernel drops the routes once no link has their source address."""
-    with _netlink("lo") as ip:
+    with route_socket("lo") as ip:
         ip.addr("del", index=_index("lo"), address=address, prefixlen=32)
 
 
@@ -134,7 +141,7 @@ def receive_messages(channel: socket.socket) -> Iterator[tuple[int, bytes]]:
 
 def delete_link(name: str) -> bool:
     """Delete a link, with its peer if it has one; False when there is none of that name."""
-    with _netlink(name) as ip:
+    with route_socket(name) as ip:
         found = ip.link_lookup(ifname=name)
         if not found:
             return False
@@ -144,13 +151,13 @@ def delete_link(name: str) -> bool:
 
 def set_master(name: str, bridge: str | None) -> None:
     """Attach a link to a bridge, or detach it."""
-    with _netlink(name) as ip:
+    with route_socket(name) as ip:
         ip.link("set", index=_index(name), master=0 if bridge is None else _index(bridge))
 
 
 def set_up(name: str) -> None:
     """Bring a link up."""
-    with _netlink(name) as ip:
+    with route_socket(name) as ip:
         ip.link("set", index=_index(name), state="up")
 
 
@@ -163,7 +170,7 @@ def configure(
     """
 
     def inside() -> None:
-        with _netlink(name) as ip:
+        with route_socket(name) as ip:
             index = _index(name)
             if mac is not None:
                 ip.link("set", index=index, address=mac)
@@ -188,7 +195,7 @@ def routes_ipv4() -> list[str]:
 
 
 @contextlib.contextmanager
-def _netlink(name: str) -> Iterator[IPRoute]:
+def route_socket(name: str) -> Iterator[IPRoute]:
     """A netlink socket of the calling thread's namespace; failures are raised as OSError about `name`."""
     from pyroute2 import IPRoute
     from pyroute2.netlink.exceptions import NetlinkError

@@ -4,6 +4,7 @@ import contextlib
 import os
 import shutil
 import socket
+import struct
 import subprocess
 import tempfile
 import threading
@@ -55,11 +56,23 @@ class Namespace:
         except OSError as error:
             return error.strerror
 
+    def lookup(self, name, tcp=False, record_type=1):
+        """Query 127.0.0.11. Returns the sorted addresses, or the response code if that is an error."""
+        labels = b"".join(bytes([len(label)]) + label for label in name.encode().split(b"."))
+        query = struct.pack("!6H", 7, 0x100, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, record_type, 1)
+        with self.socket(socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as channel, channel.makefile("rb") as stream:
+            channel.connect(("127.0.0.11", 53))
+            channel.send(len(query).to_bytes(2) + query if tcp else query)
+            response = stream.read(int.from_bytes(stream.read(2))) if tcp else channel.recv(512)
+        ends = range(len(query) + 16, len(response) + 1, 16)
+        return response[3] & 15 or sorted(socket.inet_ntoa(response[end - 4 : end]) for end in ends)
+
 
 class Container(Namespace):
     def __init__(self, record):
         super().__init__(f"/proc/{record.init_pid}/ns/net")
-        self.address, self._hosts = record.address, Path(f"/proc/{record.init_pid}/root/etc/hosts")
+        self.root = Path(f"/proc/{record.init_pid}/root")
+        self.address, self._hosts = record.address, self.root / "etc/hosts"
 
     def names(self):
         lines = [line.partition("#")[0].split() for line in self._hosts.read_text().splitlines()]
@@ -97,7 +110,7 @@ class Lan(contextlib.ExitStack):
         netlink.configure(host.handle, "eth0", f"{host.address}/24")
         return host
 
-    def node(self, name, **master):
+    def node(self, name, configs=CONFIGS, **master):
         """A host with lithos' files and the routed sandboxes `shop` and `blog`."""
         host, root = self.host(name), Path(tempfile.mkdtemp(prefix="lithos"))
         root.chmod(0o755)
@@ -105,7 +118,8 @@ class Lan(contextlib.ExitStack):
         machine = host.machine = Machine(root, Path(shutil.copy2(self.guest, root / "guest")))
         self.callback(machine.tear_down)
         machine.write_master(**{"services-file": str(root / "var/services.json"), **master})
-        (machine.image("first", CONFIGS) / "etc/hosts").touch()
+        (machine.image("first", CONFIGS | configs) / "etc/hosts").touch()
+        (machine.images / "first/etc/resolv.conf").touch()
         for sandbox in ("shop", "blog"):
             machine.sandbox(sandbox, network="routed")
         return host
@@ -118,7 +132,7 @@ class Lan(contextlib.ExitStack):
         roles = self.schedule["nodes"].setdefault(node.name, {"roles": {}})["roles"]
         roles[role] = {"daemons": {name: {"daemon": name.partition("_")[0]} for name in configs}}
 
-    def publish(self, *only):
+    def publish(self, *only, wait=True):
         """Give the nodes a new service map and wait until they have applied it."""
         nodes = [host for host in self.hosts.values() if host.machine]
         reports = {
@@ -135,7 +149,8 @@ class Lan(contextlib.ExitStack):
             file = node.machine.root / "var/services.json"
             write_whole(file, msgspec.json.encode({**self.schedule["network"], "node": node.name}))
             stamp = f"{file.stat().st_ino}:{file.stat().st_mtime_ns}"
-            wait_until(lambda node=node, stamp=stamp: stamp in _applied(node), node.machine.describe)
+            if wait:
+                wait_until(lambda node=node, stamp=stamp: stamp in _applied(node), node.machine.describe)
 
     def plug(self, host, connected):
         self.switch.call(netlink.set_master, host.name, "switch" if connected else None)

@@ -41,6 +41,7 @@ def test_an_invalid_map_is_refused(tmp_path, change, reason):
 def test_service_names_replace_those_of_the_host_and_never_move(tmp_path):
     hosts, both = tmp_path / "hosts", {"db": "10.213.0.1", "web": "10.213.0.2"}
     hosts.write_text("127.0.0.1\tlocalhost\r\n127.0.1.1 node1\n10.0.0.2 DB db.example.com # a node")
+    update_hosts(hosts, {"unreachable": "10.213.0.9"})
     prepare_hosts(hosts, {"node1": "10.215.0.9"}, both)
     before = hosts.read_text()
     assert before.startswith("127.0.0.1 localhost\n10.0.0.2 db.example.com\n10.215.0.9 node1\n")

@@ -21,7 +21,7 @@ FIREWALLS = {
 
 def test_doctor_names_the_missing_rule(guest):
     with Lan(guest) as lan:
-        a, b = lan.node("a"), lan.node("b")
+        a, b = lan.node("a", **{"open-firewall": False}), lan.node("b")
         lan.schedule["roles"] = {"shop": {"services": {"db": {"listen": [80]}}}}
         lan.place(a, "shop", web="idle", db="server")
         a.call(a.machine.start)

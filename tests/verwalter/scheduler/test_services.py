@@ -94,3 +94,22 @@ def test_a_mistake_stays_in_its_role(service, reason):
 
 def test_template_variables_of_the_same_names_are_left_alone():
     assert derive({"a": {"services": ["x"], "networks": ["10.0.0.0/8"]}, "b": {"services": {"x": {"port": 1}}}}) == {}
+
+
+def test_a_service_with_networks_needs_no_port_and_lists_its_instances():
+    roles = {"shop": {"services": {"db": {"listen": [], "networks": ["back"]}}}}
+    nodes = {"a": node(a="ready"), "b": node(a="starting")}
+    for number, host in enumerate(nodes.values()):
+        host["report"]["instances"]["shop/db-a.0"]["overlay_address"] = f"10.216.{number}.9"
+    first = derive(roles, nodes)
+    assert backends(first)["a"]["ready_addresses"] == ["10.216.0.9"]
+    assert backends(first)["b"] == {"entries": ["db-a"], "starting_addresses": ["10.216.1.9"]}
+    assert first["nodes"]["a"]["subnet"] != first["nodes"]["b"]["subnet"]
+
+    first["tunnel_port"], first["nodes"]["a"]["subnet"] = 61001, 0
+    unreported = {name: {**host, "report": None} for name, host in nodes.items()}
+    assert derive(roles, unreported, parents=[first]) == first, "a new leader changes nothing"
+    replaced = derive(roles, nodes, slots="b", parents=[first])
+    assert backends(replaced)["a"]["draining_addresses"] == ["10.216.0.9"]
+    without = derive(DB, nodes, parents=[first])
+    assert "tunnel_port" not in without and "subnet" not in without["nodes"]["a"]

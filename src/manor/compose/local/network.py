@@ -1,6 +1,7 @@
 """The rootless network of `manor up`: one namespace per service on a bridge, held by a helper process.
 
-The helper forwards published TCP ports. slirp4netns, attached to the bridge, is the gateway and the DNS server.
+The helper forwards published TCP ports and serves DNS. slirp4netns, attached to the bridge, is the gateway and the
+upstream DNS server. Routes in each namespace keep separate networks apart.
 """
 
 from __future__ import annotations
@@ -14,12 +15,16 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from manor.compose.local.resolvers import Reach, plan_reach, start_resolvers
+from manor.compose.networks import extra_hosts
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.service import Service
 from manor.kernel import namespaces, netlink
+from manor.lithos.formats.field_types import HOST_GATEWAY
+from manor.lithos.network import dns
+from manor.lithos.network.links import allow_unprivileged_sockets
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.id_ranges import Maps
 from manor.vagga.project.config import BRIDGE, NETWORK
@@ -47,20 +52,21 @@ def assign_addresses(services: Sequence[Service]) -> dict[str, str]:
     return {service.name: str(NETWORK[FIRST_ADDRESS + number]) for number, service in enumerate(services)}
 
 
+def plan_network(service: Service, services: Sequence[Service]) -> Reach:
+    return plan_reach(service, services, assign_addresses(services), str(NAME_SERVER))
+
+
 def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, str]:
     """Return a service's /etc/hosts and /etc/resolv.conf."""
-    addresses = assign_addresses(services)
-    hosts = [("localhost", "127.0.0.1"), *(entry.partition("=")[::2] for entry in service.spec.extra_hosts)]
-    for other in services:
-        aliases = [alias for one in other.spec.networks.values() for alias in one.aliases]
-        links = [link.partition(":")[2] for link in service.spec.links if link.startswith(f"{other.name}:")]
-        names = [other.name, other.spec.hostname, other.spec.container_name, *aliases, *links]
-        hosts += [(name, addresses[other.name]) for name in names if name]
-    hosts.append(("host.docker.internal", "host-gateway"))
-    resolver: list[tuple[str, ...]] = [("nameserver", server) for server in service.spec.dns or [str(NAME_SERVER)]]
+    reach = plan_network(service, services)
+    hosts = [("localhost", "127.0.0.1"), *extra_hosts(service).items(), *reach.zone.hosts.items()]
+    hosts.append(("host.docker.internal", HOST_GATEWAY))
+    servers = [dns.ADDRESS] if reach.has_resolver else reach.upstreams
+    resolver: list[tuple[str, ...]] = [("nameserver", server) for server in servers]
     resolver += [("search", *domains)] if (domains := service.spec.dns_search) else []
+    resolver.append(("options", "ndots:0"))
     entries: list[tuple[str, ...]] = [
-        (str(GATEWAY) if address == "host-gateway" else address, name) for name, address in hosts
+        (str(GATEWAY) if address == HOST_GATEWAY else address, name) for name, address in hosts
     ]
     for word in (word for row in (*entries, *resolver) for word in row if not re.fullmatch(r"[\w.:-]+", word)):
         service.error((), f"{word!r} is not a host name or address; use letters, digits, `.` and `-`")
@@ -93,7 +99,11 @@ def publish_ports(service: Service) -> Iterator[PublishedPort]:
 
 
 def with_network(
-    maps: Maps, addresses: Mapping[str, str], ports: Sequence[PublishedPort], run: Callable[[Namespaces], int]
+    maps: Maps,
+    addresses: Mapping[str, str],
+    ports: Sequence[PublishedPort],
+    run: Callable[[Namespaces], int],
+    plans: Mapping[str, Reach] = {},
 ) -> int:
     """Create the network, call `run` in this process, and tear the network down."""
 
@@ -109,10 +119,8 @@ def with_network(
         for index, (name, address) in enumerate(addresses.items()):
             created[str(name)] = fd = namespaces.new_network_namespace()
             netlink.create_veth(f"service{index}", "eth0", fd, "bridge")
-            netlink.configure(
-                fd, "eth0", f"{address}/{NETWORK.prefixlen}", gateway=str(GATEWAY) if has_gateway else None
-            )
-            namespaces.in_network_namespace(fd, _allow_low_ports)
+            _configure(fd, address, plans.get(name), has_gateway=has_gateway)
+        start_resolvers({created[name]: plan for name, plan in plans.items()})
         for listener, name, target in ports:
             threading.Thread(
                 target=forward_port, args=(listener.fileno(), addresses[name], target), daemon=True
@@ -134,8 +142,16 @@ def with_network(
         return int(run_in_user_namespace(maps, hold, respond))
 
 
-def _allow_low_ports() -> None:
-    Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
+def _configure(namespace: int, address: str, plan: Reach | None, *, has_gateway: bool) -> None:
+    blocked = [] if plan is None else plan.blocked
+    if plan is not None and plan.is_internal:
+        blocked, has_gateway = [*blocked, str(GATEWAY), str(NAME_SERVER)], False
+    netlink.configure(
+        namespace, "eth0", f"{address}/{NETWORK.prefixlen}", gateway=str(GATEWAY) if has_gateway else None
+    )
+    namespaces.in_network_namespace(namespace, allow_unprivileged_sockets)
+    if blocked:
+        namespaces.in_network_namespace(namespace, lambda: netlink.make_unreachable(blocked))
 
 
 def _start_gateway(pid: int, held: contextlib.ExitStack) -> bool:

@@ -20,7 +20,7 @@ from manor.compose.compiler import SERVICES_MAX
 from manor.compose.container import extension_command, image_overrides
 from manor.compose.images import base_containers, project_root
 from manor.compose.keys import Treatment, keys_treated
-from manor.compose.local.network import assign_addresses, publish_ports, resolver_files, with_network
+from manor.compose.local.network import assign_addresses, plan_network, publish_ports, resolver_files, with_network
 from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Process, Supervisor
 from manor.compose.local.volumes import LocalMounts, volume_directory
 from manor.compose.parser.model import Diagnostics, Project
@@ -78,6 +78,7 @@ def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics
                 addresses,
                 ports,
                 lambda net: asyncio.run(Supervisor(processes, net, scratch).run()),
+                {service.name: plan_network(service, services) for service in services},
             )
         finally:
             remove_paths(images, images.store.leftovers(recent=True))  # what other users wrote to the roots

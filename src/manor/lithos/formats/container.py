@@ -15,6 +15,7 @@ from manor.kernel.sysctls import sysctl_problem
 from manor.lithos.formats.field_types import (
     NO_LIMIT,
     PLAIN_NAME,
+    HostAddress,
     Id,
     IpAddress,
     OptionPath,
@@ -346,7 +347,9 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     ulimits: dict[UlimitName, UlimitValue | Ulimit] = {}
     drop_capabilities: tuple[Capability, ...] = ()
     add_capabilities: tuple[Capability, ...] = ()
-    extra_hosts: dict[HostName, IpAddress] = {}
+    networks: tuple[HostName, ...] = ()
+    internal: bool = False
+    extra_hosts: dict[HostName, HostAddress] = {}
     dns: tuple[IpAddress, ...] = ()
     dns_search: tuple[HostName, ...] = ()
     depends_on: tuple[HostName, ...] = ()
@@ -377,6 +380,8 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("restart",), "`restart-process-only` restarts always; remove one of the two"
         if self.init and not self.pid_1:
             yield ("init",), "without `pid-1` the process already has an init; remove `init`, or add `pid-1: true`"
+        if self.internal and not self.networks:
+            yield ("internal",), "an `internal` container reaches only its networks; list them in `networks`"
         seen: set[str] = set()
         for path in self.volumes:
             if normal(path) in seen:

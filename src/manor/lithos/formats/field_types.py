@@ -142,6 +142,9 @@ def _ip_address_problem(text: str) -> str | None:
 
 IpAddress = Annotated[str, Check(_ip_address_problem)]
 
+HOST_GATEWAY: Final = "host-gateway"  # stands for the address at which a container reaches its machine
+HostAddress = Annotated[str, Check(lambda text: None if text == HOST_GATEWAY else _ip_address_problem(text))]
+
 # --- id maps ----------------------------------------------------------------------------------------------------------
 
 

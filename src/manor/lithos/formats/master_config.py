@@ -42,6 +42,10 @@ def _service_range_problem(text: str) -> str | None:
     return _network_problem(text) if text.endswith("/16") else "write a /16 network such as 10.213.0.0/16"
 
 
+def _overlay_range_problem(text: str) -> str | None:
+    return _network_problem(text) if text.endswith("/13") else "write a /13 network such as 10.216.0.0/13"
+
+
 LinkName = Annotated[
     str, Pattern(r"[A-Za-z][A-Za-z0-9_.-]{0,14}", "write a letter and up to 14 of letters, digits, `_.-`")
 ]
@@ -63,9 +67,11 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
     bridge_addresses: Annotated[str, Check(_network_problem)] = "10.214.0.0/16"
     routed_addresses: Annotated[str, Check(_network_problem)] = "10.215.0.0/16"
     service_addresses: Annotated[str, Check(_service_range_problem)] = "10.213.0.0/16"
+    overlay_addresses: Annotated[str, Check(_overlay_range_problem)] = "10.216.0.0/13"
     services_file: AbsolutePath = "/var/lib/verwalter/services.json"
     open_host_ports: PortRanges = (Span(53, 53), Span(80, 80), Span(443, 443))
     open_link_local_ports: PortRanges = (Span(53, 53),)  # some clouds serve DNS there
+    open_firewall: bool = True
     drain_delay: Timeout = 5.0
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:

@@ -19,6 +19,8 @@ from manor.lithos.formats.field_types import PLAIN_NAME
 SERVICE_MAP_BYTES_MAX: Final = 32 * 2**20
 SERVICE_NUMBERS: Final = range(1, 65_535)  # offsets into `service-addresses`, a /16
 NODE_PORTS: Final = range(61_001, 65_536)  # above Linux's ephemeral ports and those of mosh
+SUBNET_NUMBERS: Final = range(1_024)  # offsets into `overlay-addresses`, a /13
+SUBNET_PREFIX: Final = 23
 READY_MAX: Final = 1_000  # instances of one service on one node that count for load balancing
 HOST_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}"
 
@@ -39,10 +41,15 @@ def parse_service_port(text: str) -> tuple[int, str]:
 
 
 class ClusterNode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A cluster member. Without an IPv4 address its services are reachable only on the node itself."""
+    """A cluster member. Without an IPv4 address its services are reachable only on the node itself.
+
+    Attributes:
+        subnet: the number of its subnet in the overlay network.
+    """
 
     address: _Address | None = None
     dead: bool = False
+    subnet: Annotated[int, msgspec.Meta(ge=SUBNET_NUMBERS.start, lt=SUBNET_NUMBERS.stop)] | None = None
 
 
 class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -52,11 +59,19 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         entries: names in the sandbox's processes file.
         ready: the node's load balancing weight.
         draining: entries that are being removed but may still serve -> since when, in ms since 1970.
+        ready_addresses, draining_addresses, starting_addresses: of the instances on the overlay network.
     """
 
     entries: tuple[str, ...] = ()
     ready: Annotated[int, msgspec.Meta(ge=0, le=READY_MAX)] = 0
     draining: dict[str, int] = {}
+    ready_addresses: tuple[_Address, ...] = ()
+    draining_addresses: tuple[_Address, ...] = ()
+    starting_addresses: tuple[_Address, ...] = ()
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return (*self.ready_addresses, *self.draining_addresses, *self.starting_addresses)
 
 
 class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -66,6 +81,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         number: the offset of its virtual IP.
         ports: `5432/tcp` -> the node port on which every node accepts that traffic from other nodes.
         backends: by node name.
+        networks: if there are any, all its ports are reachable, from the containers in these networks.
     """
 
     sandbox: _SandboxName
@@ -73,6 +89,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ports: dict[str, _NodePort]
     aliases: tuple[_HostName, ...] = ()
     backends: dict[str, Backend] = {}
+    networks: tuple[_HostName, ...] = ()
 
     def __post_init__(self) -> None:
         for port in self.ports:
@@ -86,6 +103,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         node: this machine's name among `nodes`.
         networks: sandbox -> the shared networks it asks to join.
         services: by `ROLE/DAEMON`.
+        tunnel_port: the node port that carries the overlay network.
     """
 
     version: Literal[1]
@@ -93,9 +111,13 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     nodes: dict[str, ClusterNode] = {}
     networks: dict[_SandboxName, tuple[_HostName, ...]] = {}
     services: dict[_ServiceName, Service] = {}
+    tunnel_port: _NodePort | None = None
 
     def __post_init__(self) -> None:
-        owners: dict[str, str] = {}
+        subnets = [node.subnet for node in self.nodes.values() if node.subnet is not None]
+        if len(set(subnets)) < len(subnets):
+            raise ValueError("two nodes have the same `subnet`; give each its own")
+        owners = {f"node port {self.tunnel_port}": "tunnel_port"}
         for name, service in self.services.items():
             for claim in (f"number {service.number}", *(f"node port {port}" for port in service.ports.values())):
                 if claim in owners:

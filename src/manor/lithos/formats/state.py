@@ -74,7 +74,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     stop_reason: str | None = None
     ports: dict[str, int] = {}
     address: str | None = None
-    link_group: int | None = None  # with `network: routed`: identifies its sandbox to nftables
+    link_group: int | None = None  # with `network: routed`: identifies its access rights to nftables
+    networks: tuple[str, ...] = ()
+    internal: bool = False
     cgroup: str = ""
     output: str | None = None
     oom_count: int | None = None
@@ -236,6 +238,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         since: when it entered this state.
         ports: host port -> descriptor in the process.
         address: the address that all those ports are bound to, unless it is a wildcard.
+        overlay_address: the address of a container with `networks`.
         output: its log file; None with `output-to: journal`.
         error: the last reason for `waiting`, `broken` or a restart.
         next_start: when `restart-timeout` ends, while `waiting`.
@@ -253,6 +256,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int = 0
     ports: dict[str, int] = {}
     address: str | None = None
+    overlay_address: str | None = None
     output: str | None = None
     error: str | None = None
     next_start: int | None = None

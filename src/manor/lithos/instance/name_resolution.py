@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import socket
+from functools import partial
 from pathlib import Path
 
 from manor.kernel.files import read_whole, write_all
 from manor.lithos.errors import StartRefused
+from manor.lithos.formats.field_types import HOST_GATEWAY
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.instance.hostname import hostname_of
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF
+from manor.lithos.network.routing import gateway_address
 from manor.lithos.validation.image import is_regular_in_image
 from manor.lithos.validation.report import RESOLVED_CONF, only_loopback
 from manor.lithos.validation.results import Instance
 
 
-def write_name_resolution(instance: Instance, files: Path) -> tuple[str, ...]:
+def write_name_resolution(instance: Instance, files: Path, master: MasterConfig | None = None) -> tuple[str, ...]:
     """Write each file that can be mounted into `files`. Returns their paths in the container."""
     covered = []
-    for path, generate in ((HOSTS, _hosts), (RESOLV_CONF, _resolv_conf)):
+    hosts = partial(_hosts, master=master or MasterConfig())
+    for path, generate in ((HOSTS, hosts), (RESOLV_CONF, _resolv_conf)):
         if instance.limits.own_ids or is_regular_in_image(instance.image, path):
             flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
             with closing_fd(os.open(f"{files}/{os.path.basename(path)}", flags, 0o644)) as fd:
@@ -28,14 +35,24 @@ def write_name_resolution(instance: Instance, files: Path) -> tuple[str, ...]:
     return tuple(covered)
 
 
-def _hosts(instance: Instance) -> bytes:
+def _host_gateway(instance: Instance, master: MasterConfig) -> str:
+    if instance.limits.network == "bridged":
+        return str(ipaddress.IPv4Network(master.bridge_addresses)[1])
+    return gateway_address(master) if instance.limits.network == "routed" else "127.0.0.1"
+
+
+def _hosts(instance: Instance, master: MasterConfig) -> bytes:
     sandbox = instance.limits
-    first = "".join(f"{address} {name}\n" for name, address in instance.container.extra_hosts.items())
+    first = "".join(
+        f"{_host_gateway(instance, master) if address == HOST_GATEWAY else address} {name}\n"
+        for name, address in instance.container.extra_hosts.items()
+    )
     hosts = first.encode() + _read(sandbox.hosts_file, "hosts-file")
     lines = [f"{address} {name}" for name, address in sorted(sandbox.additional_hosts.items())]
+    names = [name] if (name := hostname_of(instance)) else []  # a routed container gets its own address later
     if sandbox.own_ids:  # Erlang, Java and Apache look up their own host name
-        names = dict.fromkeys((socket.gethostname(), socket.gethostname().partition(".")[0]))
-        lines += [f"127.0.1.1 {name}" for name in names if name.encode() not in hosts.split()]
+        names += [socket.gethostname(), socket.gethostname().partition(".")[0]]
+    lines += [f"127.0.1.1 {name}" for name in dict.fromkeys(names) if name.encode() not in hosts.split()]
     return _appended(hosts, lines)
 
 

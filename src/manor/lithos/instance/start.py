@@ -33,7 +33,7 @@ from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.anonymous_volumes import follow_adoptions
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
-from manor.lithos.instance.hostname import write_hostname
+from manor.lithos.instance.hostname import hostname_of, write_hostname
 from manor.lithos.instance.image_layers import attributes_layer, resolve_image
 from manor.lithos.instance.late_log import open_placeholder
 from manor.lithos.instance.log_rotation import open_log, write_line
@@ -189,7 +189,9 @@ def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int |
         return namespace, msgspec.structs.replace(record, address=address)
     router = Router(host.config, host.places)
     if instance.limits.network == "routed":
-        return router.connect(record)
+        config = instance.container
+        record = msgspec.structs.replace(record, networks=config.networks, internal=config.internal)
+        return router.connect(record, hostname_of(instance))
     router.add_names(record)
     return None, record
 
@@ -314,7 +316,7 @@ def _prepare(request: Request, record: Record, host: Host) -> Prepared:
         devices=places.devices,
         filters=_filters(request, places.filters),
         notify=request.notify,
-        covered=(*write_name_resolution(instance, files), *write_hostname(instance, files)),
+        covered=(*write_name_resolution(instance, files, host.config), *write_hostname(instance, files)),
         term=request.term,
         secrets=secrets,
         terminal=request.terminal,

@@ -20,7 +20,7 @@ def prepare_hosts(path: Path, fixed: Mapping[str, str], services: Mapping[str, s
     if not taken or not path.exists():
         return
     lines = []
-    for line in path.read_bytes().splitlines():
+    for line in path.read_bytes().partition(MARKER)[0].splitlines():  # an earlier update may have listed more
         words = line.partition(b"#")[0].split()
         if names := [name for name in words[1:] if name.lower() not in taken]:
             lines.append(b" ".join([words[0], *names]))

@@ -11,7 +11,8 @@ import errno
 import ipaddress
 import os
 import random
-from collections.abc import Iterable
+import zlib
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -54,16 +55,45 @@ def create_namespace(config: MasterConfig, group: int) -> tuple[int, str]:
     addresses = ipaddress.IPv4Network(config.routed_addresses)
     usable = range(2, addresses.num_addresses - 1)
     first = random.randrange(len(usable))  # a new container should not receive the tracked flows of an old one
-    namespace = namespaces.new_network_namespace()
+    candidates = (str(addresses[usable[(first + step) % len(usable)]]) for step in range(len(usable)))
+    return _create_at_first(
+        config, group, candidates, f"`routed-addresses` {addresses}: all are in use; make the range larger"
+    )
+
+
+def overlay_candidates(subnet: str, name: str, in_use: Collection[str], foreign: Collection[str]) -> list[str]:
+    """The free addresses of a node's subnet, best first.
+
+    Other nodes learn of changes late, or not at all without a leader. So the order follows from the instance's name,
+    which gives a restarted instance its address back, and `foreign` addresses, last used by others, come last.
+    """
+    addresses = [str(address) for address in ipaddress.IPv4Network(subnet).hosts()][1:]  # the first is the node's
+    first = zlib.crc32(name.encode()) % len(addresses)
+    free = [address for address in addresses[first:] + addresses[:first] if address not in in_use]
+    return sorted(free, key=lambda address: address in foreign)
+
+
+def create_overlay_namespace(config: MasterConfig, group: int, candidates: Sequence[str]) -> tuple[int, str]:
+    """Like `create_namespace`, with the first of `overlay_candidates`."""
+    if candidates and (name := _link_name(candidates[0])) in netlink.link_names():
+        with contextlib.suppress(OSError):  # the kernel is about to remove it, with an exited container's namespace
+            netlink.delete_link(name)
+    return _create_at_first(config, group, candidates, "this node's subnet is full; run fewer instances on it")
+
+
+def _link_name(address: str) -> str:
+    return f"{LINK_PREFIX}{int(ipaddress.IPv4Address(address)):08x}"
+
+
+def _create_at_first(config: MasterConfig, group: int, candidates: Iterable[str], if_full: str) -> tuple[int, str]:
+    namespace, gateway = namespaces.new_network_namespace(), gateway_address(config)
     try:
         namespaces.in_network_namespace(namespace, allow_unprivileged_sockets)
-        for step in range(len(usable)):
-            address = addresses[usable[(first + step) % len(usable)]]
-            name = f"{LINK_PREFIX}{int(address):08x}"
+        for address in candidates:
             with contextlib.suppress(FileExistsError):  # the address is taken
-                netlink.create_routed_veth(name, INNER_LINK, namespace, str(address), gateway_address(config), group)
-                return namespace, str(address)
-        raise StartRefused(f"`routed-addresses` {addresses}: all are in use; make the range larger")
+                netlink.create_routed_veth(_link_name(address), INNER_LINK, namespace, address, gateway, group)
+                return namespace, address
+        raise StartRefused(if_full)
     except BaseException:
         os.close(namespace)
         raise

@@ -12,7 +12,8 @@ from manor.kernel import netlink
 NFT_WITHIN_S: Final = 30.0
 
 _NFNLGRP_NFTABLES: Final = 7  # linux/netfilter/nfnetlink.h
-_DELETIONS: Final = (0x0A02, 0x0A05, 0x0A08)  # linux/netfilter/nf_tables.h: NFT_MSG_DELTABLE, _DELCHAIN, _DELRULE
+# linux/netfilter/nf_tables.h: NFT_MSG_DELTABLE, _DELCHAIN, _DELRULE, and _NEWCHAIN, which a new policy sends too
+_DELETIONS: Final = (0x0A02, 0x0A05, 0x0A08, 0x0A03)
 
 
 def run(commands: str) -> str:
@@ -38,7 +39,7 @@ def subscribe() -> socket.socket:
 
 
 def saw_deletion(events: socket.socket) -> bool:
-    """Drain the socket of `subscribe`; return whether a table, chain or rule may have been deleted."""
+    """Drain the socket of `subscribe`; return whether rules may have been deleted, or a chain changed."""
     deleted = False
     while True:
         try:

@@ -1,4 +1,4 @@
-"""Reconcile this node's nftables table, /etc/hosts files and conntrack entries with the service map. Blocking.
+"""Reconcile this node's nftables table, tunnel, names and conntrack entries with the service map. Blocking.
 
 The desired state follows from files alone: the service map, the container records and the sandboxes. What was last
 applied is stored in RUNTIME_DIR/network/, under a lock. So lithos_tree and lithos_cmd can both reconcile, and a
@@ -23,13 +23,18 @@ import msgspec
 from manor.kernel import conntrack, netlink
 from manor.kernel.files import write_whole
 from manor.lithos import process_config
+from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.services import ServiceMap, read_service_map, standby_path
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
-from manor.lithos.network import links, nftables
+from manor.lithos.network import host_firewall, links, nftables
+from manor.lithos.network.access import Access, container_zone
+from manor.lithos.network.dns import Zone
 from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
+from manor.lithos.network.name_service import NameService, write_zone
+from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import TABLE, Ruleset, build_ruleset, update_commands
 
@@ -41,10 +46,13 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
 
     map_stamp: str = ""
     ruleset: Ruleset = Ruleset()
-    groups: dict[str, int] = {}  # by sandbox
-    names: dict[str, dict[str, str]] = {}  # by sandbox
+    groups: dict[str, int] = {}  # by `Access.key`
+    names: dict[str, dict[str, str]] = {}  # by `Access.key`
+    tasks: dict[str, list[str]] = {}  # by virtual IP
     dead: list[str] = []
-    udp: set[str] = set()  # every UDP frontend with each of its endpoints
+    udp: set[str] = set()  # every UDP frontend with each of its endpoints, and every pool with each target
+    overlay: Overlay | None = None
+    overlay_error: str = ""
 
 
 class Router:
@@ -56,11 +64,16 @@ class Router:
         self._standby = standby_path(Path(config.services_file))
         self._applied_file = self._directory / "applied.json"
         self._records = RecordStore(places.records)
+        self._name_service = NameService(self._directory, config.cgroup_name)
 
     @property
     def in_use(self) -> bool:
         """Until there is a service map or a routed container, the host's network is left untouched."""
         return self._directory.exists() or self.map_stamp() != ""
+
+    def has_name_server(self) -> bool:
+        """If it has died, `reconcile` starts another."""
+        return self._name_service.is_running()
 
     def _map_file(self) -> Path:
         return self._standby if os.path.exists(self._standby) else Path(self._config.services_file)
@@ -73,29 +86,55 @@ class Router:
             return ""
         return f"{found.st_ino}:{found.st_mtime_ns}:{found.st_size}"
 
-    def connect(self, record: Record) -> tuple[int, Record]:
+    def connect(self, record: Record, hostname: str | None = None) -> tuple[int, Record]:
         """Create the network namespace of a routed container, with its firewall rules and names already in place.
 
         Returns the namespace's descriptor and the updated record. Also raises StartRefused.
         """
-        sandbox = _sandbox_of(record)
+        key = Access.of(record).key
         with self._locked():
             applied = self._read_applied()
-            group = applied.groups.get(sandbox) or self._choose_group(sandbox)
+            group = applied.groups.get(key) or self._choose_group(key)
             record = msgspec.structs.replace(record, link_group=group)
             self._records.write(record)
             unsupervised = record.owner == "cmd"  # there may be no supervisor to restore deleted rules
-            if unsupervised or sandbox not in applied.groups or applied.map_stamp != self.map_stamp():
+            if unsupervised or key not in applied.groups or applied.map_stamp != self.map_stamp():
                 applied = self._reconcile(applied, verify=unsupervised)[0]
             with contextlib.ExitStack() as on_error:
-                namespace, address = links.create_namespace(self._config, group)
+                namespace, address = self._create_namespace(record, group, applied)
                 on_error.callback(os.close, namespace)
                 record = msgspec.structs.replace(record, address=address)
                 self._records.write(record)
-                own = {name: address for name in [socket.gethostname()] if name != "localhost"}
-                prepare_hosts(self._hosts_of(record), own, applied.names[sandbox])
+                zone = self._zone(record, applied)
+                own = {name: address for name in [hostname or socket.gethostname()] if name != "localhost"}
+                prepare_hosts(self._hosts_of(record), own, zone.hosts)
+                if record.networks:
+                    write_zone(self._places.files_of(record.id), zone)
+                    self._name_service.add(self._places.files_of(record.id), namespace)
                 on_error.pop_all()
         return namespace, record
+
+    def _create_namespace(self, record: Record, group: int, applied: _Applied) -> tuple[int, str]:
+        if record.networks and applied.overlay_error:
+            if error := self._reconcile(applied, verify=True)[0].overlay_error:
+                raise StartRefused(error)
+            applied = self._read_applied()
+        if not record.networks or applied.overlay is None:
+            return links.create_namespace(self._config, group)
+        file, key = self._directory / "leases.json", Access.of(record).key
+        leases = msgspec.json.decode(file.read_bytes(), type=dict[str, str]) if file.exists() else {}
+        in_use = {other.address for other in self._live_records() if other.address and other.id != record.id}
+        foreign = {address for address, owner in leases.items() if owner != key}
+        candidates = links.overlay_candidates(applied.overlay.local.subnet, record.name, in_use, foreign)
+        if candidates:
+            write_whole(file, msgspec.json.encode(leases | {candidates[0]: key}))
+        return links.create_overlay_namespace(self._config, group, candidates)
+
+    def _zone(self, record: Record, applied: _Applied) -> Zone:
+        names = applied.names[Access.of(record).key]
+        if not record.networks:
+            return Zone(names)
+        return container_zone(self._config, self._service_map(applied.map_stamp), record, names, applied.tasks)
 
     def add_names(self, record: Record) -> None:
         """Give a container on the host's network its service names, before it starts."""
@@ -113,6 +152,9 @@ class Router:
     def remove(self) -> None:
         """Undo everything, once no container is left."""
         if self._directory.exists():
+            self._name_service.stop()
+            host_firewall.close_firewall()
+            apply_overlay(self._config, None, None)
             with contextlib.suppress(OSError):  # the ruleset was flushed
                 nftables.run(f"delete table {TABLE}")
             with contextlib.suppress(OSError):  # it was never added
@@ -120,40 +162,82 @@ class Router:
             shutil.rmtree(self._directory, ignore_errors=True)
 
     def _reconcile(self, old: _Applied, *, verify: bool) -> tuple[_Applied, Routes]:
-        stamp = self.map_stamp()
+        stamp, records = self.map_stamp(), self._live_records()
         services = self._service_map(stamp)
-        records = [record for record in self._records.read_all()[0] if record.state != "ended"]
-        routes, networks = plan_routes(self._config, services, records), self._joined_networks(services)
-        groups = {_sandbox_of(record): record.link_group for record in records if record.link_group is not None}
-        names = {one: visible_names(self._config, services, one, networks) for one in set(map(_sandbox_of, records))}
-        allowed = {group: names[sandbox].values() for sandbox, group in groups.items()}
-        new = _Applied(
-            map_stamp=stamp,
-            ruleset=build_ruleset(self._config, routes, allowed, old.ruleset),
-            groups=groups,
-            names=names,
-            dead=routes.dead,
-            udp={f"{key} {one}" for key, listed in routes.frontends.items() if key.protocol == "udp" for one in listed},
-        )
         if verify and old.ruleset.rules and not _table_is_intact():
             log.warning("The nftables table `%s` was deleted or flushed; restoring it", TABLE)
-            old = _Applied()
-        if new == old:
-            return new, routes
-        self._applied_file.unlink(missing_ok=True)  # after a failure from here on, the kernel's state is unknown
-        self._load(old.ruleset, new.ruleset, routes)
-        changed = {sandbox for sandbox in names if names[sandbox] != old.names.get(sandbox)}
+            old = msgspec.structs.replace(old, ruleset=Ruleset())
+        new, routes = self._plan(services, stamp, records, old)
+        if new != old or verify:
+            self._applied_file.unlink(missing_ok=True)  # after a failure from here on, the kernel's state is unknown
+            self._load(old.ruleset, new.ruleset, routes)
+            if verify or new.overlay != old.overlay:
+                new = msgspec.structs.replace(new, overlay_error=self._connect_nodes(old, new.overlay))
+            is_first = not old.ruleset.rules
+            if self._config.open_firewall and (verify or is_first or _tunnel_port(new) != _tunnel_port(old)):
+                host_firewall.open_firewall(_tunnel_port(new))
+            self._update_names(records, old, new)
+            if is_first or old.udp - new.udp or set(new.dead) - set(old.dead):
+                _delete_stale_flows(routes)
+            write_whole(self._applied_file, msgspec.json.encode(new))
         for record in records:
-            is_bridged = record.address is not None and record.link_group is None
-            if _sandbox_of(record) in changed and not is_bridged:
-                update_hosts(self._hosts_of(record), names[_sandbox_of(record)])
-        if not old.ruleset.rules or old.udp - new.udp or set(new.dead) - set(old.dead):
-            try:
-                log.info("Deleted %d stale conntrack entries", conntrack.delete_flows(routes.is_stale))
-            except OSError as error:
-                log.error("cannot delete stale conntrack entries: %s", error)
-        write_whole(self._applied_file, msgspec.json.encode(new))
+            if record.networks:
+                self._restore_name_service(record)
         return new, routes
+
+    def _plan(self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied) -> tuple[_Applied, Routes]:
+        routes, joined = plan_routes(self._config, services, records), self._joined_networks(services)
+        groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
+        names = {
+            access.key: visible_names(self._config, services, access.sandbox, joined, access.networks)
+            for access in set(map(Access.of, records))
+        }
+        allowed = {group: names[access.key].values() for access, group in groups.items()}
+        internal = [group for access, group in groups.items() if access.internal]
+        udp = {f"{key} {one}" for key, listed in routes.frontends.items() if key.protocol == "udp" for one in listed}
+        udp |= {f"{address} {target}" for address, pool in routes.pools.items() for target in pool.targets}
+        new = _Applied(
+            map_stamp=stamp,
+            ruleset=build_ruleset(self._config, routes, allowed, old.ruleset, internal),
+            groups={access.key: group for access, group in groups.items()},
+            names=names,
+            tasks={address: pool.targets for address, pool in routes.pools.items()},
+            dead=routes.dead,
+            udp=udp,
+            overlay=plan_overlay(self._config, services),
+            overlay_error=old.overlay_error,
+        )
+        return new, routes
+
+    def _connect_nodes(self, old: _Applied, overlay: Overlay | None) -> str:
+        """Apply the overlay network and return why that failed. Containers without `networks` do not need it."""
+        try:
+            apply_overlay(self._config, None if old.overlay_error else old.overlay, overlay)
+        except OSError as error:
+            text = f"cannot set up the overlay network: {error.strerror}"
+            if text != old.overlay_error:
+                log.error("%s", text)
+            return text
+        return ""
+
+    def _update_names(self, records: list[Record], old: _Applied, new: _Applied) -> None:
+        for record in records:
+            key, files = Access.of(record).key, self._places.files_of(record.id)
+            is_bridged = record.address is not None and record.link_group is None
+            if not record.networks:
+                if not is_bridged and new.names[key] != old.names.get(key):
+                    update_hosts(self._hosts_of(record), new.names[key])
+            elif record.address is not None and write_zone(files, zone := self._zone(record, new)):
+                update_hosts(self._hosts_of(record), zone.hosts)
+
+    def _restore_name_service(self, record: Record) -> None:
+        try:
+            self._name_service.restore(self._places.files_of(record.id), record)
+        except OSError as error:  # one container must not hold up the routes of all
+            log.error("cannot serve DNS to %s: %s", record.name, error.strerror or error)
+
+    def _live_records(self) -> list[Record]:
+        return [record for record in self._records.read_all()[0] if record.state != "ended"]
 
     def _load(self, old: Ruleset, new: Ruleset, routes: Routes) -> None:
         if old.rules == new.rules:
@@ -167,9 +251,9 @@ class Router:
         nftables.run(update_commands(Ruleset(), new))
         links.claim_ranges(self._config)
 
-    def _choose_group(self, sandbox: str) -> int:
-        taken = {_sandbox_of(one): one.link_group for one in self._records.read_all()[0] if one.link_group}
-        return taken.get(sandbox) or next(one for one in itertools.count(FIRST_LINK_GROUP) if one not in taken.values())
+    def _choose_group(self, key: str) -> int:
+        taken = {Access.of(one).key: one.link_group for one in self._records.read_all()[0] if one.link_group}
+        return taken.get(key) or next(one for one in itertools.count(FIRST_LINK_GROUP) if one not in taken.values())
 
     def _joined_networks(self, services: ServiceMap) -> dict[str, set[str]]:
         """The networks that each sandbox asks for and is allowed to join."""
@@ -210,6 +294,17 @@ class Router:
 
 def _sandbox_of(record: Record) -> str:
     return InstanceName.parse(record.name).sandbox
+
+
+def _tunnel_port(applied: _Applied) -> int | None:
+    return applied.overlay.port if applied.overlay is not None and applied.overlay.peers else None
+
+
+def _delete_stale_flows(routes: Routes) -> None:
+    try:
+        log.info("Deleted %d stale conntrack entries", conntrack.delete_flows(routes.is_stale))
+    except OSError as error:
+        log.error("cannot delete stale conntrack entries: %s", error)
 
 
 def _table_is_intact() -> bool:

@@ -3,6 +3,8 @@
 Each port of a service has two frontends. Its virtual IP is for clients on this node and leads to instances anywhere.
 Its node port is for other nodes and leads to local instances only. Local instances are judged by their current state
 rather than by the map, so a crash takes effect here without a round trip to the leader.
+
+A service with `networks` has a pool as well: the addresses of its instances, which receive all other ports.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import NamedTuple
 from manor.kernel.conntrack import Flow
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.services import Backend, ClusterNode, Service, ServiceMap, parse_service_port
+from manor.lithos.formats.services import SUBNET_PREFIX, Backend, ClusterNode, Service, ServiceMap, parse_service_port
 from manor.lithos.formats.state import Record
 
 Endpoint = tuple[str, int]
@@ -30,6 +32,20 @@ class Frontend(NamedTuple):
     port: int
 
 
+class Pool(NamedTuple):
+    """The instances of a service with `networks`.
+
+    Attributes:
+        targets: the addresses that get new connections.
+        is_starting: no instance is ready. Only containers reach the targets then, on every port.
+        addresses: of all instances. Clients of the service may connect to them directly.
+    """
+
+    targets: list[str]
+    is_starting: bool
+    addresses: list[str]
+
+
 @dataclass(slots=True)
 class Routes:
     """Where new connections go.
@@ -37,6 +53,9 @@ class Routes:
     Attributes:
         frontends: the endpoints of each, repeated by weight; none means that connections are refused.
         instances: the names of the local instances that belong to a service.
+        pools: by virtual IP.
+        overlay_addresses: of the local instances, by name.
+        subnets: those of the overlay network.
     """
 
     node_address: str | None
@@ -44,14 +63,24 @@ class Routes:
     dead: list[str]
     frontends: dict[Frontend, list[Endpoint]] = field(default_factory=dict)
     instances: set[str] = field(default_factory=set)
+    pools: dict[str, Pool] = field(default_factory=dict)
+    overlay_addresses: dict[str, str] = field(default_factory=dict)
+    subnets: list[str] = field(default_factory=list)
+    dead_subnets: list[ipaddress.IPv4Network] = field(default_factory=list)
+    tunnel_port: int | None = None
 
     def is_stale(self, flow: Flow) -> bool:
         """Whether to forget a tracked flow. TCP may finish on a removed instance; UDP would stick to it for ever."""
         endpoints = self.frontends.get(Frontend(flow.destination[0], flow.protocol, flow.destination[1]))
-        if endpoints is None or flow.backend in endpoints:
+        pool = self.pools.get(flow.destination[0])
+        if pool is not None and flow.backend[0] in pool.targets:
+            return False
+        if (endpoints is None and pool is None) or flow.backend in (endpoints or ()):
             return False
         is_untranslated = flow.backend == flow.destination  # it began while the table was missing
-        return is_untranslated or flow.protocol == "udp" or flow.backend[0] in self.dead
+        if is_untranslated or flow.protocol == "udp" or flow.backend[0] in self.dead:
+            return True
+        return any(ipaddress.IPv4Address(flow.backend[0]) in subnet for subnet in self.dead_subnets)
 
 
 def gateway_address(config: MasterConfig) -> str:
@@ -64,6 +93,11 @@ def virtual_ip(config: MasterConfig, service: Service) -> str:
     return f"{prefix[0]}.{prefix[1]}.{service.number >> 8}.{service.number & 255}"
 
 
+def node_subnet(config: MasterConfig, number: int) -> ipaddress.IPv4Network:
+    first = ipaddress.IPv4Network(config.overlay_addresses)[number << 32 - SUBNET_PREFIX]
+    return ipaddress.IPv4Network((first, SUBNET_PREFIX))
+
+
 def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Record]) -> Routes:
     """Choose all endpoints: ready instances, else draining ones, else nodes that may have one by now."""
     nodes = {name: node.address for name, node in services.nodes.items() if node.address and not node.dead}
@@ -71,6 +105,8 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
     own_address = services.nodes.get(services.node, ClusterNode()).address
     routes = Routes(own_address, sorted(members), dead=sorted(members - set(nodes.values())))
     host_address = own_address or gateway_address(config)
+    records = list(records)
+    _plan_pools(config, services, records, routes)
     serving: dict[str, list[Record]] = defaultdict(list)
     for record in filter(_is_serving, records):
         serving[InstanceName.parse(record.name).entry].append(record)
@@ -96,6 +132,56 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
     return routes
 
 
+def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Record], routes: Routes) -> None:
+    subnets = {name: node_subnet(config, one.subnet) for name, one in services.nodes.items() if one.subnet is not None}
+    if services.node in subnets:
+        routes.subnets, routes.tunnel_port = sorted(map(str, subnets.values())), services.tunnel_port
+    routes.dead_subnets = [subnet for name, subnet in subnets.items() if services.nodes[name].dead]
+    peers = {name: subnet for name, subnet in subnets.items() if name != services.node and routes.subnets}
+    routed: dict[str, list[Record]] = defaultdict(list)
+    for record in records:
+        if record.address is not None and record.link_group is not None:
+            routed[InstanceName.parse(record.name).entry].append(record)
+            if record.networks:
+                routes.overlay_addresses[record.name] = record.address
+    for service in services.services.values():
+        if service.networks:
+            routes.pools[virtual_ip(config, service)] = _pool(services, service, routed, peers)
+
+
+def _pool(
+    services: ServiceMap,
+    service: Service,
+    routed: Mapping[str, list[Record]],
+    peers: Mapping[str, ipaddress.IPv4Network],
+) -> Pool:
+    """Choose the ready instances, else the draining ones, else the starting ones."""
+    here = service.backends.get(services.node, Backend())
+    ready, draining, starting, stopped = list[str](), list[str](), list[str](), list[str]()
+    for entry in (*here.entries, *here.draining):
+        for record in routed.get(f"{service.sandbox}/{entry}", ()):
+            is_current = entry in here.entries and record.state != "stopping"
+            if _is_serving(record):
+                (ready if is_current else draining).append(str(record.address))
+            else:
+                (starting if is_current else stopped).append(str(record.address))
+    is_served = bool(ready or draining)
+    for name, backend in service.backends.items():
+        if name in peers and not services.nodes[name].dead:
+            is_served |= bool(backend.ready or backend.draining)  # perhaps only through its node ports
+            (ready if backend.ready else draining).extend(_within(peers[name], backend.ready_addresses))
+            draining += _within(peers[name], backend.draining_addresses)
+            starting += _within(peers[name], backend.starting_addresses)
+    is_starting = not is_served and not draining
+    targets = starting if is_starting else ready or draining
+    return Pool(sorted(targets), is_starting, sorted([*ready, *draining, *starting, *stopped]))
+
+
+def _within(subnet: ipaddress.IPv4Network, addresses: Iterable[str]) -> list[str]:
+    """A node can attract traffic only to its own containers. The subnet's first address is the node's."""
+    return [address for address in addresses if subnet[1] < ipaddress.IPv4Address(address) < subnet[-1]]
+
+
 def _is_serving(record: Record) -> bool:
     """Whether it became ready, is healthy and has not been sent its stop signal."""
     is_up = record.state in ("running", "stopping") and record.term_sent_at is None
@@ -114,20 +200,39 @@ def _endpoints(records: Iterable[Record], protocol: str, port: int, host_address
 
 
 def visible_names(
-    config: MasterConfig, services: ServiceMap, sandbox: str, networks: Mapping[str, Collection[str]]
+    config: MasterConfig,
+    services: ServiceMap,
+    sandbox: str,
+    networks: Mapping[str, Collection[str]],
+    member_of: Collection[str] = (),
 ) -> dict[str, str]:
-    """Host name -> virtual IP, of the services that a sandbox may reach. `networks`: those each sandbox has joined."""
-    joined = set(networks.get(sandbox, ()))
-    shared: dict[str, str] = {}
+    """Host name -> virtual IP, of the services that a container may reach.
+
+    Args:
+        networks: the shared networks that each sandbox has joined.
+        member_of: the container's `networks`. A container or service without any is in all of its sandbox's.
+    """
+    foreign: dict[str, str] = {}
+    qualified: dict[str, str] = {}
     aliases: dict[str, str] = {}
     own: dict[str, str] = {}
+    shared = set(networks.get(sandbox, ()))
+    if member_of:
+        shared.intersection_update(member_of)
     for name, service in services.services.items():
-        if service.sandbox != sandbox and joined.isdisjoint(networks.get(service.sandbox, ())):
+        is_own = service.sandbox == sandbox
+        if is_own and member_of and service.networks and set(member_of).isdisjoint(service.networks):
             continue
+        if not is_own:
+            common = shared.intersection(networks.get(service.sandbox, ()))
+            if common.isdisjoint(service.networks or common):
+                continue
         role, _, daemon = name.partition("/")
-        address = virtual_ip(config, service)
-        shared |= {f"{one}.{role}": address for one in (daemon, *service.aliases)}
-        if service.sandbox == sandbox:
+        address, short_names = virtual_ip(config, service), (daemon, *service.aliases)
+        qualified |= {f"{short}.{role}": address for short in short_names}
+        if is_own:
             aliases |= dict.fromkeys(service.aliases, address)
             own |= {daemon: address, f"{daemon}.{role}": address}
-    return shared | aliases | own
+        elif member_of:  # without a dot, so that another project cannot take over a public name
+            foreign |= {short: address for short in short_names if "." not in short and short != "localhost"}
+    return foreign | qualified | aliases | own

@@ -4,8 +4,11 @@ A new connection takes two hash lookups, however many services exist: `frontends
 endpoints, which picks one of `endpoints` at random. Updates change only set elements, because replacing a table under
 load can refuse connections.
 
-Isolation is enforced on the client's node. The links of one sandbox share a link group, and `allowed` lists the virtual
+Isolation is enforced on the client's node. Links with equal access share a link group, and `allowed` lists the virtual
 IPs that each group may use. Containers cannot bypass that, since they cannot connect to node ports themselves.
+
+Ports without a frontend go the same way through `pools` and `instances`, straight to an instance's address. `peers`
+lists the instances that each group may address directly. The tunnel accepts packets only from members.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from manor.lithos.network.routing import Routes, gateway_address
 
 TABLE: Final = "ip manor"
 LINK_PREFIX: Final = "lr-"
+TUNNEL_LINK: Final = f"{LINK_PREFIX}vxlan"  # other firewalls' rules for containers cover it too
 BALANCERS_PER_BLOCK: Final = 32  # adding a chain replaces the table, so they are added in blocks
 
 _RULES: Final = """\
@@ -31,6 +35,14 @@ table {table} {{
     set served {{ type ipv4_addr . inet_proto . inet_service; }}
     map frontends {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
     map endpoints {{ typeof {frontend} . numgen random mod 2 : ip daddr . th dport; }}
+    set overlay {{ type ipv4_addr; flags interval; }}
+    set tunnel_port {{ type inet_service; }}
+    set peers {{ type devgroup . ipv4_addr; }}
+    set internal {{ type devgroup; }}
+    set pooled {{ type ipv4_addr; }}
+    map pools {{ type ipv4_addr : verdict; }}
+    map starting_pools {{ type ipv4_addr : verdict; }}
+    map instances {{ typeof ip daddr . numgen random mod 2 : ip daddr; }}
 {balancers}
     chain refuse {{
         ct state invalid drop
@@ -40,42 +52,66 @@ table {table} {{
     chain untranslated {{
         # The packet crossed an update of the maps. Its retransmission will be translated.
         {frontend} @served drop
+        ip daddr @pooled drop
         goto refuse
     }}
     chain check_source {{
         type filter hook prerouting priority raw
         iifname {links} fib saddr . iif oif missing drop
+        ip saddr @members ip daddr {node} udp dport @tunnel_port notrack
+    }}
+    chain untrack_tunnel {{
+        type filter hook output priority raw
+        ip daddr @members udp dport @tunnel_port notrack
+    }}
+    chain translate {{
+        ip daddr vmap @starting_pools
+        {frontend} vmap @frontends
+        ip daddr vmap @pools
     }}
     chain nat_prerouting {{
         type nat hook prerouting priority -105
-        iifname {links} iifgroup . ip daddr @allowed {frontend} vmap @frontends
+        iifname {links} iifgroup . ip daddr @allowed goto translate
         ip saddr @members ip daddr {node} fib saddr . iif oif exists {frontend} vmap @frontends
     }}
     chain nat_output {{
         type nat hook output priority -105
         {frontend} vmap @frontends
+        ip daddr vmap @pools
     }}
     chain nat_postrouting {{
         type nat hook postrouting priority 95
         ip saddr . ip daddr @hairpin snat to {gateway}
         ct original ip daddr {services} ip daddr @members snat to {node} fully-random
-        ip saddr {containers} ip daddr != {containers} masquerade
+        oifname {tunnel} ip saddr != @overlay masquerade
+        ip saddr {containers} ip daddr != {containers} oifname != {links} masquerade
+        ip saddr {overlay} iifname {links} oifname != {links} masquerade
     }}
     chain filter_forward {{
         type filter hook forward priority -5
         iifname {links} tcp flags syn tcp option maxseg size set rt mtu
         oifname {links} tcp flags syn tcp option maxseg size set rt mtu
         ip daddr {containers} oifname != {links} ct status dnat goto refuse
+        ip daddr @overlay oifname != {links} ct status dnat goto refuse
         ct state established,related accept
+        iifname {tunnel} goto from_tunnel
         ct status dnat accept
         iifname {links} goto from_container
         oifname {links} drop
+        ip daddr @overlay drop
         ip daddr {{ {services}, {containers} }} drop
         ip daddr @members meta l4proto . th dport @node_ports goto refuse
+    }}
+    chain from_tunnel {{
+        ip daddr @overlay oifname {links} oifname != {tunnel} accept
+        goto refuse
     }}
     chain from_container {{
         ct state invalid drop
         iifgroup . ip daddr @allowed goto untranslated
+        oifname {links} iifgroup . ip daddr @peers accept
+        iifgroup @internal goto refuse
+        ip daddr @overlay goto refuse
         oifname {links} goto refuse
         ip daddr {{ {services}, {containers} }} goto refuse
         ip daddr @members goto to_host
@@ -87,13 +123,19 @@ table {table} {{
         goto refuse
     }}
     chain to_host {{
+        iifgroup @internal goto refuse
         meta l4proto . th dport @node_ports goto refuse
         meta l4proto icmp accept
 {open_ports}
         goto refuse
     }}
+    chain to_tunnel {{
+        iifname != {links} ip saddr @members ip daddr {node} fib saddr . iif oif exists accept
+        drop
+    }}
     chain filter_input {{
         type filter hook input priority -5
+        udp dport @tunnel_port goto to_tunnel
         ct state established,related accept
         ct status dnat accept
         iifname {links} goto to_host
@@ -122,9 +164,19 @@ class Ruleset(msgspec.Struct, frozen=True):
 
 
 def build_ruleset(
-    config: MasterConfig, routes: Routes, allowed: Mapping[int, Iterable[str]], previous: Ruleset
+    config: MasterConfig,
+    routes: Routes,
+    allowed: Mapping[int, Iterable[str]],
+    previous: Ruleset,
+    internal: Iterable[int] = (),
 ) -> Ruleset:
-    """`allowed`: link group -> virtual IPs. Previous chains are kept, so that the rules rarely change."""
+    """Previous chains are kept, so that the rules rarely change.
+
+    Args:
+        allowed: link group -> virtual IPs.
+        internal: the link groups that reach nothing else.
+    """
+    allowed = {group: set(addresses) for group, addresses in allowed.items()}
     served = {"{} . {} . {}".format(*key): endpoints for key, endpoints in routes.frontends.items() if endpoints}
     node_ports = (key for key in routes.frontends if key.address == routes.node_address)
     local = {address for endpoints in served.values() for address, _ in endpoints}.difference(routes.members)
@@ -141,10 +193,39 @@ def build_ruleset(
             for index, (address, port) in enumerate(endpoints)
         },
     }
-    blocks = {0, *((len(endpoints) - 1) // BALANCERS_PER_BLOCK for endpoints in served.values())}
+    elements |= _overlay_elements(routes, allowed) | {"internal": dict.fromkeys(map(str, internal), "")}
+    elements["hairpin"] |= {f"{address} . {address}": "" for address in routes.overlay_addresses.values()}
+    if routes.tunnel_port is not None:
+        elements["node_ports"][f"udp . {routes.tunnel_port}"] = ""
+    counts = [*map(len, served.values()), *(len(pool.targets) for pool in routes.pools.values() if pool.targets)]
+    blocks = {0, *((count - 1) // BALANCERS_PER_BLOCK for count in counts)}
     needed = (block * BALANCERS_PER_BLOCK + count + 1 for block in blocks for count in range(BALANCERS_PER_BLOCK))
     balancers = sorted({*previous.balancers, *needed})
     return Ruleset(_rules(config, routes.node_address, balancers), balancers, elements)
+
+
+def _overlay_elements(routes: Routes, allowed: Mapping[int, Iterable[str]]) -> dict[str, dict[str, str]]:
+    pools = {address: pool for address, pool in routes.pools.items() if pool.targets}
+    verdicts = {address: f"goto pick_{len(pool.targets)}" for address, pool in pools.items()}
+    ready = {address: verdicts[address] for address, pool in pools.items() if not pool.is_starting}
+    return {
+        "overlay": dict.fromkeys(routes.subnets, ""),
+        "tunnel_port": {} if routes.tunnel_port is None else {str(routes.tunnel_port): ""},
+        "peers": {
+            f"{group} . {peer}": ""
+            for group, addresses in allowed.items()
+            for address in routes.pools.keys() & addresses
+            for peer in routes.pools[address].addresses
+        },
+        "pooled": dict.fromkeys(ready, ""),
+        "pools": ready,
+        "starting_pools": {address: verdicts[address] for address in pools.keys() - ready.keys()},
+        "instances": {
+            f"{address} . {index}": target
+            for address, pool in pools.items()
+            for index, target in enumerate(pool.targets)
+        },
+    }
 
 
 def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[int]) -> str:
@@ -153,6 +234,8 @@ def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[i
         table=TABLE,
         frontend=_FRONTEND,
         links=f'"{LINK_PREFIX}*"',
+        tunnel=f'"{TUNNEL_LINK}"',
+        overlay=config.overlay_addresses,
         node=node_address or gateway,
         gateway=gateway,
         services=config.service_addresses,
@@ -160,7 +243,8 @@ def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[i
         open_ports=_accept(config.open_host_ports),
         open_link_local_ports=_accept(config.open_link_local_ports),
         balancers="\n".join(
-            f"chain balance_{count} {{ dnat ip to {_FRONTEND} . numgen random mod {count} map @endpoints; }}"
+            f"chain balance_{count} {{ dnat ip to {_FRONTEND} . numgen random mod {count} map @endpoints; }}\n"
+            f"chain pick_{count} {{ dnat ip to ip daddr . numgen random mod {count} map @instances; }}"
             for count in balancers
         ),
     )

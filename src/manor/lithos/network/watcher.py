@@ -35,6 +35,7 @@ class NetworkWatcher:
         self._config, self._router = config, Router(config, places)
         self._wake = asyncio.Event()
         self._backends: set[str] = set()
+        self._addresses: dict[str, str] = {}  # by name: on the overlay network
         self._unrouted: dict[str, Record] = {}  # by name: ready, but not yet in the table
         self._stamp = ""
         self._verify = False
@@ -54,7 +55,9 @@ class NetworkWatcher:
         return self._config.drain_delay if record.name in self._backends and record.stop_reason is None else 0.0
 
     def hold_back(self, status: InstanceStatus) -> InstanceStatus:
-        """Report a ready instance as starting until it is reachable."""
+        """Report a ready instance as starting until it is reachable, and add its address on the overlay network."""
+        if address := self._addresses.get(status.name):
+            status = msgspec.structs.replace(status, overlay_address=address)
         record = self._unrouted.get(status.name)
         if record is None or status.state != "ready" or (self._error and record.link_group is None):
             return status
@@ -83,16 +86,17 @@ class NetworkWatcher:
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL_S if poll else None):
+                async with asyncio.timeout(POLL_INTERVAL_S if poll or self._addresses else None):
                     await self._wake.wait()
-            if self._error is not None:
+            if self._error is not None or (self._addresses and not self._router.has_name_server()):
                 break
         self._wake.clear()
 
     def _reconcile(self, *, verify: bool) -> None:
         self._stamp = self._router.map_stamp()
         try:
-            self._backends = self._router.reconcile(verify=verify or self._error is not None).instances
+            routes = self._router.reconcile(verify=verify or self._error is not None)
+            self._backends, self._addresses = routes.instances, routes.overlay_addresses
             self._error = None
         except Exception as error:  # supervision must go on, and this is retried
             text = f"cannot set up the service network: {getattr(error, 'strerror', None) or error}"

@@ -277,6 +277,7 @@ class Reporter:
                     restarts=one.restarts,
                     image=one.image,
                     address=one.address,
+                    overlay_address=one.overlay_address,
                     error=one.error or one.pending,
                 )
                 for one in (status.instances if status is not None else ())

@@ -40,6 +40,7 @@ class Instance(msgspec.Struct, kw_only=True):
     restarts: int = 0
     image: str = ""
     address: str | None = None
+    overlay_address: str | None = None
     error: str | None = None
 
 

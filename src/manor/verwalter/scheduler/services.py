@@ -3,8 +3,8 @@
 This runs after every scheduler engine. A role declares `services` and `networks`; the result is the schedule's
 `network`, which each node passes to lithos.
 
-Virtual IPs and node ports are kept from the parent schedules. New ones start at a hash of the name, so both sides of a
-network partition almost always choose alike, and a released value is unlikely to be reused soon.
+Virtual IPs, node ports and subnets are kept from the parent schedules. New ones start at a hash of the name, so both
+sides of a network partition almost always choose alike, and a released value is unlikely to be reused soon.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import re
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
@@ -24,8 +24,11 @@ from manor.lithos import process_config as lithos
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes
 from manor.verwalter.schedule import count_of, entries, found_at
 
+T = TypeVar("T")
+
 PORTS_PER_ROLE_MAX: Final = 256  # so that one role cannot use up the node ports
 DRAINING_MS: Final = 60_000  # how long a removed entry stays a backend of last resort
+TUNNEL: Final = "tunnel"  # its name among the node ports
 
 
 def _port_problem(text: str) -> str | None:
@@ -45,6 +48,7 @@ class _Declared(msgspec.Struct, frozen=True):
     ports: list[str]
     aliases: tuple[str, ...]
     routes: list[Route]
+    networks: tuple[str, ...]
 
 
 class _Host(msgspec.Struct, frozen=True):
@@ -75,11 +79,14 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                     networks[sandbox] = tuple(sorted({*networks.get(sandbox, ()), *joined}))
     if not declared and not errors:
         return {}
-    previous = _previous_services(document.get("parents") or ())
+    parents = _previous_maps(document.get("parents") or ())
+    previous = _first_wins(parent.services for parent in parents)
+    has_overlay = any(one.networks for one in declared.values())
     numbers = _allocate(declared, {name: one.number for name, one in previous.items()}, lithos.SERVICE_NUMBERS)
     node_ports = _allocate(
-        (f"{name}:{port}" for name, one in declared.items() for port in one.ports),
-        {f"{name}:{port}": number for name, one in previous.items() for port, number in one.ports.items()},
+        [*[TUNNEL] * has_overlay, *(f"{name}:{port}" for name, one in declared.items() for port in one.ports)],
+        _first_wins({TUNNEL: parent.tunnel_port} for parent in parents if parent.tunnel_port)
+        | {f"{name}:{port}": number for name, one in previous.items() for port, number in one.ports.items()},
         lithos.NODE_PORTS,
     )
     placed, services, hosts = _placed(data), {}, _living_hosts(data, document)
@@ -88,26 +95,56 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         ports = {port: node_ports[key] for port in one.ports if (key := f"{name}:{port}") in node_ports}
         if len(ports) < len(one.ports):
             errors[name] = f"all {len(lithos.NODE_PORTS)} node ports are in use; remove unused `listen` ports"
-        if ports and name in numbers:
+        if (ports or one.networks) and name in numbers:
             before = previous[name].backends if name in previous else {}
             backends = _backends(one.sandbox, placed.get(name, {}), before, hosts, document["now"])
+            if one.networks:
+                backends = {
+                    host: _with_addresses(
+                        backend, one.sandbox, placed.get(name, {}).get(host, {}), before.get(host), hosts[host]
+                    )
+                    for host, backend in backends.items()
+                }
             # Unused while their nodes are dead; but one that returns then gets traffic without a new schedule.
             backends = backends or {
-                host: lithos.Backend(entries=backend.entries) for host, backend in before.items() if host in dead
+                host: lithos.Backend(entries=backend.entries, starting_addresses=backend.addresses)
+                for host, backend in before.items()
+                if host in dead
             }
             services[name] = lithos.Service(
-                sandbox=one.sandbox, number=numbers[name], ports=ports, aliases=one.aliases, backends=backends
+                sandbox=one.sandbox,
+                number=numbers[name],
+                ports=ports,
+                aliases=one.aliases,
+                backends=backends,
+                networks=one.networks,
             )
-    nodes = {
-        host: lithos.ClusterNode(address=_ipv4(node.get("address")), dead=node.get("state") == "dead")
-        for host, node in (document.get("nodes") or {}).items()
-    }
-    result = lithos.ServiceMap(version=1, nodes=nodes, networks=networks, services=services)
+    nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
+    if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
+        errors["all roles"] = f"only {len(lithos.SUBNET_NUMBERS)} nodes get a subnet; forget the dead ones"
+    result = lithos.ServiceMap(
+        version=1, nodes=nodes, networks=networks, services=services, tunnel_port=node_ports.get(TUNNEL)
+    )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     routes, refused = grant((route for name in services for route in declared[name].routes), held)
     errors |= {route.service: reason for route, reason in refused.items()}
     extra = {"ingress": msgspec.to_builtins(routes), "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
+
+
+def _nodes(
+    nodes: Mapping[str, Any], parents: Sequence[lithos.ServiceMap], *, has_overlay: bool
+) -> dict[str, lithos.ClusterNode]:
+    previous = _first_wins(
+        {host: node.subnet for host, node in parent.nodes.items() if node.subnet is not None} for parent in parents
+    )
+    subnets = _allocate(sorted(nodes), previous, lithos.SUBNET_NUMBERS) if has_overlay else {}
+    return {
+        host: lithos.ClusterNode(
+            address=_ipv4(node.get("address")), dead=node.get("state") == "dead", subnet=subnets.get(host)
+        )
+        for host, node in nodes.items()
+    }
 
 
 def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _Declared]:
@@ -118,10 +155,14 @@ def _declared_services(role: str, sandbox: str, services: object) -> dict[str, _
         if not isinstance(listen, list | tuple):
             continue
         routes = declared_routes(f"{role}/{daemon}", service)
-        if listen := [*listen, *(route.target_port for route in routes)]:
+        listen, networks = (
+            [*listen, *(route.target_port for route in routes)],
+            _host_names(service.get("networks") or ()),
+        )
+        if listen or networks:
             ports = sorted({"{}/{}".format(*lithos.parse_service_port(str(port))) for port in listen})
             name = "/".join(_host_names([role, daemon]))
-            found[name] = _Declared(sandbox, ports, _host_names(service.get("aliases") or ()), routes)
+            found[name] = _Declared(sandbox, ports, _host_names(service.get("aliases") or ()), routes, networks)
     if (count := sum(len(one.ports) for one in found.values())) > PORTS_PER_ROLE_MAX:
         raise ValueError(f"{count} `listen` ports; a role may have at most {PORTS_PER_ROLE_MAX}")
     return found
@@ -143,13 +184,19 @@ def _ipv4(address: object) -> str | None:
     return None if parsed.is_loopback or parsed.is_unspecified else str(parsed)
 
 
-def _previous_services(parents: Sequence[Any]) -> dict[str, lithos.Service]:
-    """The services of all parent schedules; the first parent wins."""
-    found: dict[str, lithos.Service] = {}
+def _previous_maps(parents: Sequence[Any]) -> list[lithos.ServiceMap]:
+    found = []
     for parent in parents:
         with contextlib.suppress(msgspec.ValidationError):  # it has no service map
-            for name, service in msgspec.convert(found_at(parent, "network"), lithos.ServiceMap).services.items():
-                found.setdefault(name, service)
+            found.append(msgspec.convert(found_at(parent, "network"), lithos.ServiceMap))
+    return found
+
+
+def _first_wins(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
+    found: dict[str, T] = {}
+    for mapping in mappings:
+        for name, value in mapping.items():
+            found.setdefault(name, value)
     return found
 
 
@@ -235,3 +282,28 @@ def _backend(
         and (instances is None or f"{sandbox}/{entry}.0" in instances)
     }
     return lithos.Backend(entries=names, ready=min(ready, lithos.READY_MAX), draining=draining)
+
+
+def _with_addresses(
+    backend: lithos.Backend, sandbox: str, counts: Mapping[str, int], previous: lithos.Backend | None, host: _Host
+) -> lithos.Backend:
+    """Add the instances' addresses on the overlay network; the previous ones if the node has not reported."""
+    if host.instances is None:
+        known = previous or _NO_BACKEND
+        ready, draining, starting = known.ready_addresses, known.draining_addresses, known.starting_addresses
+    else:
+        current = [f"{sandbox}/{entry}.{index}" for entry, count in counts.items() for index in range(count)]
+        entries = {f"{sandbox}/{entry}" for entry in backend.draining}
+        removed = [name for name in host.instances if name.rpartition(".")[0] in entries] if entries else []
+        ready = _addresses(host.instances, current, ("ready",))
+        draining = _addresses(host.instances, removed, ("ready", "stopping"))
+        starting = _addresses(host.instances, current, ("starting", "unhealthy"))
+    return msgspec.structs.replace(
+        backend, ready_addresses=ready, draining_addresses=draining, starting_addresses=starting
+    )
+
+
+def _addresses(instances: Mapping[str, Any], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:
+    reported = (instances.get(name, {}) for name in names)
+    addresses = (_ipv4(one.get("overlay_address")) for one in reported if one.get("state") in states)
+    return tuple(sorted(filter(None, addresses)))

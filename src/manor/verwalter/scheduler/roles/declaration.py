@@ -174,6 +174,7 @@ class Daemon(_Options, frozen=True, kw_only=True):
     volumes: tuple[Name, ...] = ()
     listen: tuple[ListenPort, ...] | None = None  # None: the ports that its container config exposes
     aliases: tuple[HostName, ...] = ()
+    networks: tuple[HostName, ...] = ()  # with any, all its ports are reachable from the containers in them
     domains: tuple[Domain, ...] = ()
     publish: tuple[PublishedPort, ...] = ()
     after: tuple[Name, ...] = ()  # daemons of the role that must be ready before its first start

@@ -1,0 +1,83 @@
+"""The process that runs the resolvers of all containers. `name_service.py` starts it and hands it their sockets.
+
+It is separate from the supervisor, so that names resolve while that restarts, and a flood of queries cannot stall it.
+It reads each container's zone from a file, and lets go of the container when that file is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import sys
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel import cgroups
+from manor.lithos.network import dns
+from manor.lithos.network.resolver import Resolver
+
+ZONE_FILE: Final = "zone.json"
+UPSTREAMS_FILE: Final = "name-servers"
+STOP: Final = b"stop"
+SWEEP_INTERVAL_S: Final = 1.0
+_PATH_BYTES_MAX: Final = 4_096
+
+
+class _Container:
+    """`fds`: its network namespace, its UDP and TCP sockets, and the lock that says that it is being served."""
+
+    def __init__(self, directory: Path, fds: list[int]) -> None:
+        namespace, udp, tcp, self._lock = fds
+        self.zone_file = directory / ZONE_FILE
+        self._stamp, self._records = (0, 0), dns.Records(dns.Zone())
+        upstreams = []
+        with contextlib.suppress(FileNotFoundError):  # it has been removed already
+            upstreams = (directory / UPSTREAMS_FILE).read_text().split()
+        sockets = socket.socket(fileno=udp), socket.socket(fileno=tcp)
+        self._resolver = Resolver(namespace, sockets, self._current_records, upstreams)
+
+    def _current_records(self) -> dns.Records:
+        found = self.zone_file.stat()
+        if (stamp := (found.st_ino, found.st_mtime_ns)) != self._stamp:
+            self._records = dns.Records(msgspec.json.decode(self.zone_file.read_bytes(), type=dns.Zone))
+            self._stamp = stamp
+        return self._records
+
+    def close(self) -> None:
+        self._resolver.close()
+        os.close(self._lock)
+
+
+async def serve(control: socket.socket, path: Path) -> None:
+    """Serve the containers that arrive on `control`, until its `path` is removed."""
+    containers: list[_Container] = []
+
+    def receive() -> None:
+        message, fds, *_ = socket.recv_fds(control, _PATH_BYTES_MAX, 4)
+        if message == STOP:
+            os.write(fds[0], str(os.getpid()).encode())
+        else:
+            containers.append(_Container(Path(os.fsdecode(message)), fds))
+
+    asyncio.get_running_loop().add_reader(control, receive)
+    while os.path.exists(path):
+        await asyncio.sleep(SWEEP_INTERVAL_S)
+        for container in [one for one in containers if not os.path.exists(one.zone_file)]:
+            containers.remove(container)
+            container.close()
+
+
+def main(control_fd: str, path: str, cgroup: str) -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    with contextlib.suppress(OSError):
+        cgroups.join(cgroup)  # it must outlive the service or the login session that started it
+    asyncio.run(serve(socket.socket(fileno=int(control_fd)), Path(path)))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
