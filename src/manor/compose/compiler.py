@@ -95,6 +95,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     first = [name for name, command in role["commands"].items() if command.get("before-deploy")]
     role["update"] = scheduling.declare_update(services.values(), first)
     for name, daemon in native.release["daemons"].items():
+        daemon["patient"] = True
         if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
             daemon["min_age_once"] = True
     networks = sorted({network for service in services.values() for network in shared_networks(service)})

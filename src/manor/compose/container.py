@@ -15,6 +15,7 @@ import msgspec
 
 from manor.compose.parser.model import Data
 from manor.compose.ports import listening_ports
+from manor.compose.process import process_options, start_rules
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
@@ -38,6 +39,7 @@ def image_overrides(service: Service) -> Data:
         "stop-signal": spec.stop_signal,
         "expose": ports,
         "health-check": _health_check(service),
+        "start-rules": start_rules(service),
         "ready-port": ready_port or ("exposed" if is_unchanged_server else None),
     }
     program = {"entrypoint": spec.entrypoint, "command": spec.command}
@@ -53,6 +55,7 @@ def _health_check(service: Service) -> Data:
         "interval": check.interval,
         "timeout": check.timeout,
         "start-period": check.start_period,
+        "start-interval": check.start_interval,
         "retries": check.retries,
     }
     return given(options)
@@ -63,6 +66,7 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
     spec, limits = service.spec, service.spec.limits
     environment = sorted(spec.variables.items())
     options = {
+        **process_options(service),
         "writable-root": False if spec.read_only else None,
         "kill-timeout": spec.stop_grace_period,
         "memory-limit": limits.memory,

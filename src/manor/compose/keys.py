@@ -42,14 +42,16 @@ _SUPPORTED: Final = {
     "environment env_file secrets configs": (
         "encrypted for the nodes. Values in `command`, `healthcheck`, build arguments and `PATH` are not."
     ),
-    "healthcheck": (
-        "readiness and liveness: an unhealthy instance is restarted, a starting one after 10 minutes at the earliest. "
-        "An update waits 2 minutes plus `start_period` for it. Without one, a service is ready when its first port "
-        "accepts connections; `disable: true` turns that off too."
+    "restart deploy.restart_policy": "see [Processes](#processes); `delay` and `window` are ignored",
+    "init": "the command is PID 1, or with `true` the child of a minimal init",
+    "sysctls": (
+        "those of the container's own network and IPC: `net.*` except `net.netfilter`, `fs.mqueue.*`, `kernel.shm*`, "
+        "`kernel.msg*` and `kernel.sem`"
     ),
+    "healthcheck": "readiness and liveness, with Docker's timing; see [Processes](#processes)",
     "depends_on": (
-        "order of the first start. A service awaited with `service_completed_successfully` runs once per deployment, "
-        "before anything is replaced."
+        "order of the first start; `service_healthy` also holds after a reboot. A service awaited with "
+        "`service_completed_successfully` runs once per deployment, before anything is replaced."
     ),
     "ports": "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback",
     "expose": "ports that other services can reach, besides those of `ports` and of the image",
@@ -76,7 +78,6 @@ _HARMLESS: Final = {
     "attach develop stdin_open tty": "they concern a developer's terminal",
     "logging": "manor collects and rotates all logs",
     "platform pull_policy pull_refresh_after": "images are pulled for the nodes' architecture, and again with `--pull`",
-    "init restart": "every service has an init, and is restarted when it exits",
 }
 _WARNED: Final = {
     "labels annotations label_file deploy.labels build.labels": "nothing in manor reads labels",
@@ -87,7 +88,6 @@ _WARNED: Final = {
     "build.network": "builds use this machine's network",
     "build.secrets": "set `build-secrets` in vagga's settings",
     "build.ssh": "set `forward-ssh-agent` in vagga's settings",
-    "deploy.restart_policy": "a service that exits is always restarted",
     "deploy.rollback_config deploy.update_config.max_failure_ratio": "a failed update rolls back all services",
     "security_opt": "the sandbox's seccomp filter applies, and no AppArmor or SELinux profile",
     "cpuset cpu_count cpu_percent cpu_rt_period cpu_rt_runtime": "use `cpus`",
@@ -100,7 +100,6 @@ _REFUSED: Final = {
     "network_mode": "publish what must be reachable with `ports`, and reach other services by name",
     "privileged pid ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
     "devices gpus deploy.resources.reservations.devices": "containers get no devices, so run it outside manor",
-    "sysctls": "set kernel parameters on the nodes (binding a low port needs none)",
     "volumes_from": "mount the same named volume in both services",
     "post_start pre_start pre_stop": "use `x-manor.before-deploy`, or the entrypoint",
     "external_links": "join an external network and use the name SERVICE.PROJECT",

@@ -28,6 +28,7 @@ class Target:
     own_sandbox: bool = False  # an administrator has written a sandbox for the project
     allowances: Allowances | None = None  # of the project's sandbox; None if unknown
     volumes: Collection[str] | None = None  # those that exist; None if unknown
+    kept_hostnames: Mapping[str, str] = field(default_factory=dict)  # by service, from before host names were set
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
 
 

@@ -64,8 +64,5 @@ def check_usage(service: Service) -> None:
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and set it in .env")
-    if service.spec.restart == "no" and not service.is_command:
-        remedy = "to run it once per deployment, wait for it with `condition: service_completed_successfully`"
-        service.warn(("restart",), f"`{service.name}` is restarted whenever it exits; {remedy}")
     if re.search("certbot|acme-companion", service.spec.image):
         service.warn(("image",), "manor can obtain certificates itself; write `x-manor: { domains: [example.com] }`")

@@ -26,9 +26,11 @@ from manor.delivery.progress import Display
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
+from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
+from manor.deployment.start_times import extend_up_timeout
 from manor.deployment.volume_notices import review_volumes
 from manor.http.client import Client
 from manor.kernel.files import write_whole
@@ -47,6 +49,7 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
     own_sandbox: bool = False
     allowances: Allowances | None = None
     volumes: list[str] | None = None
+    kept_hostnames: dict[str, str] = {}
     current: dict[str, Any] = {}  # the release that runs
 
 
@@ -88,6 +91,7 @@ class ComposeDeployment:
             own_sandbox=facts.own_sandbox,
             allowances=facts.allowances,
             volumes=facts.volumes,
+            kept_hostnames=facts.kept_hostnames,
             check_routes=check_routes,
         )
         try:
@@ -98,6 +102,7 @@ class ComposeDeployment:
             self._mounted[process] = mounted_paths(native.containers[container]["setup"], self.root)
         native.release["encrypted"] = encryptor.used
         native.release[FORMAT_KEY] = CONTAINER_FORMAT
+        record_hostnames(native.release, self.project.spec, facts.kept_hostnames)
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)
@@ -145,6 +150,9 @@ class ComposeDeployment:
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
         for notice in review_volumes(self.project, release, self._facts.current, self._facts.volumes or ()):
             display.say(notice)
+        for notice in describe_kept_hostnames(release.metadata, self._facts.current):
+            display.say(f"{self.name}: {notice}")
+        extend_up_timeout(release)
         return release
 
     def _fetch_facts(self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None) -> None:
@@ -162,6 +170,7 @@ class ComposeDeployment:
             own_sandbox=self.name in default.own_sandboxes,
             allowances=default.allowances_of(self.name),
             volumes=sorted(present.get("volumes") or ()),
+            kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, base["release"]),
             current=base["release"],
         )
 

@@ -100,7 +100,7 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
         COPY --from=build /made /made
         COPY --chown=app . /srv
         USER app
-        HEALTHCHECK CMD ["true"]
+        HEALTHCHECK --start-interval=2s CMD ["true"]
         CMD echo $(id -u) /srv/* $(cat /srv/text /mounted) $(cat /made) $SSL_CERT_FILE
         FROM build AS broken
         RUN exit 7
@@ -119,6 +119,7 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
     assert (root / "data").stat().st_mode & 0o777 == 0o750 and not (root / "bin/ls").exists()
     assert (root / "data").stat().st_uid == (root / "srv/text").stat().st_uid != root.stat().st_uid
     assert read_container(root, "/config/image.yaml").value.health.exec == ("/bin/true",)
+    assert '"StartInterval":2000000000' in "".join((root.parent / "meta.json").read_text().split())
 
     project.write("app/ignored.log", "")
     assert project.out("_build", "--explain", "c") == "c: up to date\n"

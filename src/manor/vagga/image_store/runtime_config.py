@@ -16,6 +16,28 @@ class Healthcheck(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=Tr
     timeout: int = 0
     start_period: int = 0
     retries: int = 0
+    start_interval: int = 0
+
+    @property
+    def interval_s(self) -> float:
+        return self.interval / 1e9 or 30.0
+
+    @property
+    def timeout_s(self) -> float:
+        return self.timeout / 1e9 or 30.0
+
+    @property
+    def start_period_s(self) -> float:
+        return self.start_period / 1e9
+
+    @property
+    def start_interval_s(self) -> float:
+        return self.start_interval / 1e9 or 5.0
+
+    @property
+    def failures(self) -> int:
+        """How many failures in a row make a container unhealthy."""
+        return self.retries or 3
 
 
 class RuntimeConfig(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
 
 KEYWORDS: Final = (
@@ -21,6 +22,7 @@ KEYWORDS: Final = (
     "RUN", "SHELL", "STOPSIGNAL", "USER", "VOLUME", "WORKDIR",
 )  # fmt: skip
 _SOURCE: Final = re.compile(r"(?<=[-=,]from=)[^\s,]+")  # `--from=X`, `--mount=type=bind,from=X`
+_START_INTERVAL: Final = re.compile(r"--start-interval=(\S*)\s+")
 _VARIABLE: Final = re.compile(r"\$(\w+)|\$\{(\w+)(?:(:?)([-+])((?:[^{}]|\{\w+\})*))?\}")
 _HEREDOC: Final = re.compile(r"""'[^']*'|"[^"]*"|(?<![^\s0-9])<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
 
@@ -92,6 +94,7 @@ class ParsedDockerfile:
         images: those that FROM and `--from` refer to, with the line of their first use.
         heredoc_line: the first line with a here-document that buildah itself must support, if there is one.
         uses_ssh: whether a RUN mounts the SSH agent.
+        start_interval_s: of the HEALTHCHECK that the result has. Older buildah rejects the option.
     """
 
     def __init__(self, text: str, file: str, target: str | None, args: Mapping[str, str]) -> None:
@@ -119,6 +122,7 @@ class ParsedDockerfile:
         used = [one for number in sorted(self._needed) for one in self._stages[number].body]
         self.heredoc_line = next((one.line for one in used if one.heredocs), None)
         self.uses_ssh = any("type=ssh" in one.flags for one in used)
+        self.start_interval_s = self._start_interval(max(self._needed))
 
     def render(
         self, local_names: Mapping[BaseImage, str], digest: Callable[[str | None], str], prologue: Sequence[str] = ()
@@ -143,6 +147,7 @@ class ParsedDockerfile:
             for one in stage.body[1:]:
                 flags = _SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags)
                 flags = re.sub(r"--link(=\w+)?\s+", "", flags)  # a caching hint that older buildah rejects
+                flags = _START_INTERVAL.sub("", flags)
                 if digests := [digest(source) for source in _bind_sources(flags)]:
                     lines.append(f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
                 lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
@@ -200,6 +205,18 @@ class ParsedDockerfile:
         except ValueError:
             raise self._error(line, "a quote is not closed; close it") from None
 
+    def _start_interval(self, number: int) -> float | None:
+        stage = self._stages[number]
+        check = next((one for one in reversed(stage.body) if one.keyword == "HEALTHCHECK"), None)
+        if check is None:
+            inherits = self._is_stage(stage.base.name, before=number)
+            return self._start_interval(self._by_name[stage.base.name.lower()]) if inherits else None
+        found = _START_INTERVAL.search(check.flags)
+        try:
+            return None if found is None else _go_duration(found[1].strip("\"'"))
+        except ValueError:
+            raise self._error(check.line, "`--start-interval` is not a duration; write one such as `2s`") from None
+
     def _sources(self, stage: _Stage) -> Iterator[tuple[int, BaseImage]]:
         yield stage.body[0].line, stage.base
         for one in stage.body:
@@ -241,6 +258,14 @@ class ParsedDockerfile:
 
     def _error(self, line: int, text: str) -> ConfigurationError:
         return ConfigurationError(f"{self._file}:{line}:1: {text}")
+
+
+def _go_duration(text: str) -> float:
+    """Parse `1m30s`. Raises ValueError."""
+    parts = re.findall(r"[0-9.]+(?:ms|s|m|h)", text)
+    if not parts or "".join(parts) != text:
+        raise ValueError(text)
+    return sum(map(parse_duration, parts))
 
 
 def _bind_sources(flags: str) -> Iterator[str | None]:

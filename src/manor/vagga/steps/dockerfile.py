@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import re
 import shlex
@@ -155,7 +156,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             for path in (export, job / "config.json"):
                 refuse_link(path)
-            link_image(export, self.architecture, (job / "config.json").read_bytes(), result)
+            config = _with_start_interval((job / "config.json").read_bytes(), parsed.start_interval_s)
+            link_image(export, self.architecture, config, result)
             for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
                 remove_tree(export / BLOBS / name)
         return result
@@ -177,6 +179,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         ignore = next(filter(files.exists, (f"{self._file}.dockerignore", f"{top.place}/.dockerignore")), None)
         found = files.select(top.place, DockerIgnore(files.text(ignore), ignore) if ignore else DockerIgnore(""))
         return [one for one in found if one.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
+
+
+def _with_start_interval(config: bytes, seconds: float | None) -> bytes:
+    """Put the option that buildah was not given into the image's config."""
+    if seconds is None:
+        return config
+    document = json.loads(config)
+    document["config"].setdefault("Healthcheck", {})["StartInterval"] = round(seconds * 1e9)
+    return json.dumps(document).encode()
 
 
 def _reference(image: BaseImage) -> str:

@@ -15,15 +15,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from manor.kernel import rooted_paths
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.steps.build_root import PATH, find_program
+from manor.vagga.steps.image_probes import STARTS_WITHIN_S as STARTS_WITHIN_S
+from manor.vagga.steps.image_probes import StartRules, command_probes, port_probes
 
 IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-STARTS_WITHIN_S: Final = 600  # a first start may initialise a database
 GROUPS_MAX: Final = 62
 DATABASE_BYTES_MAX: Final = 16 << 20
 
@@ -92,6 +95,7 @@ def lithos_config(
     *,
     groups: Sequence[str] = (),
     ready_port: int | None = None,
+    start_rules: StartRules | None = None,
     volume_policy: VolumePolicy = ANONYMOUS_VOLUMES,
 ) -> str:
     """Return the text of /config/image.yaml for the image unpacked at `root`.
@@ -118,8 +122,7 @@ def lithos_config(
         "stop-signal": _stop_signal(config.stop_signal or "TERM"),
         "kill-timeout": 10,
         "fileno-limit": 65536,
-        "readiness": ready_port and {"tcp": ready_port, "deadline": STARTS_WITHIN_S},
-        **_health_checks(root, config),
+        **_probes(root, config, ready_port, start_rules),
         "expose": sorted(
             {port.removesuffix("/tcp") for port in map(str.lower, config.exposed_ports or ()) if _is_port(port)}
         ),
@@ -139,29 +142,14 @@ def lithos_config(
     return header + yaml.dump(given, Dumper=Dumper, sort_keys=False, width=1 << 30)
 
 
-def _health_checks(root: Path, config: RuntimeConfig) -> dict[str, Any]:
+def _probes(root: Path, config: RuntimeConfig, ready_port: int | None, rules: StartRules | None) -> dict[str, Any]:
+    if rules is not None and config.volumes:
+        rules = replace(rules, patient=True)
     check = config.healthcheck
     if check is None or len(test := check.test or []) < 2 or test[0] not in ("CMD", "CMD-SHELL"):
-        return {}
+        return port_probes(ready_port, rules) if ready_port else {}
     shell = (config.shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
-    command = _absolute_command(root, config, [*shell, *test[1:]])
-    interval, timeout = (_probe_seconds(ns / 1e9 or 30.0) for ns in (check.interval, check.timeout))
-    retries = check.retries or 3
-    deadline = _probe_seconds(max(STARTS_WITHIN_S, check.start_period / 1e9 + retries * interval))
-    return {
-        "readiness": {"exec": command, "timeout": timeout, "deadline": deadline, "with-secrets": True},
-        "health": {
-            "exec": list(command),
-            "timeout": timeout,
-            "interval": interval,
-            "failures": retries,
-            "with-secrets": True,
-        },
-    }
-
-
-def _probe_seconds(seconds: float) -> float:
-    return min(max(seconds, 0.01), 86400.0)
+    return command_probes(_absolute_command(root, config, [*shell, *test[1:]]), check, rules)
 
 
 def _absolute_command(root: Path, config: RuntimeConfig, words: Sequence[str]) -> list[str]:

@@ -12,9 +12,11 @@ from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.path_rules import InsidePath
 from manor.vagga.steps.image_config import IMAGE_CONFIG, VolumePolicy, lithos_config
-from manor.vagga.steps.step import Step
+from manor.vagga.steps.image_probes import StartRules
+from manor.vagga.steps.step import CacheInputs, Step
 
 if TYPE_CHECKING:
+    from manor.vagga.inputs.file_digests import ProjectFiles
     from manor.vagga.steps.build_root import BuildRoot
 
 
@@ -26,6 +28,7 @@ class HealthCheckOverrides(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Duration = 0.0
     start_period: Duration = 0.0
     retries: Annotated[int, Range(0)] = 0
+    start_interval: Duration = 0.0
 
     def applied_to(self, base: Healthcheck) -> Healthcheck:
         return Healthcheck(
@@ -33,6 +36,7 @@ class HealthCheckOverrides(msgspec.Struct, frozen=True, kw_only=True):
             interval=round(self.interval * 1e9) or base.interval,
             timeout=round(self.timeout * 1e9) or base.timeout,
             start_period=round(self.start_period * 1e9) or base.start_period,
+            start_interval=round(self.start_interval * 1e9) or base.start_interval,
             retries=self.retries or base.retries,
         )
 
@@ -54,6 +58,15 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     volumes: tuple[InsidePath, ...] = ()
     volume_prefix: str | None = None
     temporary_volumes: bool = False
+    start_rules: StartRules | None = None
+
+    def counts(self, files: ProjectFiles) -> CacheInputs:
+        """Later options count only when they are set, so that images of earlier releases keep their versions."""
+        inputs = super().counts(files)
+        if not self.health_check.start_interval:
+            del inputs["health_check"]["start_interval"]
+        later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules")
+        return {name: value for name, value in inputs.items() if value or name not in later}
 
     def build(self, guest: BuildRoot) -> None:
         config = self.applied_to(guest.state.image_config, guest.state.environ)
@@ -61,7 +74,12 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             raise PreparationError("the image has no default command; set `command`")
         policy = VolumePolicy(self.volume_prefix, self.temporary_volumes)
         text = lithos_config(
-            guest.root, config, groups=self.groups, ready_port=self._ready_port(config), volume_policy=policy
+            guest.root,
+            config,
+            groups=self.groups,
+            ready_port=self._ready_port(config),
+            start_rules=self.start_rules,
+            volume_policy=policy,
         )
         guest.write(self.path, text.encode())
 

@@ -20,6 +20,7 @@ from manor.verwalter.scheduler.roles.placement import Request, exclusion
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
+from manor.verwalter.scheduler.roles.starts import final_failure, initializing_daemon
 from manor.verwalter.scheduler.roles.state import Update
 from manor.verwalter.scheduler.roles.update_health import awaits_health, why_unhealthy
 
@@ -41,7 +42,12 @@ def advance(this: RoleRound) -> None:
         if this.now < ends_at:
             return
         revert_update(this, "it was paused for too long")
-    if not update.backward and (trouble := why_unhealthy(this)):
+    if (daemon := initializing_daemon(this)) is not None:
+        this.waits_for = f"the first start of {daemon} on its new volume, which has no time limit"
+        if this.now - update.goal_ts >= settings.up_timeout * 500:  # what follows keeps at least half of its time
+            update.goal_ts = this.now
+        this.wake(update.goal_ts + int(settings.up_timeout * 500) + 1)
+    elif not update.backward and (trouble := final_failure(this, update.target) or why_unhealthy(this)):
         fail_update(this, trouble)
     if this.state.update is None or update.paused_ts is not None or awaits_health(this):
         return

@@ -1,0 +1,132 @@
+"""Translate how a service's process starts and ends: host name, PID 1, kernel parameters, restarts and readiness."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from manor.compose.parser.model import Data
+from manor.compose.service import Service
+from manor.compose.yaml_output import given
+from manor.kernel.sysctls import sysctl_problem
+
+HOSTNAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+SERVER_PORT_WAIT_S: Final = 90  # below an update's `up-timeout`
+WORKER_PORT_WAIT_S: Final = 30
+UNAWAITED_INTERVAL_MAX_S: Final = 10  # Docker sends traffic before the first check; manor must not wait long for it
+
+_CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}
+
+
+@dataclass(frozen=True)
+class RestartPolicy:
+    condition: Literal["always", "on-failure", "no"]
+    limit: int | None = None
+
+    def __str__(self) -> str:
+        return self.condition if self.limit is None else f"{self.condition}:{self.limit}"
+
+
+def restart_policy(service: Service) -> RestartPolicy | None:
+    """Return the policy that the file states. As in Docker Compose, `deploy.restart_policy` wins over `restart`."""
+    policy, text = service.spec.deploy.restart_policy, service.spec.restart
+    path: tuple[str, ...] = ("restart",)
+    if policy.condition is not None or policy.max_attempts is not None:
+        path = ("deploy", "restart_policy", "condition")
+        text = f"{policy.condition or 'any'}:{max(policy.max_attempts or 0, 0)}"
+    if not text:
+        return None
+    condition, _, limit = text.partition(":")
+    if re.fullmatch("[0-9]{0,9}", limit):
+        match _CONDITIONS.get(condition, condition):
+            case "always":
+                return RestartPolicy("always")
+            case "on-failure":
+                return RestartPolicy("on-failure", int(limit or 0) or None)
+            case "no":
+                return RestartPolicy("no")
+    choices = (
+        '`"no"`, `always`, `unless-stopped` or `on-failure[:N]`' if len(path) == 1 else "`none`, `on-failure` or `any`"
+    )
+    service.error(path, f"unknown restart policy; write {choices}")
+    return None
+
+
+def hostname(service: Service) -> str | None:
+    """Return the host name that the file states."""
+    name = service.spec.hostname
+    if name and not HOSTNAME.fullmatch(name):
+        service.error(("hostname",), "invalid host name; write up to 64 letters, digits and `_.-`")
+        return None
+    return name or None
+
+
+def default_hostname(service: Service) -> str:
+    """The service's name as one DNS label: Erlang and Java reject dots and underscores."""
+    return re.sub("[^A-Za-z0-9]+", "-", service.name).strip("-") or "service"
+
+
+def sysctls(service: Service) -> dict[str, str]:
+    accepted = {}
+    for name, value in sorted(service.spec.sysctls.items()):
+        if problem := sysctl_problem(name):
+            service.error(("sysctls", name), problem)
+        elif not re.fullmatch(r"[\t -~]{1,256}", value):
+            service.error(("sysctls", name), "invalid value; write up to 256 characters on one line")
+        else:
+            accepted[name] = value
+    return accepted
+
+
+def process_options(service: Service) -> Data:
+    """Return these options of the lithos container config."""
+    stated, default = hostname(service), default_hostname(service)
+    options: Data = {
+        "hostname": stated or default,
+        "unique-hostname": stated is None or None,
+        "stateful-hostname": service.target.kept_hostnames.get(service.name, None if stated else default),
+        "pid-1": True,
+        "init": service.spec.init or None,
+        "kill-if-unhandled": service.spec.stop_grace_period is None or None,
+        "sysctls": sysctls(service),
+    }
+    policy = _policy_on_cluster(service)
+    if not service.is_command:
+        options |= {
+            "restart": policy.condition,
+            "restart-limit": policy.limit,
+            "depends-on": sorted(
+                name for name, how in service.spec.depends_on.items() if how.condition == "service_healthy"
+            ),
+        }
+    return given(options)
+
+
+def start_rules(service: Service) -> Data:
+    """Return `start-rules` of `!ImageConfig`."""
+    has_volume = any(mount.type != "tmpfs" and not mount.read_only for mount in service.spec.volumes)
+    port_wait = WORKER_PORT_WAIT_S if _may_be_worker(service) else SERVER_PORT_WAIT_S
+    rules = {
+        "patient": has_volume or _policy_on_cluster(service).condition == "no",
+        "port-wait": None if _takes_outside_traffic(service) else port_wait,
+        "interval-max": None if "service_healthy" in service.awaited_as else UNAWAITED_INTERVAL_MAX_S,
+    }
+    return given(rules)
+
+
+def _policy_on_cluster(service: Service) -> RestartPolicy:
+    """Docker's default, `no`, would leave a crashed server down. What is plainly a server can never be complete."""
+    is_server = _takes_outside_traffic(service) or "service_healthy" in service.awaited_as
+    return restart_policy(service) or RestartPolicy("always" if is_server else "on-failure")
+
+
+def _takes_outside_traffic(service: Service) -> bool:
+    return bool(service.spec.ports or service.extension.get("domains"))
+
+
+def _may_be_worker(service: Service) -> bool:
+    """Whether nothing waits for it and it exposes the same ports as another service, as YAML anchors make it do."""
+    others = (spec for name, spec in service.project.spec.services.items() if name != service.name)
+    exposed = service.spec.expose
+    return bool(exposed) and not service.awaited_as and any(other.expose == exposed for other in others)

@@ -1,0 +1,80 @@
+"""Keep the host names of stateful services that were deployed before manor set host names.
+
+They had their node's name, and programs such as RabbitMQ find their data by it. Each daemon of a release records the
+name that it keeps, which holds until the Compose file's `hostname` changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from manor.compose.process import HOSTNAME
+from manor.compose.spec import ProjectSpec
+from manor.deployment.cached_reads import CachedReads
+from manor.http.client import Client, Refused
+from manor.verwalter.models import InstanceInfo
+
+HOSTNAME_KEY: Final = "hostname"  # of a daemon in a release
+
+
+class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    stated: str = ""  # in the Compose file
+    kept: str | None = None
+
+
+def find_kept_hostnames(
+    agent: Client | CachedReads, name: str, project: ProjectSpec, role: Mapping[str, Any], running: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return the name that each service keeps. `role` is the project in `/v1/roles`, and `running` its release."""
+    volumes = role.get("volumes") or {}
+    daemons = running.get("daemons") or _removed_daemons(agent, name, role)
+    kept = {}
+    for service in daemons.keys() & project.services.keys():
+        daemon = daemons[service]
+        nodes = {volumes[volume] for volume in daemon.get("named_volumes", ()) if volume in volumes}
+        if not running.get("daemons") and not nodes:
+            continue  # its data was removed too
+        if HOSTNAME_KEY in daemon:
+            record = msgspec.convert(daemon[HOSTNAME_KEY], HostnameRecord)
+            hostname = record.kept if record.stated == (project.services[service].hostname or "") else None
+        else:  # without a named volume, its image may still have a VOLUME
+            nodes = nodes or _nodes_of(agent, name, service)
+            hostname = nodes.pop() if len(nodes) == 1 else None
+        if hostname is not None and HOSTNAME.fullmatch(hostname):
+            kept[service] = hostname
+    return kept
+
+
+def record_hostnames(release: dict[str, Any], project: ProjectSpec, kept: Mapping[str, str]) -> None:
+    for name, daemon in release["daemons"].items():
+        record = HostnameRecord(stated=str(project.services[name].hostname or ""), kept=kept.get(name))
+        daemon[HOSTNAME_KEY] = msgspec.to_builtins(record)
+
+
+def describe_kept_hostnames(release: Mapping[str, Any], running: Mapping[str, Any]) -> Iterator[str]:
+    """Say which stateful services keep a name, the first time that they do."""
+    for name, daemon in release["daemons"].items():
+        kept = daemon.get(HOSTNAME_KEY, {}).get("kept")
+        is_known = HOSTNAME_KEY in (running.get("daemons") or {}).get(name, {})
+        if kept and daemon.get("named_volumes") and not is_known:
+            yield f"`{name}` keeps the host name `{kept}`, which its data may depend on; change `hostname` to rename it"
+
+
+def _nodes_of(agent: Client | CachedReads, role: str, daemon: str) -> set[str]:
+    instances = agent.get("/v1/instances", list[InstanceInfo])
+    return {instance.node for instance in instances if (instance.role, instance.daemon) == (role, daemon)}
+
+
+def _removed_daemons(agent: Client | CachedReads, name: str, role: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The daemons of a project that was removed and has left volumes."""
+    if not role.get("volumes") or not role.get("versions"):
+        return {}
+    try:
+        return agent.get(f"/v1/delivery/base/{name}/{role['versions'][0]}")["release"].get("daemons") or {}
+    except Refused as error:
+        if error.status != 404:
+            raise
+        return {}

@@ -1,0 +1,28 @@
+"""Give an update time for the health checks of its images, whose timing is known only after the build."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from manor.deployment.release import Release
+from manor.lithos.process_config import read_container
+from manor.vagga.steps.image_probes import PROBE_SECONDS_MAX
+
+CHECKS_AWAITED: Final = 2  # the first may come too early
+STARTS_WITHIN_S: Final = 60  # apart from the waits for checks
+
+
+def extend_up_timeout(release: Release) -> None:
+    """Raise `up-timeout` if the checks need longer. Their waits add up, because services may start one by one."""
+    needed_s, longest_period_s = float(STARTS_WITHIN_S), 0.0
+    for daemon in release.metadata["daemons"].values():
+        root = release.root_of(daemon["image"])
+        probe = None if root is None else read_container(root, daemon["config"]).value.readiness
+        if probe is None or probe.timing != "docker":
+            continue
+        needed_s += CHECKS_AWAITED * (probe.start_interval if probe.start_period else probe.interval or 0)
+        if probe.start_period < PROBE_SECONDS_MAX:  # the longest period only shortens the interval
+            longest_period_s = max(longest_period_s, probe.start_period)
+    update = release.metadata["role"]["update"]
+    if needed_s + longest_period_s > float(update["up-timeout"]):
+        update["up-timeout"] = str(round(needed_s + longest_period_s))

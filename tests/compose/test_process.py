@@ -1,0 +1,164 @@
+"""How a service's process starts and ends: what the compiler writes, and what `manor up` does."""
+
+import pytest
+import yaml
+
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.config.dialect import LITHOS
+from manor.config.errors import ConfigError
+from manor.config.loader import load
+from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import Release
+from manor.deployment.start_times import extend_up_timeout
+from manor.lithos.process_config import ContainerConfig
+from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
+from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
+from manor.vagga.steps.image_config import lithos_config
+from manor.vagga.steps.image_overrides import ImageConfig
+from manor.verwalter.models import InstanceInfo
+from tests.compose.test_compiler import Compiled, directory  # noqa: F401
+from tests.compose.test_local import manor, prepare  # noqa: F401
+from tests.vagga.conftest import own_network, project  # noqa: F401
+
+# ruff: noqa: F811
+
+SECOND = 10**9
+AWAITS = "other: {image: x, depends_on: {app: {condition: service_healthy}}}"
+
+
+def compiled(directory, options, more="", **target):
+    return Compiled(directory, f"services:\n  app: {{image: x, {options}}}\n  {more}\nvolumes: {{data: }}", **target)
+
+
+def image_yaml(directory, options, more="", **image):
+    """The /config/image.yaml that the service gets from an image with these settings."""
+    steps = compiled(directory, options, more).containers["shop-app"].setup
+    step = next(step for step in steps if isinstance(step, ImageConfig))
+    config = step.applied_to(RuntimeConfig(cmd=["/bin/x"], **image), {})
+    return lithos_config(directory, config, ready_port=step.ready_port, start_rules=step.start_rules)
+
+
+def readiness(*arguments, **image):
+    return load(image_yaml(*arguments, **image).encode(), "image.yaml", ContainerConfig, LITHOS).value.readiness
+
+
+@pytest.mark.parametrize(
+    ("options", "policy"),
+    [
+        ("", ("on-failure", None)),
+        ("expose: [80]", ("on-failure", None)),
+        ("ports: ['8080:80']", ("always", None)),
+        ("restart: no, ports: ['8080:80']", ("no", None)),
+        ("restart: unless-stopped", ("always", None)),
+        ("restart: 'on-failure:3'", ("on-failure", 3)),
+        ("restart: 'on-failure:0'", ("on-failure", None)),
+        ("restart: always, deploy: {restart_policy: {condition: none}}", ("no", None)),
+        ("deploy: {restart_policy: {condition: on-failure, max_attempts: 2}}", ("on-failure", 2)),
+        ("deploy: {restart_policy: {max_attempts: 2}}", ("always", None)),
+    ],
+)
+def test_restart_policies(directory, options, policy):
+    result = compiled(directory, options)
+    assert (result.config("app").restart, result.config("app").restart_limit) == policy
+    assert "restart" not in result.warnings
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("restart: sometimes", "unknown restart policy"),
+        ("restart: 'on-failure:many'", "unknown restart policy"),
+        ("deploy: {restart_policy: {condition: maybe}}", "write `none`, `on-failure` or `any`"),
+        ("hostname: 'a b'", "invalid host name"),
+        ("sysctls: {vm.max_map_count: 262144}", "`vm.max_map_count` is not a parameter of the container's own"),
+        ("sysctls: [net.core.somaxconn]", "invalid value"),
+    ],
+)
+def test_bad_input(directory, options, message):
+    with pytest.raises(ConfigError, match=rf"compose.yaml:2:\d+: .*{message}"):
+        compiled(directory, options)
+
+
+def test_pid_1_host_names_dependencies_and_kernel_parameters(directory):
+    result = compiled(directory, "init: true, hostname: rabbit, sysctls: [net.core.somaxconn=1024]", AWAITS)
+    app, other = result.config("app"), result.config("other")
+    assert (app.pid_1, app.init, other.pid_1, other.init) == (True, True, True, False)
+    assert (app.hostname, app.unique_hostname, app.stateful_hostname) == ("rabbit", False, None)
+    assert (other.hostname, other.unique_hostname, other.stateful_hostname) == ("other", True, "other")
+    assert (app.restart, app.sysctls, other.depends_on) == ("always", {"net.core.somaxconn": "1024"}, ("app",))
+    kept = compiled(directory, "hostname: rabbit", kept_hostnames={"app": "node2"})
+    assert kept.config("app").stateful_hostname == "node2"
+
+
+def test_health_checks_take_their_timing_from_the_file_and_the_image(directory):
+    image = Healthcheck(test=["CMD", "/check"], start_period=60 * SECOND, start_interval=2 * SECOND)
+    probe = readiness(directory, "", AWAITS, healthcheck=image)
+    assert (probe.timing, probe.interval, probe.start_period, probe.start_interval) == ("docker", 30, 60, 2)
+    probe = readiness(directory, "healthcheck: {interval: 7s, start_interval: 250ms}", healthcheck=image)
+    assert (probe.interval, probe.start_period, probe.start_interval) == (7, 60, 0.25)
+    rare = "healthcheck: {test: check, interval: 5m}"
+    assert readiness(directory, rare, AWAITS).start_period == 0
+    assert readiness(directory, rare).start_interval == 10, "without a dependent, only traffic would wait for it"
+
+
+def test_what_happens_to_a_service_that_does_not_become_ready(directory):
+    def outcome(*arguments, **image):
+        probe = readiness(directory, *arguments, **image)
+        return probe.on_deadline, probe.deadline
+
+    assert outcome("healthcheck: {test: check}") == outcome("ports: ['8080:80']") == ("restart", 600)
+    assert outcome("healthcheck: {test: check}, volumes: ['data:/data']")[0] == "wait"
+    assert outcome("healthcheck: {test: check}", volumes={"/data": {}})[0] == "wait"
+    assert outcome("expose: [80]") == ("ready", 90)
+    assert outcome("expose: [80]", "web: {image: x, expose: [80]}") == ("ready", 30)
+
+
+def test_an_update_has_time_for_the_checks_of_an_image(directory):
+    image = Healthcheck(test=["CMD", "/check"], interval=300 * SECOND)
+    for name in ("config", "dev", "proc", "sys"):
+        (directory / "image" / name).mkdir(parents=True)
+    (directory / "image/config/app.yaml").write_text(image_yaml(directory, "", AWAITS, healthcheck=image))
+    metadata = yaml.safe_load(
+        "{daemons: {app: {image: i, config: /config/app.yaml}}, role: {update: {up-timeout: '120'}}}"
+    )
+    extend_up_timeout(Release("shop", ProjectRole(image="i"), directory / "image", "i", metadata))
+    assert metadata["role"]["update"]["up-timeout"] == "660"
+
+
+def test_a_dockerfiles_start_interval_is_kept_from_buildah():
+    text = "FROM scratch AS base\nHEALTHCHECK --start-interval=1m30s --retries=2 CMD true\nFROM base\n"
+    parsed = ParsedDockerfile(text, "Dockerfile", None, {})
+    assert parsed.start_interval_s == 90 and "HEALTHCHECK --retries=2 CMD true\n" in parsed.render({}, str)
+    assert ParsedDockerfile(f"{text}HEALTHCHECK CMD true\n", "Dockerfile", None, {}).start_interval_s is None
+
+
+class Agent:
+    """The responses of a cluster on which `cache` runs on node3."""
+
+    def __init__(self, removed=None):
+        cache = InstanceInfo(name="", role="shop", daemon="cache", process="", version="", node="node3", state="ready")
+        self.responses = {"/v1/instances": [cache], "/v1/delivery/base/shop/v1": {"release": removed}}
+
+    def get(self, path, into=None):
+        return self.responses[path]
+
+
+def test_services_from_before_host_names_keep_that_of_their_node(directory):
+    def deploy(hostname, running, agent=None, volumes=None):
+        text = f"services: {{mq: {{image: x, hostname: {hostname}}}, cache: {{image: x}}, new: {{image: x}}}}"
+        (directory / "compose.yaml").write_text(text)
+        spec = load_project(directory, {}, Selection(name="shop"), Diagnostics()).spec
+        kept = find_kept_hostnames(agent or Agent(), "shop", spec, {"volumes": volumes, "versions": ["v1"]}, running)
+        release = {"daemons": {"mq": {"named_volumes": ["data"]}, "cache": {}, "new": {}}}
+        record_hostnames(release, spec, kept)
+        return kept, release, list(describe_kept_hostnames(release, running))
+
+    old = {"daemons": {"mq": {"named_volumes": ["data"]}, "cache": {}}}
+    kept, first, (notice,) = deploy("rabbit", old, volumes={"data": "node2"})
+    assert kept == {"mq": "node2", "cache": "node3"} and "`mq` keeps the host name `node2`" in notice
+    assert deploy("rabbit", first, volumes={"data": "moved"}) == (kept, first, [])
+    assert deploy("renamed", first, volumes={"data": "node2"})[0] == {"cache": "node3"}
+    assert deploy("rabbit", {}, Agent(removed=old), volumes={"data": "node2"})[0] == {"mq": "node2"}
+    assert deploy("rabbit", {}, Agent(removed=old))[0] == {}
