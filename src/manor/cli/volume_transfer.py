@@ -1,8 +1,8 @@
 """Save, load and move named volumes over SSH, so that killing the command at any step loses no data.
 
 The scheduler stops a volume's users while this process holds a lease on it; `verwalter/volume_files.py` does the work
-on the nodes. In a move the source is hidden before the target appears, and deleted last. The scheduler follows the one
-visible copy, so whether or not the final action reaches it, the service never resumes on stale data.
+on the nodes. In a move the source is hidden before the target appears, and deleted last. The scheduler follows the new
+copy, so whether or not the final action reaches it, the service never resumes on stale data.
 """
 
 from __future__ import annotations
@@ -149,9 +149,7 @@ class Transfer:
     def move(self, key: str, target: str) -> None:
         """Also moves the volumes that share a daemon with it, and completes a move that was interrupted."""
         together, pins = self.act("check_volume_move", key, node=target).split(), self.pins()
-        sources = {
-            one: pins[one].host for one in together if one in pins and self._must_copy(one, pins[one].host, target)
-        }
+        sources = {one: pins[one].host for one in together if one in pins and self._must_copy(one, pins[one], target)}
         for one, source in sources.items():
             self.say(f"copying {one} from {source} to {target} while it is in use")
             self.copy(one, source, target, final=False)
@@ -177,11 +175,14 @@ class Transfer:
         except ManorError:
             return False
 
-    def _must_copy(self, key: str, source: str, target: str) -> bool:
+    def _must_copy(self, key: str, pin: VolumePin, target: str) -> bool:
+        source = pin.host
         here = self.on_node(source, "state", key)
         if source != target and self.on_node(target, "state", key) == "present":
             if here == "present":
                 raise ManorError(f"{target} has a stale copy; `manor volumes remove {key} --node {target}` deletes it")
+            if target not in pin.empty_on:  # else it is what an interrupted move has left, and the scheduler follows
+                raise ManorError(f"{key} is gone from {source}; `manor volumes promote` uses the copy on {target}")
             return False
         if here == "absent":
             raise ManorError(f"{key} does not exist on {source}")

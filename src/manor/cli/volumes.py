@@ -146,6 +146,21 @@ class Volumes:
         self._transfer.move(volume.name, options.node)
         print(f"{volume.name} is on {options.node}")
 
+    def promote(self, options: argparse.Namespace) -> None:
+        volume = self._find(options.name)
+        if options.node not in volume.copies:
+            raise ManorError(f"{options.node} has no stale copy of {volume.name}")
+        risk = f"the copy on {options.node} lacks all writes since {volume.name} left that node"
+        if volume.backups:
+            risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
+        print(f"warning: {risk}", file=sys.stderr)
+        if not options.yes:
+            if not sys.stdin.isatty():
+                raise ManorError("nothing was changed; accept this with --yes")
+            if input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
+                raise ManorError("not confirmed; nothing was changed")
+        print(self._transfer.act("promote_volume", volume.name, node=options.node))
+
     def remove(self, options: argparse.Namespace) -> None:
         volume = self._find(options.name)
         holders = [*volume.copies, *filter(None, [volume.node])]
@@ -225,6 +240,12 @@ def _move_arguments(parser: Parser) -> None:
     parser.add_argument("node", metavar="NODE", help="the node to move the volume to")
 
 
+def _promote_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    parser.add_argument("node", metavar="NODE", help="the node that has the stale copy")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
 def _remove_arguments(parser: Parser) -> None:
     _name_argument(parser)
     parser.add_argument("--node", help="delete only the copy on this node")
@@ -252,6 +273,12 @@ main = Command(
             _load_arguments,
         ),
         Command("move", "copy it live, stop its users, copy the rest", _with_volumes(Volumes.move), _move_arguments),
+        Command(
+            "promote",
+            "use a stale copy, because the live one is lost",
+            _with_volumes(Volumes.promote),
+            _promote_arguments,
+        ),
         Command("remove", "delete an unused volume, or a stale copy", _with_volumes(Volumes.remove), _remove_arguments),
     ],
 )

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 
 from manor.verwalter.scheduler.reports import NodeReport
+from manor.verwalter.scheduler.volume_wait import VolumeWait
 
 # Problems
 
@@ -25,6 +26,7 @@ class Kind(StrEnum):
     NODE_DEAD = "node_dead"
     NODE_SILENT = "node_silent"
     NODE_UNMANAGED = "node_unmanaged"
+    NODE_FORGOTTEN = "node_forgotten"
     VERWALTER_ERROR = "verwalter_error"
     ROLE_FROZEN = "role_frozen"
     RELEASE_UNUSABLE = "release_unusable"
@@ -128,6 +130,7 @@ class Status(Struct, kw_only=True):
     failed_roles: list[str] = []
     orphaned_roles: list[str] = []
     silent_members: list[str] = []
+    forgotten_nodes: list[str] = []  # that still run, this one included
     scheduler: SchedulerStatus = field(default_factory=SchedulerStatus)
     errors: dict[str, str] = {}
 
@@ -179,6 +182,7 @@ class NodeInfo(Struct, kw_only=True):
     report: NodeReport | None = None
     mode: NodeMode = NodeMode()
     instances: int = 0
+    former_ids: list[str] = []  # dead members with the same host name, as after a reinstall
 
 
 class Update(Struct, kw_only=True):
@@ -241,6 +245,7 @@ class RoleInfo(Struct, kw_only=True):
     orphaned: list[str] = []
     unplaced: dict[str, int] = {}
     unplaced_reasons: dict[str, str] = {}
+    volume_waits: dict[str, VolumeWait] = {}  # by daemon
     missing_daemons: dict[str, str] = {}
     update: Update | None = None
     jobs: dict[str, JobInfo] = {}

@@ -51,6 +51,7 @@ from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.render.service_map import ServiceMapWriter
+from manor.verwalter.render.standby import standby_schedule
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
@@ -128,12 +129,15 @@ class Daemon:
     # election.network.Listener
 
     def adopted(self, envelope: Envelope) -> None:
+        applied = envelope
+        if self.node.is_forgotten:
+            applied = standby_schedule(envelope, self.options.identity.hostname, self.deployer.deployed)
         if not self.options.dry_run:
-            self.service_map.want(envelope)
-            self.ingress.want(envelope)
-            self.certificates.domains = served_domains(envelope.data)
+            self.service_map.want(applied)
+            self.ingress.want(applied)
+            self.certificates.domains = served_domains(applied.data)
         self.syncer.want(envelope)
-        self.deployer.want(envelope)
+        self.deployer.want(applied)
         self.delivered.want(envelope)
         self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
 

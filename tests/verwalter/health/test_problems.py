@@ -72,6 +72,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("node_dead critical - n2", "n2 is dead", lambda w: w.nodes["n2"].update(state="dead")),
     ("node_silent warning - n2", "n2 does not respond", lambda w: w.nodes["n2"].update(state="suspect")),
     ("node_unmanaged warning - n2", "n2 is up, but", lambda w: w.nodes["n2"].update(state="unmanaged")),
+    ("node_forgotten warning - n4", "n4 was removed", lambda w: w.status.update(forgotten_nodes=["n4"])),
     ("verwalter_error critical - n2", "n2: EIO", lambda w: w.reports["n2"].update(errors={"disk": "EIO"})),
     ("role_frozen critical site -", "scheduled: bad cron", lambda w: w.site.update(info={"error": "bad cron"})),
     ("release_unusable warning site -", "v4 cannot be used: why", lambda w: w.site.update(bad_versions={"v4": "why"})),
@@ -120,6 +121,16 @@ def test_a_cause_gives_exactly_its_problem(expected, message, cause):
     program, *words = shlex.split(problem.command or "none")
     if tool := {"verwalter-ctl": ctl, "cantal": cantal}.get(program):
         tool._parser(names=True).parse_args([*words, "--cluster", "shop"])  # exits if the suggestion is invalid
+
+
+def test_a_daemon_that_waits_for_a_volume_gets_advice_on_the_volume():
+    world = World()
+    wait = {"cause": "node_dead", "volume": "site/data", "node": "n2", "stale": ["n3"]}
+    world.site.update(unplaced={"db": 1}, volume_waits={"db": wait})
+    world.look()
+    (problem,) = world.problems
+    assert problem.remedy.startswith("Start n2.") and "`manor volumes promote site/data n3`" in problem.remedy
+    assert problem.command == "manor volumes"
 
 
 def test_every_kind_is_tested_and_documented():

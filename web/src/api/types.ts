@@ -28,6 +28,7 @@ export type Responses = {
   "/v1/forget_role": Ok
   "/v1/restore": Restored
   "/v1/resign": Ok
+  "/v1/recover": Ok
   "/v1/logs/deployments": Array<Deployment>
   "/v1/logs/deployment/{id}": string
   "/v1/logs/changes": Array<ChangeLine>
@@ -42,7 +43,7 @@ export type Responses = {
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -52,6 +53,16 @@ export type ActionResult = {
   ok: boolean
   message?: string
   error?: string
+}
+
+export type Allowances = {
+  ports?: Array<[number, number]>
+  capabilities?: Array<string>
+  networks?: Array<string>
+  readonly_paths?: Array<string>
+  writable_paths?: Array<string>
+  memory?: number | null
+  pids?: number | null
 }
 
 export type AuditEntry = {
@@ -120,6 +131,7 @@ export type DefaultSandbox = {
   config?: string | null
   public_key?: string | null
   own_sandboxes?: Array<string>
+  allowances?: Record<string, Allowances>
 }
 
 export type Deployment = {
@@ -271,6 +283,7 @@ export type NodeInfo = {
   report: NodeReport | null
   mode: NodeMode
   instances: number
+  former_ids: Array<string>
 }
 
 export type NodeMode = {
@@ -389,6 +402,7 @@ export type RoleInfo = {
   orphaned: Array<string>
   unplaced: Record<string, number>
   unplaced_reasons: Record<string, string>
+  volume_waits: Record<string, VolumeWait>
   missing_daemons: Record<string, string>
   update: Update | null
   jobs: Record<string, JobInfo>
@@ -475,6 +489,7 @@ export type Status = {
   failed_roles: Array<string>
   orphaned_roles: Array<string>
   silent_members: Array<string>
+  forgotten_nodes: Array<string>
   scheduler: SchedulerStatus
   errors: Record<string, string>
 }
@@ -500,4 +515,11 @@ export type Update = {
   reason?: string | null
   percent?: number | null
   rollback?: boolean
+}
+
+export type VolumeWait = {
+  cause: "gone" | "locked" | "node_dead" | "split" | "unpinned"
+  volume: string
+  node?: string | null
+  stale?: Array<string>
 }

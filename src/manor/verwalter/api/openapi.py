@@ -60,6 +60,7 @@ OPERATIONS: Final = {
     "/v1/forget_role": Operation("Forget an orphaned role", models.Ok, "node", {"role": "site"}),
     "/v1/restore": Operation("Start the next round from a stored schedule", models.Restored, "", {"hash": "6f0c"}),
     "/v1/resign": Operation("Make the leader step down", models.Ok, "", {}),
+    "/v1/recover": Operation("Give up lost nodes, to elect a leader without them", models.Ok, "", {"nodes": ["lost"]}),
     "/v1/logs/deployments": Operation("Renderings on a node", list[models.Deployment], "node role since last"),
     "/v1/logs/deployment/{id}": Operation("Output of one rendering or job", str, "node"),
     "/v1/logs/changes": Operation("The scheduler's change log", list[models.ChangeLine], "node last"),

@@ -59,6 +59,7 @@ class QueryHandlers:
             failed_roles=list(deployer.failed),
             orphaned_roles=list(deployer.orphaned),
             silent_members=node.membership.silent_long(node.outside.now(), node.outside.wall_ms()),
+            forgotten_nodes=node.forgotten_nodes(),
             scheduler=self._scheduler(),
             errors=node.errors.document(),
         )

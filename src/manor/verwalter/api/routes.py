@@ -23,6 +23,7 @@ from manor.verwalter.api.log_access import within_token_limits
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.openapi import build_document
 from manor.verwalter.api.queries import QueryHandlers
+from manor.verwalter.api.recovery import recover
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -95,6 +96,7 @@ def routes(
         Route("POST", "/v1/forget_role", here(actions.forget_role), "o"),
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
+        Route("POST", "/v1/recover", lambda request: recover(node, request), "a"),
         Route("POST", "/v1/node_report", actions.node_report, "c", body_bytes_max=REPORT_BYTES_MAX),
         Route("GET", "/v1/logs/deployments", within_token_limits(here(blocking(logs.deployments)))),
         Route("GET", "/v1/logs/deployment/{id}", within_token_limits(here(blocking(logs.deployment)))),

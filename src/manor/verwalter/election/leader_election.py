@@ -199,6 +199,13 @@ class Election:
                 return row.then(self, heard, row.counter)
         raise AssertionError(f"the message table has no row for {message} in {self.state}")
 
+    def outbid(self, epoch: int) -> list[Action]:
+        """Go on leading above the epoch of a node without a vote, which would otherwise ignore the heartbeats."""
+        if not isinstance(self.state, Leader):
+            return []
+        self.counts["epoch_lift"] += 1
+        return [*self._set_epoch(max(epoch, self.epoch) + 1), PingAll(self.epoch)]
+
     # Message transitions. Each returns its actions; `reason` labels the state change.
 
     def _ignore(self, _heard: _Heard, _reason: str) -> list[Action]:

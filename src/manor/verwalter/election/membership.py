@@ -51,6 +51,7 @@ class Membership:
         self.own_id = own_id
         self.members: dict[NodeId, Member] = {member.id: member for member in remembered if member.id != own_id}
         self.listed: dict[NodeId, ListedPeer] = {}  # by the last good answer, without those that left
+        self.outsiders: dict[NodeId, ListedPeer] = {}  # forgotten, but running
         self.members_changed = False  # since `take_members`
         self._settings = settings
         self._last_good_at: float | None = None
@@ -86,12 +87,14 @@ class Membership:
         self._update_responsive(now)
 
     def _take_over(self, said: Iterable[ListedPeer], forgotten: frozenset[str], wall_ms: int) -> None:
-        self.listed, self._gone = {}, set()
+        self.listed, self.outsiders, self._gone = {}, {}, set()
         for peer in said:
             if peer.id == self.own_id or peer.state == "unconfirmed" or _HEXADECIMAL.fullmatch(peer.id) is None:
                 continue
             if peer.state == "left" or not forgotten.isdisjoint((peer.id, peer.hostname)):
                 self._gone.add(peer.id)
+                if peer.state == "alive":
+                    self.outsiders[peer.id] = peer
             else:
                 self.listed[peer.id] = peer
         self._vouched_for = frozenset(id for id, peer in self.listed.items() if peer.state in ("alive", "suspect"))

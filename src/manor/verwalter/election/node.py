@@ -49,6 +49,9 @@ PACKET_LOG_EVERY_S: Final = 60.0
 SOURCES_MAX: Final = 1_000  # of bad packets, for the log
 # 34 years of four elections a second: a node that comes back catches up, and a single lie does not end all elections.
 EPOCHS_AHEAD_MAX: Final = 2**32
+OUTBID_EVERY_S: Final = 2.0  # two clusters that have forgotten each other would race without it
+GIVEN_UP_FOR_S: Final = 120.0  # enough to elect a leader, whose schedule then makes it permanent
+LEADERLESS_S: Final = 15.0  # then forgotten nodes are heard: they may have been admitted while this one was down
 
 
 class Disk(Protocol):
@@ -110,6 +113,11 @@ class Node:
         self.errors_counted: Callable[[], int] = lambda: len(errors)  # of this node, for its leader
         self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
         self.bad_packets: Counter[str] = Counter()
+        self.given_up: frozenset[str] = frozenset()  # names and ids of `give_up`, until a schedule has them
+        self._given_up_until = self._outbid_at = float("-inf")
+        self._forgotten: frozenset[str] = frozenset()
+        self._forgotten_in: Envelope | None = None
+        self._leader_changed_at = outside.now()
         self._disk = disk
         self._started_at = outside.now()
         self._resign = False
@@ -150,6 +158,9 @@ class Node:
         except BadPacket as error:
             self._note_bad_packet(address, error, now)
             return
+        if self._is_ignored(packet.sender, now):
+            self._outbid(packet.message, now)
+            return
         self.membership.hear(packet.sender, now)
         self.heard[packet.sender] = packet
         reply_to = address if packet.sealed else None  # for those that cantal does not know yet
@@ -160,10 +171,33 @@ class Node:
         elif isinstance(packet.message, Pong) and self.is_leader and packet.message.epoch == self.election.epoch:
             self._carry(self.transport.ponged(packet.sender, packet.schedule, now))
 
+    def _is_ignored(self, sender: NodeId, now: float) -> bool:
+        """Forgotten nodes take no part in elections, and their schedules are not merged."""
+        if sender not in self.forgotten and sender not in self.membership.outsiders:
+            return False
+        if self.election.leader is None:
+            return now < self._leader_changed_at + LEADERLESS_S
+        return self.election.leader != sender
+
+    def _outbid(self, message: Message, now: float) -> None:
+        """Make a forgotten node follow this leader, so that it learns that it must stop its containers."""
+        is_rival = message.epoch == self.election.epoch and isinstance(message, Ping)
+        if (is_rival or message.epoch > self.election.epoch) and now >= self._outbid_at + OUTBID_EVERY_S:
+            self._outbid_at = now
+            self._after(self.election.outbid(message.epoch))
+
+    def give_up(self, hostnames: Iterable[str]) -> None:
+        """Stop counting these members without a leader's decision, so that the others can elect one."""
+        names = set(hostnames)
+        names |= {id for id, member in self.membership.members.items() if member.hostname in names}
+        self.given_up |= names
+        self._given_up_until = self.outside.now() + GIVEN_UP_FOR_S
+
     def learn(self, answer: Iterable[ListedPeer]) -> None:
         """Handle a valid response from cantal."""
         now = self.outside.now()
-        self.membership.learn(answer, now, self.outside.wall_ms(), self._forgotten())
+        self.given_up = self.given_up - self.forgotten if now < self._given_up_until else frozenset()
+        self.membership.learn(answer, now, self.outside.wall_ms(), self.forgotten | self.given_up)
         self.transport.nodes = 1 + len(self.membership.known)
         self.errors.set("cantal", None)
         if self.membership.members_changed:
@@ -221,10 +255,29 @@ class Node:
         """On the monotonic clock; only for a leader. Raising the epoch begins no new leadership."""
         return self._leads_since
 
+    @property
+    def forgotten(self) -> frozenset[str]:
+        """Host names and ids that operators removed. They are in the scheduler's state, so that all nodes agree."""
+        known = self.transport.last_known
+        if known is not None and known is not self._forgotten_in:
+            self._forgotten, self._forgotten_in = _forgotten_names(known), known
+        return self._forgotten
+
+    @property
+    def is_forgotten(self) -> bool:
+        forgotten = self.forgotten
+        return self.identity.hostname in forgotten or self.identity.id in forgotten
+
+    def forgotten_nodes(self) -> list[str]:
+        """The host names of forgotten nodes that still run."""
+        own = [self.identity.hostname] if self.is_forgotten else []
+        return sorted({*own, *(peer.hostname for peer in self.membership.outsiders.values())})
+
     def view(self) -> View:
         settings = self.settings
-        candidate = settings.candidate and self.may_schedule
-        rights = Eligibility(settings.allow_minority_cluster, candidate, self._resign)
+        is_forgotten = self.is_forgotten
+        candidate = settings.candidate and self.may_schedule and not is_forgotten
+        rights = Eligibility(settings.allow_minority_cluster, candidate, self._resign or is_forgotten)
         return self.membership.view(self.outside.now(), rights)
 
     def wake_at(self) -> float:
@@ -286,7 +339,7 @@ class Node:
             self._unwritten = False
 
     def _address(self, id: NodeId) -> str | None:
-        member = self.membership.members.get(id)
+        member = self.membership.members.get(id) or self.membership.outsiders.get(id)
         return None if member is None else member.address
 
     def _send_all(self, message: Message, without: frozenset[NodeId] = frozenset()) -> None:
@@ -295,6 +348,9 @@ class Node:
         for id, member in self.membership.members.items():
             if member.address is not None and id not in without:
                 self.outside.send(member.address, packet)
+        for peer in self.membership.outsiders.values() if isinstance(message, Ping) else ():
+            if peer.address is not None:
+                self.outside.send(peer.address, packet)
 
     def _send(self, target: NodeId, message: Message, reply_to: str | None) -> None:
         address = self._address(target) or reply_to
@@ -322,7 +378,7 @@ class Node:
         if election.leader == before and (before != self.identity.id or led == self._led):
             return
         log.warning("leader.changed epoch=%s leader=%s", election.epoch, election.leader or "none")
-        self._leader, self._led = election.leader, led
+        self._leader, self._led, self._leader_changed_at = election.leader, led, now
         self._last_leader = before or self._last_leader
         if before == self.identity.id:
             log.warning("leader.lost reason=%s", election.changes[-1].reason)
@@ -331,14 +387,14 @@ class Node:
         match election.state:
             case Leader():
                 self._leads_since = now
-                self._carry(self.transport.leads(self.membership.responsive - self._given_up(now), now))
+                self._carry(self.transport.leads(self.membership.responsive - self._silent_predecessor(now), now))
             case Follower(leader=leader):
                 self._carry(self.transport.follows(leader, now))
             case _:
                 self.transport.lost()
         self.outside.changed()
 
-    def _given_up(self, now: float) -> set[NodeId]:
+    def _silent_predecessor(self, now: float) -> set[NodeId]:
         """The previous leader, if its silence caused this election: its response is not waited for."""
         last = self._last_leader
         silent = (
@@ -407,11 +463,10 @@ class Node:
             self._logged_at[address] = now
             log.warning("packet.dropped source=%s reason=%s", address, error)
 
-    def _forgotten(self) -> list[str]:
-        """Nodes that operators removed. They are stored in the scheduler's state, so that all nodes agree."""
-        known = self.transport.last_known
-        part = found_at(known.data, "state", "_cluster", "forgotten") if known is not None else None
-        return [name for name in part if isinstance(name, str)] if isinstance(part, dict | list) else []
+
+def _forgotten_names(envelope: Envelope) -> frozenset[str]:
+    part = found_at(envelope.data, "state", "_cluster", "forgotten")
+    return frozenset(name for name in part if isinstance(name, str)) if isinstance(part, dict | list) else frozenset()
 
 
 def _shared_names(shared: dict[str, list[str]]) -> str:

@@ -52,7 +52,7 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
             Kind.MINORITY,
             "critical",
             f"{status.hostname} is in a minority: it reaches {partition.responsive} of {partition.total} nodes",
-            remedy="Repair the network partition or start the missing nodes.",
+            remedy="Repair the network or start the missing nodes. If they are gone for good, use `manor node forget`.",
             command=("cantal", "peers"),
         )
     if dead := _in_state(snapshot, "dead"):
@@ -65,6 +65,14 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
             since=min(died, default=None),
             remedy="Start the machine or repair its network. Forget a node only if it is gone for good.",
             command=("verwalter-ctl", "node", dead[0], "forget") if snapshot.from_leader else (),
+        )
+    if forgotten := status.forgotten_nodes:
+        yield snapshot.problem(
+            Kind.NODE_FORGOTTEN,
+            "warning",
+            f"{name_nodes(forgotten, 'was', 'were')} removed from the cluster, but manor still runs there",
+            nodes=forgotten,
+            remedy="A forgotten node stops its containers. Shut it down, or add it again with `manor setup HOST`.",
         )
     yield from _daemon_errors(snapshot)
 

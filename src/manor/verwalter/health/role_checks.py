@@ -8,10 +8,18 @@ from typing import Final
 
 from manor.verwalter.health.snapshot import Snapshot, name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo, Severity
+from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
 
 START_GRACE_MS: Final = 30_000
 STUCK_AFTER_MS: Final = 600_000
 ONE_OFF_JOB_MS: Final = 900_000  # a failed job without a schedule has no next run that would clear the problem
+VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
+    "unpinned": "It starts once its volume has a node.",
+    "locked": "It starts again when that has finished.",
+    "node_dead": "Start {node}. If it is gone for good, restore a backup on another node.",
+    "gone": "Restore a backup, or add {node} again if it still has the data.",
+    "split": "Bring its volumes together with `manor volumes move`.",
+}
 
 
 def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
@@ -114,14 +122,15 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
     severity: Severity = "critical" if is_down else "warning"
     if unplaced:
         reason = role.unplaced_reasons.get(daemon)
+        remedy, command = _placement_remedy(name, role.volume_waits.get(daemon))
         yield snapshot.problem(
             Kind.UNPLACEABLE,
             severity,
             f"{unplaced} of {daemon} cannot be placed{f': {reason}' if reason else ''}",
             role=name,
             subject=daemon,
-            remedy="Add or activate a node, or relax the daemon's `placement` or `resources`.",
-            command=("verwalter-ctl", "explain", name),
+            remedy=remedy,
+            command=command,
         )
 
     def unready_since(one: InstanceInfo) -> int:
@@ -147,6 +156,17 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
             remedy="Check what the instances are waiting for, and their output.",
             command=("verwalter-ctl", "explain", name),
         )
+
+
+def _placement_remedy(role: str, wait: VolumeWait | None) -> tuple[str, Sequence[str]]:
+    if wait is None:
+        remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
+        return remedy, ("verwalter-ctl", "explain", role)
+    remedy = VOLUME_REMEDIES[wait.cause].format(node=wait.node)
+    if wait.stale and wait.cause != "locked":
+        promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
+        remedy += f" The copy on {name_nodes(wait.stale)} may be stale; `{promote}` uses it all the same."
+    return remedy, ("manor", "volumes")
 
 
 def _first_error(instances: Sequence[InstanceInfo]) -> str:

@@ -41,6 +41,7 @@ def scheduler_input(
     hosts = {member.id: member.hostname for member in node.membership.members.values()} | {
         identity.id: identity.hostname
     }
+    outsiders = {peer.hostname: peer.id for peer in node.membership.outsiders.values()}
     return {
         "now": now_ms,
         "current_host": identity.hostname,
@@ -68,6 +69,8 @@ def scheduler_input(
         "metrics": dict(metrics),
         "metrics_errors": dict(metrics_errors),
         "partition": partition(node),
+        **({"outsiders": outsiders} if outsiders else {}),
+        **({"given_up": sorted(node.given_up)} if node.given_up else {}),
     }
 
 
@@ -85,7 +88,7 @@ def partition(node: Node) -> dict[str, Any]:
 def nodes_document(node: Node, reports: Reports) -> dict[str, Any]:
     """All nodes by host name, this one included. Of two with one name the living one has it, else the lower id."""
     identity = node.identity
-    found = {
+    found: dict[str, dict[str, Any]] = {
         identity.hostname: {
             "id": identity.id,
             "name": identity.name,
@@ -102,6 +105,11 @@ def nodes_document(node: Node, reports: Reports) -> dict[str, Any]:
         owner = found.get(member.hostname)
         if owner is None or (owner["state"] == "dead" != entry["state"]):
             found[member.hostname] = entry
+        if owner is not None:
+            other = entry if found[member.hostname] is owner else owner
+            is_former = other["id"] not in node.membership.listed or node.membership.is_called_dead(other["id"])
+            if former := [*owner.get("former_ids", ()), *([other["id"]] if is_former else ())]:
+                found[member.hostname]["former_ids"] = former
     return dict(sorted(found.items()))
 
 

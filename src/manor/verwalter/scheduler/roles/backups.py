@@ -18,6 +18,7 @@ from manor.verwalter.scheduler.roles.declaration import Backup
 from manor.verwalter.scheduler.roles.placement import tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Cron, Run, StoredBackup, VolumeLock
+from manor.verwalter.scheduler.roles.volume_copies import is_gone
 
 LOCK_ID: Final = "backup"
 TIMEOUT_MS: Final = 3_600_000
@@ -56,7 +57,7 @@ def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
     """Whether the backup can start now; stops the volume's users if it needs that."""
     pin = this.pins.get(key)
     node = None if pin is None else this.nodes.get(pin.host)
-    if pin is None or node is None or node.state != "alive" or not pin.exists:
+    if pin is None or node is None or node.state != "alive" or not pin.exists or is_gone(key, pin, this.nodes):
         unlock(this, key)
         return False
     if pin.lock is not None:

@@ -32,6 +32,13 @@ class Node:
     roles: Mapping[str, Mapping[str, Any]]  # how their configuration was applied
     schedule: str | None = None  # hash of the schedule it has stored
     outdated: bool = False  # as leader it would not understand all of the state
+    id: str = ""  # of the machine
+    former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Everything by which the membership knows it."""
+        return tuple(filter(None, (self.host, self.id, *self.former_ids)))
 
     def unmet(self, expressions: Iterable[str]) -> str | None:
         """The first condition that does not hold."""
@@ -81,6 +88,8 @@ def read_nodes(
             roles=report.get("roles") or {},
             schedule=report.get("schedule"),
             outdated=report.get("state_format", STATE_FORMAT) < STATE_FORMAT,
+            id=value.get("id", ""),
+            former_ids=tuple(value.get("former_ids", ())),
         )
     return result
 

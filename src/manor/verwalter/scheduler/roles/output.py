@@ -6,6 +6,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import msgspec
+
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
@@ -103,6 +105,11 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             for version, one in sorted(state.failed.items())
         },
         "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
+        "volume_waits": {
+            key: msgspec.to_builtins(one.location.wait)
+            for key, one in placed.items()
+            if one.unplaced and one.location is not None and one.location.wait is not None
+        },
         "missing_daemons": {
             key: f"version {state.version} has {f'only {contained}' if contained else 'no daemons'}"
             for key in role.daemons
@@ -125,11 +132,11 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
 
 def _why_unplaced(placed: Placed) -> str:
     """One line: the rules that exclude nodes, each with a few of those nodes."""
+    if placed.location is not None:
+        return placed.location.reason
     by_reason: dict[str, list[str]] = {}
     for host, reason in sorted(placed.excluded.items()):
         by_reason.setdefault(reason, []).append(host)
-    if len(by_reason) == 1 and (only := next(iter(by_reason))).startswith("volume "):
-        return only
     return "; ".join(
         f"{', '.join(hosts[:3])}{f' and {len(hosts) - 3} more' if len(hosts) > 3 else ''}: {reason}"
         for reason, hosts in by_reason.items()

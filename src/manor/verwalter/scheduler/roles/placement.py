@@ -18,6 +18,7 @@ from itertools import islice
 
 from manor.verwalter.scheduler.roles.declaration import Placement
 from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.volume_wait import VolumeWait
 
 Counts = dict[str, int]  # host name -> instances
 Needs = Mapping[str, float]  # one instance's share of the nodes' capacity
@@ -71,6 +72,7 @@ class Location:
 
     host: str | None
     reason: str
+    wait: VolumeWait | None = None  # why there is none
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +98,7 @@ class Placed:
     slots: dict[str, Counts]
     unplaced: int = 0
     excluded: dict[str, str] = field(default_factory=dict)  # host name -> the first rule that excludes it
+    location: Location | None = None  # set if its volumes are why instances are unplaced
 
 
 def may_keep(request: Request, node: Node, slot: str = "") -> bool:
@@ -173,6 +176,8 @@ def place(
         missing = count - sum(result.slots[slot].values())
         if missing <= 0:
             continue
+        if (location := request.locations.get(slot)) is not None and location.host is None:
+            result.location = location
         eligible = []
         for host, node in nodes.items():
             if why := exclusion(request, node, slot):
@@ -212,6 +217,8 @@ def place_on(
                 why = why or (f"no room: {lacking}" if lacking else None)
                 if why is not None:
                     result.unplaced += count - number
+                    if (location := request.locations.get(slot)) is not None and location.host != host:
+                        result.location = location
                     result.excluded.setdefault(host, why)
                     break
                 room.take(host, request.needs[slot])

@@ -37,6 +37,7 @@ from manor.verwalter.scheduler.roles.declaration import (
     Role,
     read_declaration,
 )
+from manor.verwalter.scheduler.roles.node_actions import NodeActions
 from manor.verwalter.scheduler.roles.nodes import Node, read_nodes
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
@@ -52,6 +53,7 @@ from manor.verwalter.scheduler.roles.state import (
     plain,
     read_parents,
 )
+from manor.verwalter.scheduler.roles.volume_copies import follow_copies
 from manor.verwalter.scheduler.versions import read_versions
 
 CLUSTER: Final = "_cluster"
@@ -90,6 +92,8 @@ class _Round:
         self.parents = read_parents(document)
         self.newest: Mapping[str, Any] = self.parents[0].data if self.parents else {}
         self.cluster = merge_cluster(self.parents)
+        given_up = [name for name in document.get("given_up", ()) if name not in self.cluster.forgotten]
+        self.cluster.forget(given_up, self.now)
         self.majority = bool(document["partition"]["majority"])
         self.rounds: dict[str, RoleRound] = {}
         self.parts: dict[str, Part] = {}
@@ -152,7 +156,7 @@ class _Round:
     def read_nodes(self) -> None:
         """Again after actions: they may have changed the modes of nodes."""
         nodes = read_nodes(self.declaration, self.document["nodes"], self.cluster.modes, self.now)
-        self.nodes = {host: node for host, node in nodes.items() if not self._is_forgotten(node)}
+        self.nodes = {host: node for host, node in nodes.items() if host not in self.cluster.forgotten}
         for this in self.rounds.values():
             this.nodes = self.nodes
         self._note_deaths()
@@ -160,11 +164,6 @@ class _Round:
         self.allocator = Allocator(
             self.rounds, self.nodes, NodeUsage(self.nodes), self.budget, self.ports, self.majority
         )
-
-    def _is_forgotten(self, node: Node) -> bool:
-        if node.host in self.cluster.forgotten and node.state in ("alive", "unmanaged"):
-            del self.cluster.forgotten[node.host]  # it is back
-        return node.host in self.cluster.forgotten
 
     def _note_deaths(self) -> None:
         dead = {host for host, node in self.nodes.items() if node.state == "dead"}
@@ -190,6 +189,9 @@ class _Round:
             for count in counts.values()
         )
         return Budget(max(1, int(placed * MASS_DEATH_PART)))
+
+    def _say(self, text: str) -> None:
+        self.changes.append(f"{CLUSTER}: {text}")
 
     def wake(self, at: int) -> None:
         """Request a round at this time, unless an earlier one is due."""
@@ -266,7 +268,7 @@ class _Round:
             if action["action"] in ("check_volume_move", "renew_volume_lock"):
                 return text  # not worth a line in the change log
         elif name == CLUSTER:
-            text = operator_actions.apply_to_cluster(self.cluster, self.nodes, action, self.now)
+            text = NodeActions(self.cluster, self.nodes, self.document.get("outsiders", {}), self.now).apply(action)
         else:
             if name in self.parts:
                 raise ActionRefused(f"role `{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
@@ -283,7 +285,9 @@ class _Round:
         return text
 
     def _volume_actions(self) -> volume_actions.VolumeActions:
-        return volume_actions.VolumeActions(self.cluster.volumes, self.rounds, self.nodes, self.now)
+        return volume_actions.VolumeActions(
+            self.cluster.volumes, self.rounds, self.nodes, self.now, self.cluster.deleted_volumes
+        )
 
     # The roles.
 
@@ -294,6 +298,7 @@ class _Round:
                 self.parts[name] = self._as_before(name, None)
         volumes.confirm_pins(self.cluster.volumes, self.nodes, self.only_parent, self.members)
         self._volume_actions().update_locks(self.wake)
+        follow_copies(self.cluster.volumes, self.nodes, self.now, self._say)
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
@@ -329,7 +334,13 @@ class _Round:
 
     def _place(self, this: RoleRound) -> None:
         state = this.state
-        volumes.pin_volumes(this, self.cluster.volumes, self.allocator.room, majority=self.majority)
+        volumes.pin_volumes(
+            this,
+            self.cluster.volumes,
+            self.allocator.room,
+            majority=self.majority,
+            deleted=self.cluster.deleted_volumes,
+        )
         if state.preparing_ts is None:
             jobs.start_due(this)
         placed = self.allocator.place(this)
@@ -394,9 +405,7 @@ class _Round:
             if part.images and part.role.get("sandbox"):
                 images[part.role["sandbox"]] |= set(part.images)
         busy = self.allocator.busy_hosts()
-        operator_actions.update_node_modes(
-            self.cluster, busy, self.now, lambda text: self.changes.append(f"{CLUSTER}: {text}")
-        )
+        operator_actions.update_node_modes(self.cluster, busy, self.now, self._say)
         for mode in self.cluster.modes.values():
             if mode.until_ts is not None:
                 self.wake(mode.until_ts)

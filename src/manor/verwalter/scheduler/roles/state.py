@@ -193,6 +193,8 @@ class VolumePin(_Fixed, frozen=True, kw_only=True):
     confirmed: bool = False  # a majority has stored the choice, or the volume exists
     stored_by: list[str] = []  # until then: the nodes that have
     exists: bool = False  # the node has reported it
+    arriving: bool = False  # its data was put there, and the node has not reported it yet
+    empty_on: list[str] = []  # nodes that had no copy after the last possible write; see `volume_copies.py`
     lock: VolumeLock | None = None
     backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
 
@@ -201,12 +203,26 @@ class ClusterState(_State, kw_only=True):
     """Persistent cluster-wide state."""
 
     modes: dict[str, Mode] = {}
-    forgotten: dict[str, int] = {}
+    forgotten: dict[str, int] = {}  # host name or machine id -> when it left the cluster
     died: dict[str, int] = {}  # host name -> when it was found dead
     moved_ts: int = 0  # time of the last rescheduling after a mass node failure
     released: dict[str, dict[str, int]] = {}  # host name -> port -> when it became free
     volumes: dict[str, VolumePin] = {}  # by `SANDBOX/NAME`; a pin outlives its role, as the data does
     returning: list[str] = []  # nodes that are no longer dead, but cannot be given their instances back yet
+    admitted: dict[str, int] = {}  # when a name left `forgotten`, so that merging an older schedule does not undo it
+    deleted_volumes: dict[str, int] = {}  # until one is created again: a copy that is left of it is stale
+
+    def volumes_on(self, host: str) -> list[str]:
+        return sorted(key for key, pin in self.volumes.items() if pin.host == host)
+
+    def forget(self, names: Iterable[str], now: int) -> None:
+        for name in names:
+            self.forgotten[name] = max(now, self.admitted.pop(name, 0) + 1)
+            self.modes.pop(name, None)
+
+    def admit(self, names: Iterable[str], now: int) -> None:
+        for name in names:
+            self.admitted[name] = max(now, self.forgotten.pop(name, 0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,12 +384,18 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
             continue
     careful = {"drain": 2, "maintenance": 1, "active": 0}
     released = _best((state.released for state in states), lambda ports: max(ports.values(), default=0))
+    forgotten, admitted = _latest(state.forgotten for state in states), _latest(state.admitted for state in states)
+    pins = _best((state.volumes for state in states), lambda one: (one.confirmed, one.ts, one.exists, one.host))
+    deleted = _latest(state.deleted_volumes for state in states)
+    pins = {key: pin for key, pin in pins.items() if pin.ts >= deleted.get(key, 0)}
     return ClusterState(
         modes=_best((state.modes for state in states), lambda one: (one.ts, careful[one.mode])),
-        forgotten=_latest(state.forgotten for state in states),
+        forgotten={name: at for name, at in forgotten.items() if at > admitted.get(name, -1)},
+        admitted=admitted,
+        deleted_volumes={key: at for key, at in deleted.items() if key not in pins or not pins[key].confirmed},
         died=_latest(state.died for state in states),
         moved_ts=max((state.moved_ts for state in states), default=0),
         released=released,
-        volumes=_best((state.volumes for state in states), lambda one: (one.confirmed, one.ts, one.exists, one.host)),
+        volumes=pins,
         returning=sorted({host for state in states for host in state.returning}),
     )

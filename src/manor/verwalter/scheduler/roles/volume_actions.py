@@ -7,7 +7,7 @@ command that the users may have written again.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,10 +16,18 @@ from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import VolumeLock, VolumePin
-from manor.verwalter.scheduler.roles.volumes import moved, setups_of, volume_groups
+from manor.verwalter.scheduler.roles.volume_copies import holders_of, is_gone, moved
+from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups
 
 LEASE_MS: Final = 90_000
-ACTIONS: Final = ("check_volume_move", "lock_volume", "renew_volume_lock", "unlock_volume", "forget_volume")
+ACTIONS: Final = (
+    "check_volume_move",
+    "lock_volume",
+    "renew_volume_lock",
+    "unlock_volume",
+    "forget_volume",
+    "promote_volume",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +36,14 @@ class VolumeActions:
     rounds: Mapping[str, RoleRound]
     nodes: Mapping[str, Node]
     now: int
+    deleted: dict[str, int] = field(default_factory=dict)
 
     def apply(self, action: Action) -> str:
         """Raises ActionRefused."""
-        name, key, id, host = (str(action.get(field) or "") for field in ("action", "volume", "id", "node"))
+        name, key, id, host = (str(action.get(part) or "") for part in ("action", "volume", "id", "node"))
         pin = self.pins.get(key)
+        if name == "promote_volume":
+            return self._promote(key, host)
         if pin is None:
             raise ActionRefused(f"unknown volume `{key}`")
         if host and host not in self.nodes:
@@ -46,7 +57,7 @@ class VolumeActions:
         if name == "forget_volume":
             if users := [f"{this.name}/{user}" for this in self._roles(key) for user in _users(this, key)]:
                 raise ActionRefused(f"{key} is used by {', '.join(users)}")
-            del self.pins[key]
+            self.deleted[key] = max(self.now, self.pins.pop(key).ts + 1)
             return f"volume {key} is forgotten"
         if name == "unlock_volume":
             pin = pin if host in ("", pin.host) else moved(pin, host, self.now, exists=False)
@@ -57,6 +68,23 @@ class VolumeActions:
         lock = pin.lock or VolumeLock(id=id, reason=str(action.get("reason") or "an operator")[:100], until_ts=0)
         self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
         return f"volume {key} is locked for {lock.reason}"
+
+    def _promote(self, key: str, host: str) -> str:
+        """Make a stale copy the live one, which gives up all later writes."""
+        pin, holders = self.pins.get(key), holders_of(key, self.nodes)
+        if host not in holders:
+            raise ActionRefused(f"`{host}` has no copy of {key}, or is dead")
+        if pin is not None and pin.lock is not None:
+            raise ActionRefused(f"{key} is locked for {pin.lock.reason}")
+        if (
+            pin is not None
+            and pin.exists
+            and not is_gone(key, pin, self.nodes)
+            and self.nodes[pin.host].state != "dead"
+        ):
+            raise ActionRefused(f"the live copy of {key} is on {pin.host}, which is not dead")
+        self.pins[key] = moved(pin, host, max(self.now, self.deleted.get(key, 0)), exists=True)
+        return f"the copy of {key} on {host} is live"
 
     def _check_move(self, key: str, host: str) -> list[str]:
         """The volumes that must move together with this one. Refuses a node on which their users could not run."""
@@ -78,13 +106,9 @@ class VolumeActions:
         return [f"{sandbox}/{one}" for one in sorted(together)]
 
     def _refuse_stale_copy(self, sandbox: str, name: str, target: str) -> None:
-        """A move hides the source for a moment, and the pin would follow a copy on a third node."""
+        """A move hides the source for a moment, and an older leader would follow a copy on a third node."""
         pin = self.pins.get(key := f"{sandbox}/{name}")
-        holders = {
-            host
-            for host, node in self.nodes.items()
-            if node.state != "dead" and name in (node.sandboxes.get(sandbox, {}).get("volumes") or ())
-        }
+        holders = set(holders_of(key, self.nodes))
         if pin is not None and pin.host in holders and (stale := min(holders - {pin.host, target}, default=None)):
             raise ActionRefused(f"{stale} has a stale copy; `manor volumes remove {key} --node {stale}` deletes it")
 

@@ -1,14 +1,14 @@
 """Named volumes: pin each to one node, and with it the daemons and commands that mount it.
 
 lithos creates a volume wherever it is told to run its user, so this module is what prevents a second, empty copy. A
-node that reports the volume has it. Otherwise a node is chosen, and nothing starts until a majority has stored that
-choice: any later leader of a majority then knows it. A pin moves only to a node that has the data. Volumes that
+volume without a pin is on the node that reports it. Otherwise a node is chosen, and nothing starts until a majority has
+stored that choice: any later leader of a majority then knows it. `volume_copies.py` says when a pin moves. Volumes that
 only `per-node` daemons mount exist on each node and are not pinned.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -18,6 +18,9 @@ from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import Setup, VolumePin
+from manor.verwalter.scheduler.roles.volume_copies import has_copy, holders_of, is_gone
+from manor.verwalter.scheduler.roles.volume_copies import moved as moved
+from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
 
 CONFIRM_EVERY_MS: Final = 500
 
@@ -27,26 +30,40 @@ def locate(this: RoleRound, setup: Setup | None) -> Location | None:
     names = sorted(set(setup.volumes) - _per_node_volumes(this)) if setup is not None and setup.volumes else []
     if not names:
         return None
-    hosts = {}
     for name in names:
-        pin = this.pins.get(f"{this.sandbox}/{name}")
-        if pin is None or not pin.confirmed:
-            why = this.unpinned.get(name, "waiting for a majority of the nodes to store the choice")
-            return Location(None, f"volume `{name}` has no node yet: {why}")
-        if pin.lock is not None:
-            return Location(None, f"volume `{name}` is locked for {pin.lock.reason}")
-        node, load = this.nodes.get(pin.host), f"`manor volumes load {this.sandbox}/{name} FILE --node NODE`"
-        if node is None or _is_lost(this, name, pin):
-            remedy = f"repeat an interrupted `manor volumes move`, or restore it with {load}"
-            return Location(None, f"volume `{name}` was on {pin.host} and is gone; {remedy}")
-        if node.state == "dead":
-            remedy = f"wait for it, or restore a backup elsewhere with {load}"
-            return Location(None, f"volume `{name}` is on {pin.host}, which is dead; {remedy}")
-        hosts[name] = pin.host
+        if (unavailable := _unavailable(this, name)) is not None:
+            return unavailable
+    hosts = {name: this.pins[f"{this.sandbox}/{name}"].host for name in names}
     where = ", ".join(f"volume `{name}` is on {host}" for name, host in hosts.items())
     if len(set(hosts.values())) > 1:
-        return Location(None, f"{where}; move them to one node")
+        wait = VolumeWait(cause="split", volume=f"{this.sandbox}/{names[0]}")
+        return Location(None, f"{where}; move them to one node", wait)
     return Location(hosts[names[0]], where)
+
+
+def _unavailable(this: RoleRound, name: str) -> Location | None:
+    """Why nothing may use a volume now."""
+    key = f"{this.sandbox}/{name}"
+    pin = this.pins.get(key)
+
+    def waiting(cause: VolumeCause, text: str) -> Location:
+        host = None if pin is None else pin.host
+        stale = [holder for holder in holders_of(key, this.nodes) if holder != host]
+        return Location(None, f"volume `{name}` {text}", VolumeWait(cause=cause, volume=key, node=host, stale=stale))
+
+    if pin is None or not pin.confirmed:
+        why = this.unpinned.get(name, "waiting for a majority of the nodes to store the choice")
+        return waiting("unpinned", f"has no node yet: {why}")
+    if pin.lock is not None:
+        return waiting("locked", f"is locked for {pin.lock.reason}")
+    load = f"`manor volumes load {key} FILE --node NODE`"
+    if is_gone(key, pin, this.nodes):
+        remedy = f"repeat an interrupted `manor volumes move`, or restore it with {load}"
+        return waiting("gone", f"was on {pin.host} and is gone; {remedy}")
+    if this.nodes[pin.host].state == "dead":
+        remedy = f"wait for it, or restore a backup elsewhere with {load}"
+        return waiting("node_dead", f"is on {pin.host}, which is dead; {remedy}")
+    return None
 
 
 def pinned_hosts(this: RoleRound) -> dict[str, str]:
@@ -68,12 +85,14 @@ def confirm_pins(pins: dict[str, VolumePin], nodes: Mapping[str, Node], parent_h
         pins[key] = msgspec.structs.replace(pin, confirmed=confirmed, stored_by=[] if confirmed else sorted(stored_by))
 
 
-def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *, majority: bool) -> None:
+def pin_volumes(
+    this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *, majority: bool, deleted: Collection[str] = ()
+) -> None:
     """Record where the role's volumes are reported, and choose a node for new ones."""
     for group in volume_groups(this):
         keys = {name: f"{this.sandbox}/{name}" for name in group}
         for name, key in keys.items():
-            _follow_reports(this, pins, name, key)
+            _find_unpinned(this, pins, name, was_deleted=key in deleted)
         known = [pins[key] for key in keys.values() if key in pins]
         new = [name for name in group if keys[name] not in pins]
         if new and not this.unpinned.keys() & group:
@@ -88,24 +107,22 @@ def pin_volumes(this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *,
             this.wake(this.now + CONFIRM_EVERY_MS)
 
 
-def moved(pin: VolumePin | None, host: str, now: int, *, exists: bool) -> VolumePin:
-    """The pin of a volume whose data is on `host` now."""
-    lock, backups = (None, []) if pin is None else (pin.lock, pin.backups)
-    return VolumePin(host=host, ts=now, confirmed=True, exists=exists, lock=lock, backups=backups)
-
-
-def _follow_reports(this: RoleRound, pins: dict[str, VolumePin], name: str, key: str) -> None:
-    holders, pin = [host for host, node in this.nodes.items() if name in (_reported(this, node) or ())], pins.get(key)
-    if pin is not None and pin.host in holders:
-        pins[key] = msgspec.structs.replace(pin, confirmed=True, stored_by=[], exists=True)
-    elif pin is None or not pin.confirmed or pin.host not in this.nodes or _is_lost(this, name, pin):
-        if len(holders) == 1:
-            pins[key] = moved(pin, holders[0], this.now, exists=True)
-            this.say(f"volume {name} is on {holders[0]}")
-        elif holders:
-            this.unpinned[name] = (
-                f"it exists on {' and '.join(holders)}; `manor volumes remove --node` deletes a stale copy"
-            )
+def _find_unpinned(this: RoleRound, pins: dict[str, VolumePin], name: str, *, was_deleted: bool) -> None:
+    """Pin a volume that has no node yet to the one node that has it."""
+    key = f"{this.sandbox}/{name}"
+    if key in pins and pins[key].confirmed:
+        return
+    remedy = "`manor volumes remove --node` deletes a stale copy"
+    if was_deleted:
+        if holders := holders_of(key, this.nodes):
+            this.unpinned[name] = f"it was deleted, but a copy is left on {' and '.join(holders)}; {remedy}"
+        return
+    holders = [host for host, node in this.nodes.items() if has_copy(node, key)]  # a dead node's copy counts too
+    if len(holders) == 1:
+        pins[key] = moved(pins.get(key), holders[0], this.now, exists=True)
+        this.say(f"volume {name} is on {holders[0]}")
+    elif holders:
+        this.unpinned[name] = f"it exists on {' and '.join(holders)}; {remedy}"
 
 
 def _choose(
@@ -165,13 +182,3 @@ def _per_node_volumes(this: RoleRound) -> set[str]:
         (name, volume) for name, setup in setups_of(this) if name in this.role.daemons for volume in setup.volumes
     ]
     return {volume for _, volume in mounts} - {volume for name, volume in mounts if name not in per_node}
-
-
-def _reported(this: RoleRound, node: Node) -> Sequence[str] | None:
-    return node.sandboxes.get(this.sandbox or "", {}).get("volumes")
-
-
-def _is_lost(this: RoleRound, name: str, pin: VolumePin) -> bool:
-    """Whether the node no longer has a volume that it had, as after a reinstall."""
-    reported = _reported(this, this.nodes[pin.host])
-    return pin.exists and reported is not None and name not in reported
