@@ -1,0 +1,126 @@
+"""`manor node`: list, drain, activate, remove and forget nodes."""
+
+from __future__ import annotations
+
+from msgspec import Struct, to_builtins
+
+from manor.cli.node_removal import NodeRemoval, find_host, node_action, require_host, wait_until_drained
+from manor.cli.runner import Command, Context, Parser
+from manor.provision.forgetting import read_view
+from manor.verwalter.models import Status
+
+
+class NodeRow(Struct, frozen=True, kw_only=True):
+    """One entry of `manor node list --json`."""
+
+    name: str
+    state: str  # as in `/v1/nodes`, `forgotten`, or `unknown` without a leader
+    mode: str | None = None
+    leader: bool = False
+    address: str | None = None
+    instances: int | None = None
+    volumes: list[str] = []
+
+
+def _list(context: Context) -> None:
+    status: Status = context.agent.get("/v1/status", Status)
+    view, leader = read_view(context.agent), None if status.leader is None else status.leader.hostname
+    nodes = [
+        NodeRow(
+            name=name,
+            state="unknown" if leader is None and node.state == "unmanaged" else node.state,
+            mode="drained" if node.mode.drained else node.mode.mode,
+            leader=name == leader,
+            address=node.address,
+            instances=node.instances if node.report is not None and node.state != "dead" else None,
+            volumes=view.volumes_on(name),
+        )
+        for name, node in sorted(view.nodes.items())
+    ]
+    nodes += [
+        NodeRow(name=name, state="forgotten", volumes=view.volumes_on(name))
+        for name in status.forgotten_nodes
+        if name not in view.nodes
+    ]
+    rows = [
+        (
+            node.name,
+            f"{node.state} leads" if node.leader else node.state,
+            node.mode or "-",
+            node.address or "-",
+            "-" if node.instances is None else str(node.instances),
+            ", ".join(node.volumes) or "-",
+        )
+        for node in nodes
+    ]
+    context.print_listing(to_builtins(nodes), ("NODE", "STATE", "MODE", "ADDRESS", "INSTANCES", "VOLUMES"), rows)
+
+
+def _node_name(context: Context, name: str) -> str:
+    host = find_host(context.cluster, name)
+    return host.name if host is not None and host.address else name
+
+
+def _drain(context: Context) -> None:
+    agent, name = context.agent, _node_name(context, context.options.node)
+    node_action(agent, "drain_node", name)
+    if volumes := read_view(agent).volumes_on(name):
+        print(f"{name} is draining, but the users of {', '.join(volumes)} stay; `manor volumes move` moves them")
+    elif context.options.no_wait:
+        print(f"{name} is draining")
+    else:
+        wait_until_drained(agent, name)
+        print(f"{name} is drained; `manor node activate {name}` lets it take instances again")
+
+
+def _activate(context: Context) -> None:
+    print(node_action(context.agent, "active_node", _node_name(context, context.options.node)))
+
+
+def _remove(context: Context) -> None:
+    options = context.options
+    removal = NodeRemoval(context.cluster, context.display, options.yes, options.abandon_volumes)
+    removal.remove(require_host(context.cluster, options.node))
+
+
+def _forget(context: Context) -> None:
+    names = list(dict.fromkeys(_node_name(context, name) for name in context.options.nodes))
+    NodeRemoval(context.cluster, context.display, context.options.yes).forget(names)
+
+
+def _node_argument(parser: Parser) -> None:
+    parser.add_argument("node", metavar="NODE", help="a node's name or login")
+
+
+def _drain_arguments(parser: Parser) -> None:
+    _node_argument(parser)
+    parser.add_argument("--no-wait", action="store_true", help="return before the instances have moved")
+
+
+def _remove_arguments(parser: Parser) -> None:
+    _node_argument(parser)
+    text = "leave its volumes and backups on its disk; their services wait for a restore"
+    parser.add_argument("--abandon-volumes", action="store_true", help=text)
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+
+
+def _forget_arguments(parser: Parser) -> None:
+    parser.add_argument("nodes", metavar="NODE", nargs="+", help="a node that is gone for good")
+    parser.add_argument("--yes", action="store_true", help="accept the stated risks without asking")
+
+
+_JSON_HELP = "print the list as JSON"
+main = Command(
+    "node",
+    "List the cluster's nodes, or manage one.",
+    _list,
+    json=_JSON_HELP,
+    interrupted="it is safe to repeat the command",
+    subcommands=[
+        Command("list", "list the nodes with their state and volumes", _list, json=_JSON_HELP, aliases=["ls"]),
+        Command("drain", "move its instances to other nodes", _drain, _drain_arguments),
+        Command("activate", "let it take instances again", _activate, _node_argument),
+        Command("remove", "move its volumes, drain it, and wipe its keys and backups", _remove, _remove_arguments),
+        Command("forget", "give up dead nodes, even if the majority was lost with them", _forget, _forget_arguments),
+    ],
+)

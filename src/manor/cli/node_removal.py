@@ -1,0 +1,246 @@
+"""Remove a node: move its volumes, drain it, take it out of the quorum, and wipe it. Or forget nodes that are down.
+
+Every refusal comes before the first change. The node leaves the member list last, so an interrupted command can be
+repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from typing import Final
+
+import msgspec
+
+from manor.cli import wireguard
+from manor.cli.volume_transfer import Transfer
+from manor.config.errors import ManorError
+from manor.delivery.progress import Display
+from manor.http.client import Client, ClientError
+from manor.provision.clusters import Cluster, Host, RemoteFailed, act
+from manor.provision.errors import SetupFailed
+from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view
+from manor.provision.joining import POLL_S, wait_for
+from manor.provision.removal_plan import ClusterView, Risk
+
+DRAINED_WITHIN_S: Final = 600.0
+FAILURE_DETECTED_WITHIN_S: Final = 20.0
+STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
+WIPE: Final = """
+cd /etc/manor
+rm -f cluster.key tokens.yaml cluster.json cluster.sealed node.key setup.json /etc/default/cantal /etc/default/verwalter
+rm -rf /etc/lithos/keys/* /etc/lithos/processes/* /etc/verwalter/runtime/* /var/lib/manor-ingress/*
+cd /var/lib/verwalter
+rm -rf certificates.json deployed.json election.json history schedule.json* schedules services.json
+"""
+WIPE_BACKUPS: Final = "rm -rf /var/lib/verwalter/backups"
+
+
+def find_host(cluster: Cluster, name: str) -> Host | None:
+    """The host with this node name or login."""
+    hosts = cluster.file.hosts
+    return next((host for host in hosts if name in (host.login, host.name, host.login.partition("@")[2])), None)
+
+
+def require_host(cluster: Cluster, login: str) -> Host:
+    if (host := find_host(cluster, login)) is None:
+        names = ", ".join(host.login for host in cluster.file.hosts) or "none"
+        raise SetupFailed(f"cluster `{cluster.name}` has no host {login}; its hosts are: {names}")
+    return host
+
+
+def node_action(agent: Client, action: str, node: str, **fields: object) -> str:
+    response = act(agent, role="_cluster", action=action, node=node, **fields)
+    if not response.get("ok"):
+        raise SetupFailed(response.get("error") or "the cluster's scheduler does not manage nodes")
+    return str(response["message"])
+
+
+def wait_until_drained(agent: Client, node: str) -> None:
+    def is_drained() -> bool:
+        return bool(agent.get("/v1/nodes?brief=1").get(node, {}).get("mode", {}).get("drained"))
+
+    wait_for(DRAINED_WITHIN_S, f"{node}: not drained (`manor status` shows what cannot move)", is_drained)
+
+
+@dataclass(frozen=True)
+class NodeRemoval:
+    """The methods raise ManorError."""
+
+    cluster: Cluster
+    display: Display
+    confirmed: bool = False  # --yes
+    abandon_volumes: bool = False  # leave them, and the backups, on the machine
+
+    def remove(self, host: Host) -> None:
+        is_reachable, survivors = self._is_reachable(host), self._without([host.name])
+        if survivors.file.hosts:
+            self._leave_cluster(host, survivors, is_reachable=is_reachable)
+        elif is_reachable:
+            self._check_last_node(host)
+        if is_reachable:
+            self.display.node(host.login, "stopping its daemons")
+            keeps_backups = self.abandon_volumes or not survivors.file.hosts
+            self.cluster.remote(host).run(STOP + WIPE + ("" if keeps_backups else WIPE_BACKUPS))
+        else:
+            self.display.say(f"{host.login} is unreachable and keeps its keys and backups; see `manor key rotate`")
+        self._drop_member(host.name, survivors)
+        self.display.node(host.login, "taken out" if is_reachable else "forgotten")
+
+    def forget(self, names: Sequence[str]) -> None:
+        survivors = self._without(names)
+        agent = survivors.any_agent()
+        view = _view_after_failure(agent, names)
+        for name in names:
+            if name not in view.nodes and find_host(self.cluster, name) is None:
+                raise SetupFailed(f"unknown node `{name}`; known are {', '.join(view.nodes)}")
+        if members := [name for name in names if name in view.nodes]:
+            self._confirm(view.risks_of_forgetting(members))
+            forget_nodes(survivors, agent, members, recover=not view.has_majority)
+        for name in names:
+            self._drop_member(name, survivors)
+            self.display.node(name, "forgotten")
+
+    def _leave_cluster(self, host: Host, survivors: Cluster, *, is_reachable: bool) -> None:
+        agent, name = survivors.any_agent(), host.name
+        view = read_view(agent) if is_reachable else _view_after_failure(agent, [name])
+        if name not in view.nodes:  # it was forgotten earlier
+            self._plan_moves(view, name, None)
+            return
+        view.require_majority_without([name])
+        if name in view.running and view.has_majority:
+            wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
+            view = read_view(agent)
+        is_alive = view.nodes[name].state == "alive"
+        transfer = Transfer(self.cluster, agent, self.display.say)
+        moves = self._plan_moves(view, name, transfer if is_reachable and is_alive else None)
+        if is_alive:
+            self._evacuate(host, transfer, moves)
+            if self._leave_while_running(agent, name):
+                return
+        elif name not in view.running:
+            self._confirm(view.risks_of_forgetting([name]))
+        if is_reachable:
+            self.cluster.remote(host).run(STOP)
+        forget_nodes(survivors, agent, [name], recover=True)
+
+    def _plan_moves(self, view: ClusterView, name: str, transfer: Transfer | None) -> dict[str, str]:
+        """Volume -> its next node. Without `transfer`, nothing can be moved."""
+        if self.abandon_volumes:
+            return {}
+        view.require_no_last_backup(name)
+        volumes = view.volumes_on(name)
+        if volumes and transfer is None:
+            raise SetupFailed(
+                f"{name} is down or unreachable, and has the only current copy of volume {', '.join(volumes)}; "
+                f"bring it back, or give the data up with `manor node forget {name}`"
+            )
+        moves: dict[str, str] = {}
+        obstacles = []
+        for _, group in groupby(volumes, lambda key: key.partition("/")[0]):
+            assert transfer is not None
+            keys = list(group)  # they stay together: a stopped project's may belong to one service
+            try:
+                moves |= dict.fromkeys(keys, _choose_target(transfer, keys, view.move_targets(name, keys)))
+            except ManorError as error:
+                obstacles.append(f"cannot move volume {', '.join(keys)} off {name}: {error}")
+        if obstacles:
+            remedy = f"nothing was changed; `manor node remove {name} --abandon-volumes` leaves the data behind"
+            raise SetupFailed("\n".join([*obstacles, remedy]))
+        return moves
+
+    def _evacuate(self, host: Host, transfer: Transfer, moves: Mapping[str, str]) -> None:
+        self.display.node(host.login, "draining")
+        node_action(transfer.agent, "drain_node", host.name)
+        for key, target in moves.items():
+            self.display.node(host.login, f"moving volume {key} to {target}")
+            pin = transfer.pins()[key]
+            if pin.host != host.name:  # it has moved with another one
+                continue
+            if not pin.exists and transfer.on_node(host.name, "state", key) == "absent":  # nothing has used it yet
+                transfer.act("unlock_volume", key, node=target)
+            else:
+                transfer.move(key, target)
+        if self.abandon_volumes and read_view(transfer.agent).volumes_on(host.name):
+            node_action(transfer.agent, "drain_node", host.name, deadline="0s")  # their users cannot move
+        wait_until_drained(transfer.agent, host.name)
+
+    def _leave_while_running(self, agent: Client, name: str) -> bool:
+        """Leave the quorum with the node's own vote, which two nodes need. False if the leader is too old for that."""
+        if "former_ids" not in agent.get("/v1/nodes?brief=1").get(name, {}):
+            return False
+
+        def attempt() -> bool:
+            if agent.get("/v1/status")["leader"] in (None, name):
+                return False
+            return name not in agent.get("/v1/nodes?brief=1")
+
+        with contextlib.suppress(ClientError):  # a leader that removes itself may step down before it responds
+            node_action(agent, "remove_node", name, abandon_volumes=self.abandon_volumes)
+        wait_for(FORGOTTEN_WITHIN_S, f"{name}: still a member", attempt)
+        return True
+
+    def _check_last_node(self, host: Host) -> None:
+        with contextlib.suppress(ClientError):  # its volumes and backups stay on its disk in any case
+            if (volumes := read_view(self.cluster.agent(host)).volumes_on(host.name)) and not self.abandon_volumes:
+                raise SetupFailed(
+                    f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
+                    f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"
+                )
+
+    def _confirm(self, risks: Sequence[Risk]) -> None:
+        for risk in risks:
+            print(f"warning: {risk.text}", file=sys.stderr)
+        if not risks or self.confirmed:
+            return
+        if sys.stdin.isatty():
+            print("Continue? [y/N] ", end="", file=sys.stderr, flush=True)
+            if input().strip().lower() not in ("y", "yes"):
+                raise SetupFailed("not confirmed; nothing was changed")
+        elif any(risk.needs_consent for risk in risks):
+            raise SetupFailed("nothing was changed; accept this with --yes")
+
+    def _is_reachable(self, host: Host) -> bool:
+        try:
+            self.cluster.remote(host).run("true", timeout_s=10)
+        except RemoteFailed:
+            return False
+        return True
+
+    def _without(self, names: Collection[str]) -> Cluster:
+        hosts = tuple(host for host in self.cluster.file.hosts if host.name not in names)
+        return replace(self.cluster, file=msgspec.structs.replace(self.cluster.file, hosts=hosts))
+
+    def _drop_member(self, name: str, survivors: Cluster) -> None:
+        if survivors.file.hosts:
+            forget_in_gossip(survivors, name)
+        if (host := find_host(self.cluster, name)) is not None:
+            self.cluster.file.hosts = self._without([name]).file.hosts
+            self.cluster.save()
+            wireguard.leave_mesh(self.cluster, host, self.display)
+
+
+def _view_after_failure(agent: Client, names: Collection[str]) -> ClusterView:
+    """The cluster, once it has had the time to notice that these nodes are down."""
+    deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
+    while (view := read_view(agent)).running.intersection(names) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return view
+
+
+def _choose_target(transfer: Transfer, keys: Sequence[str], candidates: Sequence[str]) -> str:
+    """The first node on which the scheduler could run the users of all these volumes."""
+    refusals = []
+    for target in candidates:
+        try:
+            for key in keys:
+                transfer.act("check_volume_move", key, node=target)
+        except ManorError as error:
+            refusals.append(error)
+        else:
+            return target
+    raise refusals[0] if refusals else SetupFailed("no other node is active and has no stale copy; see `manor volumes`")

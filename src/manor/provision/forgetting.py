@@ -1,0 +1,81 @@
+"""Take nodes that are down out of the cluster's quorum, also when the majority was lost with them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.http.client import Client, Refused
+from manor.provision.clusters import CANTAL_PORT, Cluster
+from manor.provision.errors import SetupFailed
+from manor.provision.joining import wait_for
+from manor.provision.removal_plan import ClusterView
+from manor.verwalter.models import NodeInfo, Status
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.state import VolumePin
+
+FORGOTTEN_WITHIN_S: Final = 120.0
+GOSSIP_WITHIN_S: Final = 15.0
+
+
+def read_view(agent: Client) -> ClusterView:
+    try:
+        schedule = agent.get("/v1/schedule").get("data")
+    except Refused as error:
+        if error.status != 404:
+            raise
+        schedule = None
+    return view_of(msgspec.convert(agent.get("/v1/nodes"), dict[str, NodeInfo]), schedule)
+
+
+def view_of(nodes: Mapping[str, NodeInfo], schedule: object) -> ClusterView:
+    pins = found_at(schedule, "state", "_cluster", "volumes") or {}
+    return ClusterView(nodes, msgspec.convert(pins, dict[str, VolumePin]))
+
+
+def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, recover: bool) -> None:
+    """Return once a leader no longer counts these nodes. With `recover`, the survivors may elect one without them."""
+
+    def attempt() -> bool:
+        status: Status = agent.get("/v1/status", Status)
+        if status.leader is None:
+            if recover:
+                _give_up(survivors, names)
+            return False
+        members = sorted(agent.get("/v1/nodes?brief=1").keys() & set(names))
+        for name in members:  # refused while the leader still considers it alive
+            agent.send("POST", "/v1/action", {"role": "_cluster", "action": "forget_node", "node": name})
+        return not members and status.schedule_id is not None
+
+    wait_for(FORGOTTEN_WITHIN_S, f"{', '.join(names)}: still a member", attempt)
+
+
+def _give_up(survivors: Cluster, names: Collection[str]) -> None:
+    """Tell each survivor, since all must count the same members."""
+    for host in survivors.file.hosts:
+        try:
+            survivors.agent(host).send("POST", "/v1/recover", {"nodes": list(names)})
+        except Refused as error:
+            if error.status in (404, 405):
+                raise SetupFailed(f"{host.login}: its manor is too old to recover; run `manor setup`") from error
+            raise SetupFailed(f"{host.login}: {error}") from error
+        except ManorError:
+            continue  # it is down too, and learns of the change from the new leader
+
+
+def forget_in_gossip(survivors: Cluster, name: str) -> None:
+    """End the node's `NodeDown` alert. Without this, gossip forgets a dead node after two days."""
+    with contextlib.suppress(ManorError):
+        cantal = survivors.any_agent(CANTAL_PORT)
+
+        def attempt() -> bool:
+            peers: list[dict[str, Any]] = cantal.get("/v1/peers")["peers"]
+            for peer in (peer for peer in peers if peer["hostname"] == name):
+                cantal.send("DELETE", f"/v1/peers/{peer['id']}")  # refused until its failure is detected
+            return True
+
+        wait_for(GOSSIP_WITHIN_S, f"{name}: still in gossip", attempt)

@@ -1,0 +1,105 @@
+"""Decide what taking nodes out of a cluster needs, and what it risks. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from manor.provision.errors import SetupFailed
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.roles.state import VolumePin
+
+
+@dataclass(frozen=True, slots=True)
+class Risk:
+    """A consequence that the operator must know of."""
+
+    text: str
+    needs_consent: bool  # otherwise a script may go ahead without `--yes`
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterView:
+    """The nodes and volumes, as the leader or a survivor sees them. Methods raise SetupFailed."""
+
+    nodes: Mapping[str, NodeInfo]
+    pins: Mapping[str, VolumePin]
+
+    @property
+    def running(self) -> set[str]:
+        return {name for name, node in self.nodes.items() if node.state in ("alive", "unmanaged")}
+
+    @property
+    def has_majority(self) -> bool:
+        return 2 * len(self.running) > len(self.nodes)
+
+    def volumes_on(self, name: str) -> list[str]:
+        return sorted(key for key, pin in self.pins.items() if pin.host == name)
+
+    def require_majority_without(self, names: Collection[str]) -> None:
+        rest = self.nodes.keys() - set(names)
+        if 2 * len(rest & self.running) <= len(rest):
+            down = " ".join(sorted(self.nodes.keys() - self.running))
+            raise SetupFailed(
+                f"without {', '.join(names)}, too few nodes would be running to elect a leader; "
+                f"start those that are down, or give them up with `manor node forget {down}`"
+            )
+
+    def require_no_last_backup(self, name: str) -> None:
+        """Removal deletes a node's backups, so none may be the last trace of a volume."""
+        for key, pin in sorted(self.pins.items()):
+            holders = {host for backup in pin.backups for host in backup.hosts} & self.running
+            if holders == {name} and not self._has_copy(pin.host, key):
+                raise SetupFailed(
+                    f"{name} has the only backup of volume {key}, which is lost on {pin.host}; "
+                    f"restore it first, starting with `manor volumes save {key} --last-backup`"
+                )
+
+    def move_targets(self, name: str, keys: Collection[str]) -> list[str]:
+        """The nodes that could take these volumes of one sandbox from `name`, the one with most free disk first."""
+        sandbox = min(keys).partition("/")[0]
+
+        def free_gib(host: str) -> int:
+            report = self.nodes[host].report
+            facts = None if report is None else report.sandboxes.get(sandbox)
+            return 0 if facts is None else facts.free_gib
+
+        targets = [
+            host
+            for host, node in sorted(self.nodes.items())
+            if host != name
+            and (node.state, node.mode.mode) == ("alive", "active")
+            and not any(self._has_copy(host, key) for key in keys)
+        ]
+        return sorted(targets, key=free_gib, reverse=True)
+
+    def risks_of_forgetting(self, names: Collection[str]) -> list[Risk]:
+        """Refuses nodes that are running, and a set of nodes that would not restore the majority."""
+        if running := sorted(self.running.intersection(names)):
+            raise SetupFailed(f"{running[0]} is running; use `manor node remove {running[0]}`")
+        self.require_majority_without(names)
+        risks = [
+            Risk(
+                f"volume {key} is on {name}: its services wait until you restore a backup, "
+                "and writes since that backup are lost",
+                needs_consent=True,
+            )
+            for name in names
+            for key in self.volumes_on(name)
+        ]
+        if not self.has_majority:
+            lost, could_lead = ", ".join(names), 2 * (len(self.nodes) - len(self.running)) > len(self.nodes)
+            text = (
+                f"the cluster has lost its majority, and {', '.join(sorted(self.running))} will go on without {lost}; "
+                "a node that is only cut off keeps running its containers, so make sure that it is off"
+            )
+            if could_lead:
+                text += "; recent deployments and volume moves that only the lost nodes stored are undone"
+            risks.append(Risk(text, needs_consent=could_lead))
+        return risks
+
+    def _has_copy(self, host: str, key: str) -> bool:
+        sandbox, _, volume = key.partition("/")
+        report = self.nodes[host].report if host in self.running else None
+        facts = None if report is None else report.sandboxes.get(sandbox)
+        return facts is not None and volume in (facts.volumes or ())

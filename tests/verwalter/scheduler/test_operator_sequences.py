@@ -1,0 +1,61 @@
+"""Seeded operator sequences hold the invariants, and each invariant catches a planted defect."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from manor.verwalter.scheduler.roles import volume_copies, volumes
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import ClusterState
+from tests.verwalter.scheduler.operator_sequences import (
+    LOST_WRITE,
+    NEEDLESS_RESTART,
+    WEIGHTS,
+    WRONG_DATA,
+    Violation,
+    play_sequence,
+)
+
+SEEDS = range(20)
+
+
+def test_sequences_hold_the_invariants():
+    completed = sum((play_sequence(seed).completed for seed in SEEDS), Counter())
+    assert completed.keys() == {command.__name__ for command in WEIGHTS}
+
+
+def follow_any_copy(monkeypatch):
+    follow = volume_copies._follow
+    monkeypatch.setattr(
+        volume_copies, "_follow", lambda key, pin, nodes, now: follow(key, replace(pin, empty_on=[*nodes]), nodes, now)
+    )
+
+
+def trust_a_reinstalled_node(monkeypatch):
+    monkeypatch.setattr(volumes, "is_gone", lambda _key, pin, nodes: pin.host not in nodes)
+
+
+def remove_a_node_with_volumes(monkeypatch):
+    monkeypatch.setattr(ClusterState, "volumes_on", lambda *_: [])
+
+
+def restart_unchanged_daemons(monkeypatch):
+    monkeypatch.setattr(RoleRound, "suffix", lambda _self, _daemon, slot: slot)
+
+
+@pytest.mark.parametrize(
+    ("plant", "first_seed", "invariant"),
+    [
+        (follow_any_copy, 1, WRONG_DATA),
+        (trust_a_reinstalled_node, 12, WRONG_DATA),
+        (remove_a_node_with_volumes, 4, LOST_WRITE),
+        (restart_unchanged_daemons, 0, NEEDLESS_RESTART),
+    ],
+)
+def test_a_planted_defect_is_found(monkeypatch, plant, first_seed, invariant):
+    plant(monkeypatch)
+    with pytest.raises(Violation) as caught:
+        for seed in range(first_seed, first_seed + 200):  # the first finds it, until the scheduler changes
+            play_sequence(seed)
+    assert caught.value.invariant == invariant
