@@ -31,7 +31,7 @@ services:
     stop_signal: SIGQUIT
     stop_grace_period: 2m
     volumes: ["data:/data"]
-    healthcheck: { test: "test -e /dev/shm/ready", interval: 100ms, start_period: 2m }
+    healthcheck: { test: "test -e /dev/shm/ready", start_interval: 100ms, start_period: 2m }
   web:
     image: oci:image
     command: busybox httpd -f -h /app
@@ -105,7 +105,7 @@ def test_services_run_without_root_and_keep_their_data(users_project, prepare):
         assert "already running" in manor(project, "up", "--remove-volumes").stderr
     assert "web:before | seed run secret\n" in log.read_text()
     assert log.read_text().splitlines()[-3:] == [
-        "manor up: web exited with status 143",
+        "manor up: web exited with status 137",
         "db         | stopped",
         "manor up: db exited with status 0",
     ]

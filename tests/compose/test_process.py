@@ -162,3 +162,30 @@ def test_services_from_before_host_names_keep_that_of_their_node(directory):
     assert deploy("renamed", first, volumes={"data": "node2"})[0] == {"cache": "node3"}
     assert deploy("rabbit", {}, Agent(removed=old), volumes={"data": "node2"})[0] == {"mq": "node2"}
     assert deploy("rabbit", {}, Agent(removed=old))[0] == {}
+
+
+@pytest.mark.system
+def test_processes_under_manor_up(project, prepare):
+    prepare(
+        project,
+        """\
+        x-show: &show
+          image: oci:image
+          command:
+            - sh
+            - -c
+            - echo $$$$ $$HOSTNAME $$(hostname) $$(cat /etc/hostname /proc/sys/net/core/somaxconn) >/proc/1/fd/1
+          sysctls: { net.core.somaxconn: 77 }
+        services:
+          one: { <<: *show, hostname: steady }
+          my_two: { <<: *show, init: true, user: app }
+          flaky:
+            image: oci:image
+            command: sh -c 'echo tried; exit 3'
+            deploy: { restart_policy: { condition: on-failure, max_attempts: 1 } }
+    """,
+    )
+    result = manor(project, "up")
+    assert sorted(result.stdout.splitlines()) == [
+        "flaky  | tried", "flaky  | tried", "my_two | 2 my-two my-two my-two 77", "one    | 1 steady steady steady 77",
+    ], result.stderr  # fmt: skip

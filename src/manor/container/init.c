@@ -121,6 +121,7 @@ static struct sock_fprog filters[FILTERS_MAX];
 static struct stream streams[STREAMS_MAX];
 static int filter_count, stream_count;
 static int system_mounts, same_group, terminal, wait_all, own_user, pid_one;
+static int groups_allowed; /* with --pid-1: found out early, because we have no /proc/self in the nested /proc */
 static int report = -1, life = -1, control = -1, line = -1, leave = -1, environment_fd = -1, users = -1;
 static int exec_failed = -1; /* in the main process before its exec: tells the parent that the program never ran */
 static long long restart_ms = -1;
@@ -589,7 +590,7 @@ static void become_user(void)
     }
     if (own_user) {
         must(prctl(PR_SET_KEEPCAPS, 1, 0, 0, 0), "capabilities");
-        if (may_set_groups() || id_count > 2) {
+        if ((pid_one ? groups_allowed : may_set_groups()) || id_count > 2) {
             must(setgroups((size_t)id_count - 2, ids + 2), "supplementary groups");
         }
         must(setresgid(ids[1], ids[1], ids[1]), "group");
@@ -1190,6 +1191,7 @@ int main(int argc, char **argv)
     char *text = environment_fd >= 0 ? content_of(environment_fd, &size) : NULL;
     environment = vector_of(text, size, pid_names.count);
     if (pid_one) {
+        groups_allowed = may_set_groups();
         must(unshare(CLONE_NEWPID), "PID namespace");
     } else {
         arrange_mounts();

@@ -25,6 +25,7 @@ from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Proc
 from manor.compose.local.volumes import LocalMounts, volume_directory
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.parser.readers import suggest
+from manor.compose.process import default_hostname, hostname, restart_policy, sysctls
 from manor.compose.service import Service
 from manor.compose.support import check_keys
 from manor.compose.yaml_output import Tagged, dump
@@ -32,12 +33,13 @@ from manor.config.dialect import VAGGA
 from manor.config.errors import ManorError
 from manor.config.loader import load
 from manor.kernel.files import remove_tree
+from manor.kernel.sysctls import sysctl_path
 from manor.vagga.build.build_order import BuildOptions, build
 from manor.vagga.build.garbage_collection import ALL_IDS, remove_paths, widest_maps
 from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.id_ranges import maps_for
-from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.image_store.store import Image, locked
 from manor.vagga.project.config import IMAGE_COMMAND, Command
 from manor.vagga.run.planner import Planner
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
     from manor.vagga.warm_start.runner import CommandPlan
 
 NOT_ENFORCED: Final = tuple(keys_treated(Treatment.CLUSTER_ONLY))
-CHECK_INTERVAL_MAX_S: Final = 5.0  # Docker's `start_interval`
+CHECK_INTERVAL_MAX_S: Final = Healthcheck().start_interval_s
 
 
 def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics, *, pull: bool = False) -> int:
@@ -59,7 +61,7 @@ def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics
     with _exclusive(project), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
         scratch = Path(temporary)
         images, containers = _load_images(project, services)
-        mounts = [LocalMounts(one, images.project, scratch, resolver_files(one, services)) for one in services]
+        mounts = [LocalMounts(one, images.project, scratch, _generated_files(one, services)) for one in services]
         ports = [port for service in services for port in publish_ports(service)]
         diagnostics.raise_errors()
         for warning in diagnostics.warnings:
@@ -120,6 +122,8 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
     services = [known[name] for name in graphlib.TopologicalSorter(graph).static_order()]
     for service in services:
         check_keys(service)
+        for check in (hostname, restart_policy, sysctls):  # before the build
+            check(service)
         for key in filter(service.get, NOT_ENFORCED):
             service.warn(tuple(key.split(".")), f"`{key}` applies on a cluster, but not in `manor up`")
     return services
@@ -152,20 +156,21 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
     if not config.command():
         service.error((), f"the image of `{service.name}` has no default command; set `command`")
         return
-    hostname = service.spec.hostname or service.name
+    parameters = [(sysctl_path(name), value) for name, value in sysctls(service).items()]
     groups = [*resolve_user(image.root, config.user).groups]
     groups += [resolve_user(image.root, f":{name}").gid for name in overrides.groups]
     command = Command(
         container=image.name,
         run=(IMAGE_COMMAND,),
-        environ={"HOSTNAME": hostname, **service.spec.variables},
+        environ={"HOSTNAME": _hostname(service), **service.spec.variables},
         supplementary_gids=tuple(groups),
         volumes=mounts.prepare(image.root, config.volumes or (), images.maps(image.name)),
     )
 
     def plan(config: RuntimeConfig) -> CommandPlan:
         planned = Planner(images, service.name, command, image_config=config).plan()
-        planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": hostname})
+        planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": _hostname(service)})
+        planned["container"].update({"pid_1": True, "sysctls": parameters})
         for path in planned["in_use"]:
             lock_in_use(path)
         return planned
@@ -180,7 +185,14 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
             service.error(("x-manor", "before-deploy"), str(error))
             return
         name = f"{service.name}:before"
-        yield Process(name=name, service=service.name, plan=first, depends_on=depends_on, optional=optional)
+        yield Process(
+            name=name,
+            service=service.name,
+            plan=first,
+            depends_on=depends_on,
+            optional=optional,
+            kill_if_unhandled=True,
+        )
         depends_on = {name: COMPLETED}
     grace_s = service.spec.stop_grace_period
     yield Process(
@@ -189,22 +201,44 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         plan=plan(config),
         depends_on=depends_on,
         optional=optional,
-        health_check=_health_check(service, config) if HEALTHY in service.awaited_as else None,
-        restart="no" if service.is_command else service.spec.restart or "no",
+        health_check=_health_check(service, config),
+        restart=_restart(service),
         stop_signal=_stop_signal(service, config.stop_signal or "TERM"),
         grace_s=Process.grace_s if grace_s is None else grace_s,
+        init=bool(service.spec.init),
+        kill_if_unhandled=grace_s is None,
     )
 
 
 def _health_check(service: Service, config: RuntimeConfig) -> HealthCheck | None:
     check = config.healthcheck
     if check is None or len(test := check.test or []) < 2:
-        service.error((), f"another service waits for `{service.name}` to be healthy; add a `healthcheck`")
+        if HEALTHY in service.awaited_as:
+            service.error((), f"another service waits for `{service.name}` to be healthy; add a `healthcheck`")
         return None
     shell = (config.shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
-    interval, timeout = (ns / 1e9 or 30.0 for ns in (check.interval, check.timeout))
-    deadline = check.start_period / 1e9 + (check.retries or 3) * interval
-    return HealthCheck([*shell, *test[1:]], min(interval, CHECK_INTERVAL_MAX_S), timeout, deadline)
+    return HealthCheck(
+        command=[*shell, *test[1:]],
+        interval_s=check.interval_s,
+        timeout_s=check.timeout_s,
+        start_period_s=check.start_period_s,
+        start_interval_s=check.start_interval_s,
+        failures=check.failures,
+    )
+
+
+def _hostname(service: Service) -> str:
+    return hostname(service) or default_hostname(service)
+
+
+def _generated_files(service: Service, services: Sequence[Service]) -> dict[str, str]:
+    return resolver_files(service, services) | {"/etc/hostname": f"{_hostname(service)}\n"}
+
+
+def _restart(service: Service) -> str:
+    """A service that others wait for to complete must be able to."""
+    policy = restart_policy(service)
+    return "no" if policy is None or (service.is_command and policy.condition == "always") else str(policy)
 
 
 def _stop_signal(service: Service, text: str) -> int:

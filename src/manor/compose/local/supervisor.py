@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -19,7 +20,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from manor.compose.local.network import Namespaces
-from manor.container.launch import LaunchFailed, LaunchOptions, end_holders, launch, send_signal
+from manor.container.launch import WITH_INIT, LaunchFailed, LaunchOptions, end_holders, launch, send_signal
+from manor.container.pid_one import discards_signal
+from manor.kernel.process import children
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.vagga.warm_start import runner
 
@@ -35,12 +38,15 @@ LINE_BYTES_MAX: Final = 1 << 16
 
 @dataclass(frozen=True)
 class HealthCheck:
-    """A command that is run in the container until it succeeds or the deadline passes."""
+    """A command that is run in the container with Docker's timing. Only its first verdict matters."""
 
     command: list[str]
     interval_s: float
     timeout_s: float
-    deadline_s: float
+    deadline_s: float = math.inf
+    start_period_s: float = 0.0  # in which failures do not count
+    start_interval_s: float = 5.0
+    failures: int = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +62,8 @@ class Process:
     restart: str = "no"
     stop_signal: int = signal.SIGTERM
     grace_s: float = 10.0
+    init: bool = False  # with `pid_1` in its plan: run the command below a minimal init
+    kill_if_unhandled: bool = False  # do not wait for a PID 1 that discards its stop signal
 
     def restarts(self, status: int, count: int) -> bool:
         """Apply the restart policy to an exit, after `count` earlier restarts."""
@@ -133,6 +141,7 @@ class Supervisor:
         container = runner.prepared(plan, (), "", ())
         container["environment"] = [f"{key}={value}" for key, value in runner.environment(plan, {}).items()]
         container["umask"] = 0o022
+        container["argv"] = [*(WITH_INIT if process.init else ()), *container["argv"]]
         with contextlib.ExitStack() as held:
             for view in runner.make_views(plan, container):
                 held.callback(runner.remove_view, *view)
@@ -151,7 +160,7 @@ class Supervisor:
             held.callback(os.close, exited := os.pidfd_open(started.pid))
             self._settle(name, STARTED, met=True)
             logs = asyncio.create_task(self._print_logs(name, output))
-            for helper in (self._check_health(process), self._stop_in_order(process)):
+            for helper in (self._check_health(process), self._stop_in_order(process, started.pid)):
                 held.callback(asyncio.create_task(helper).cancel)
             await _readable(exited)
             if (status := os.waitstatus_to_exitcode(os.waitpid(started.pid, 0)[1])) < 0:
@@ -172,29 +181,44 @@ class Supervisor:
     async def _check_health(self, process: Process) -> None:
         if (check := process.health_check) is None:
             return
-        deadline, healthy = time.monotonic() + check.deadline_s, False
-        while not healthy and time.monotonic() < deadline:
-            await asyncio.sleep(check.interval_s)
-            with (
-                contextlib.suppress(OSError),  # including TimeoutError
-                open(os.devnull, "r+b") as null,
-                request_exec(
-                    self._scratch / f"{process.name}.run", check.command, [MAIN_ENVIRON], [null.fileno()] * 3
-                ) as connection,
-            ):
-                response = asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX)
-                healthy = (await asyncio.wait_for(response, check.timeout_s)).strip() == b"0"
-        self._settle(process.name, HEALTHY, met=healthy)
+        began, failures, was_healthy = time.monotonic(), 0, False
 
-    async def _stop_in_order(self, process: Process) -> None:
+        def is_starting() -> bool:
+            return not was_healthy and time.monotonic() - began < check.start_period_s
+
+        while True:
+            await asyncio.sleep(check.start_interval_s if is_starting() else check.interval_s)
+            is_excused = is_starting()
+            if await self._passes(process.name, check):
+                was_healthy = True
+                self._settle(process.name, HEALTHY, met=True)
+            elif not is_excused:
+                failures += 1
+            if failures >= check.failures or time.monotonic() - began >= check.deadline_s:
+                self._settle(process.name, HEALTHY, met=False)
+
+    async def _passes(self, name: str, check: HealthCheck) -> bool:
+        with (
+            contextlib.suppress(OSError),  # including TimeoutError
+            open(os.devnull, "r+b") as null,
+            request_exec(
+                self._scratch / f"{name}.run", check.command, [MAIN_ENVIRON], [null.fileno()] * 3
+            ) as connection,
+        ):
+            response = asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX)
+            return (await asyncio.wait_for(response, check.timeout_s)).strip() == b"0"
+        return False
+
+    async def _stop_in_order(self, process: Process, bubblewrap: int) -> None:
         await self._stopping.wait()
         dependents = {process.name}
         for other in self._processes:  # in dependency order, so this also finds indirect ones
             if dependents & other.depends_on.keys():
                 dependents.add(other.name)
                 await asyncio.wait([self._tasks[other.name]])
-        self._signal(process.name, process.stop_signal)
-        await asyncio.sleep(process.grace_s)
+        if not (process.kill_if_unhandled and _is_deaf(bubblewrap, process.stop_signal)):
+            self._signal(process.name, process.stop_signal)
+            await asyncio.sleep(process.grace_s)
         self._signal(process.name, signal.SIGKILL)
 
     def _signal(self, name: str, number: int) -> None:
@@ -217,6 +241,14 @@ class Supervisor:
                 self._stop(128 + signal.SIGPIPE, "stopping, because the output is closed")
             if not block:
                 return
+
+
+def _is_deaf(bubblewrap: int, number: int) -> bool:
+    """Whether the main process, a child of bubblewrap's manor-init, would discard the signal."""
+    try:
+        return any(discards_signal(pid, number) for init in children(bubblewrap) for pid in children(init))
+    except OSError:  # it has just exited
+        return False
 
 
 async def _readable(fd: int) -> None:
