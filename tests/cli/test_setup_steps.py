@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 import subprocess
@@ -15,12 +16,16 @@ import pytest
 import yaml
 from pyrage import x25519
 
-from manor.cli import clusters, membership, on_node, packages, preflight, setup
+from manor.cli import clusters, membership
 from manor.cli.clusters import Cluster, ClusterFile, Host
-from manor.cli.packages import Package
+from manor.cli.setup import main
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import NoConnection
+from manor.provision import node_config, on_node, packages, preflight, setup
+from manor.provision.node_state import NodeState
+from manor.provision.packages import Package
+from manor.provision.ssh_nodes import SshNodes
 
 GOOD = {
     "system": "debian 12", "systemd": "yes", "architecture": "amd64", "python": "3.11.2-1+b1", "free_mib": "9000",
@@ -37,6 +42,11 @@ def facts(login: str, *, listening: str = "", **changes: str) -> setup.Facts:
     return preflight.parse_facts(
         login, "\n".join([*lines, *(f"listening={port}" for port in listening.split())]), 1000.0
     )
+
+
+def reach_machines(monkeypatch: pytest.MonkeyPatch, **state: Any) -> None:
+    monkeypatch.setattr(SshNodes, "read", lambda _, logins: {name: NodeState(name=name, **state) for name in logins})
+    monkeypatch.setattr(SshNodes, "locked", lambda *_: contextlib.nullcontext())
 
 
 def test_good_machines_have_no_problems() -> None:
@@ -75,12 +85,12 @@ def test_a_machine_that_will_not_do_is_told_with_the_remedy(changes: Mapping[str
 
 
 def test_one_machine_that_will_not_do_keeps_all_as_they_are(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(setup, "connect_all", lambda _: [])
+    reach_machines(monkeypatch)
     found = {"web1": facts("web1"), "web2": facts("web2", system="debian 11")}
     monkeypatch.setattr(setup, "gather_facts", lambda remote, *_: found[remote.login])
     monkeypatch.setattr(setup, "install", lambda *_: pytest.fail("installed"))
     monkeypatch.setattr(Cluster, "save", lambda _: pytest.fail("saved"))
-    options = setup._parser().parse_args(["web1", "web2"])
+    options = main.parser().parse_args(["web1", "web2"])
     with pytest.raises(ManorError, match=r"web2: runs debian 11; .*\nnothing was changed"):
         setup.setup(Cluster("c", tmp_path, ClusterFile()), options, LinesDisplay())
 
@@ -89,13 +99,13 @@ def test_a_mistake_in_the_files_is_found_before_anything_is_installed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """`--dry-run` was content, and the machines were installed first."""
-    monkeypatch.setattr(setup, "connect_all", lambda _: [])
+    reach_machines(monkeypatch)
     monkeypatch.setattr(setup, "gather_facts", lambda remote, *_: facts(remote.login))
     monkeypatch.setattr(setup, "install", lambda *_: pytest.fail("installed"))
     (tmp_path / "verwalter/scheduler/v1").mkdir(parents=True)
     (tmp_path / "verwalter/scheduler/v1/roles.yaml").write_text("schema: 1\nroles: {site: {daemon: {}}}\n")
     for words in (["web1"], ["web1", "--dry-run"]):
-        options = setup._parser().parse_args([*words, "--etc", str(tmp_path)])
+        options = main.parser().parse_args([*words, "--etc", str(tmp_path)])
         with pytest.raises(ManorError, match=r"roles\.yaml:2:\d+: .*\n(.*\n)*nothing was changed"):
             setup.setup(Cluster("c", tmp_path, ClusterFile()), options, LinesDisplay())
 
@@ -115,6 +125,7 @@ def test_a_host_stays_in_the_list_until_its_cluster_has_forgotten_it(
     cluster = Cluster("c", tmp_path, ClusterFile(hosts=hosts))
     remote = SimpleNamespace(run=lambda *_, **__: (_ for _ in ()).throw(clusters.RemoteFailed("web2: no answer")))
     monkeypatch.setattr(Cluster, "remote", lambda *_: remote)
+    reach_machines(monkeypatch)
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: (_ for _ in ()).throw(NoConnection("web1 is busy")))
     with pytest.raises(NoConnection):
         membership.remove_node(cluster, "web2", LinesDisplay())
@@ -232,7 +243,7 @@ def test_cantal_files_that_may_hold_passwords_are_private(etc, tmp_path):
         file = tmp_path / "source/cantal" / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(name)
-    on_node.replace_etc(wanted(etc=setup.etc_files(tmp_path / "source")), on_node.Result())
+    on_node.replace_etc(wanted(etc=node_config.etc_files(tmp_path / "source")), on_node.Result())
     assert {name: (etc / "cantal" / name).stat().st_mode & 0o777 for name in modes} == modes
 
 
@@ -287,7 +298,7 @@ def test_each_kind_of_machine_gets_its_own_package_even_without_python():
         facts("c", system="ubuntu 24.04", python="3.12.3-0ubuntu2"),
         facts("d", system="ubuntu 26.04", python=""),
     ]
-    chosen = setup.choose_packages(machines, setup._parser().parse_args([])).values()
+    chosen = setup.choose_packages(machines, main.parser().parse_args([])).values()
     assert [f"{one.python} {one.architecture}" for one in chosen] == [
         "3.11 amd64",
         "3.13 arm64",
@@ -316,8 +327,8 @@ def test_only_an_older_commit_or_release_is_a_downgrade(installed, expected):
 def test_a_downgrade_must_be_requested():
     machines = [facts("a", package="99.0")]
     with pytest.raises(ManorError, match=r"a: has manor 99.0, which is newer .* --allow-downgrade"):
-        setup.choose_packages(machines, setup._parser().parse_args([]))
-    assert "a" in setup.choose_packages(machines, setup._parser().parse_args(["--allow-downgrade"]))
+        setup.choose_packages(machines, main.parser().parse_args([]))
+    assert "a" in setup.choose_packages(machines, main.parser().parse_args(["--allow-downgrade"]))
 
 
 def test_a_dry_run_removes_no_node(tmp_path, monkeypatch, capsys):
@@ -325,7 +336,7 @@ def test_a_dry_run_removes_no_node(tmp_path, monkeypatch, capsys):
     cluster = Cluster.open("default", create=True)
     cluster.file.hosts, cluster.file.ssh = (Host(login="a", name="a", address=""),), "false"
     cluster.save()
-    assert setup.main(["--remove", "a", "--dry-run"]) == 0
+    assert main(["--remove", "a", "--dry-run"]) == 0
     assert capsys.readouterr().out == "a: would be drained and removed\n"
     assert Cluster.open("default").file == cluster.file
 
@@ -368,8 +379,8 @@ def test_the_default_sandbox_is_added_to_the_administrators_settings_once(etc, t
     ],
 )
 def test_only_a_new_cluster_gets_the_default_sandbox_unasked(monkeypatch, tmp_path, saved, machine, flags, expected):
-    monkeypatch.setattr(setup, "connect_all", lambda _: [])
+    reach_machines(monkeypatch, cluster_keys=("ab" * 32,) if "key" in machine else ())
     monkeypatch.setattr(setup, "gather_facts", lambda *_: facts("a", **machine))
     cluster = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address=""),) * saved))
-    setup.setup(cluster, setup._parser().parse_args(["a", "--dry-run", "--allow-downgrade", *flags]), LinesDisplay())
+    setup.setup(cluster, main.parser().parse_args(["a", "--dry-run", "--allow-downgrade", *flags]), LinesDisplay())
     assert cluster.file.default_sandbox is expected

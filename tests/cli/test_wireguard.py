@@ -3,8 +3,8 @@
 import pytest
 
 from manor.cli.clusters import WireguardPeer
-from manor.cli.preflight import SetupFailed
-from manor.cli.wireguard import assign_addresses
+from manor.provision.errors import SetupFailed
+from manor.provision.wireguard import assign_addresses
 
 KNOWN = {"b": WireguardPeer(address="10.212.0.2", public_key="", endpoint="")}
 

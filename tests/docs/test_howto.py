@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from manor.cli.packages import fetch_dependencies
 from manor.demo.cluster import Cluster
 from manor.demo.example_site import build_package
 from manor.demo.wait import wait_until
+from manor.provision.packages import fetch_dependencies
 from tests.demo.machines import machines
 
 ROOT = Path(__file__).parents[2]

@@ -26,7 +26,7 @@ PORTS = {"cantal": CANTAL_PORT, "verwalter": VERWALTER_PORT}
 PURPOSES = {"cantal": "peer", "verwalter": "node-report"}
 ROLES = {"viewer": "v", "operator": "vo", "deployer": "vod", "admin": "voda"}
 # A new route that needs no credentials, or that a viewer may POST to, must be added here deliberately.
-PUBLIC = {"/v1/health", "/v1/whoami", "/v1/login", "/v1/logout", "/-/{check*}"}
+PUBLIC = {"/v1/health", "/v1/whoami", "/v1/login", "/v1/logout", "/-/{check*}", "/v1/cluster-record"}
 READ_ONLY_POSTS = ("/api/v1/", "/cantal/", "/v1/node/query")
 
 

@@ -273,12 +273,27 @@ def test_whoever_guesses_tokens_waits() -> None:
     tokens, secrets = known(vic="viewer")
 
     async def story(http: aiohttp.ClientSession) -> None:
-        for _ in range(10):
-            async with http.get("/v1/status", headers=bearer("nobody.x")) as answer:
+        for guess in range(10):
+            async with http.get("/v1/status", headers=bearer(f"vic.{guess}")) as answer:
                 assert answer.status == 401
         async with http.get("/v1/status", headers=bearer(secrets["vic"])) as answer:
             assert answer.status == 429
             assert 0 < int(answer.headers["Retry-After"]) <= 60
+
+    run(story, service(tokens=tokens))
+
+
+def test_a_bad_token_locks_out_neither_another_user_nor_its_successor() -> None:
+    tokens, secrets = known(vic="viewer", ci="deployer")
+
+    async def story(http: aiohttp.ClientSession) -> None:
+        async def ask(token: str) -> int:
+            async with http.get("/v1/status", headers=bearer(token)) as answer:
+                return answer.status
+
+        assert [await ask("ci.revoked") for _ in range(12)] == [401] * 10 + [429] * 2
+        assert [await ask(f"eve.{guess}") for guess in range(12)] == [401] * 10 + [429] * 2
+        assert [await ask(secrets["vic"]), await ask(secrets["ci"])] == [200, 200]
 
     run(story, service(tokens=tokens))
 

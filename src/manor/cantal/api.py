@@ -24,7 +24,7 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.http.service import Service
-from manor.trust.keys import PurposeKeys
+from manor.trust.keys import SEALED_RECORD_FILE, PurposeKeys
 
 if TYPE_CHECKING:
     from manor.cantal.membership import Membership
@@ -57,6 +57,7 @@ class AgentApi:
     def mount(self, service: Service) -> None:
         service.get("/v1/health", self.health, access="-")
         service.get("/-/{check*}", self.probe, access="-")
+        service.get("/v1/cluster-record", self.cluster_record, access="-")
         service.get("/v1/status", lambda _: self._status())
         service.get("/v1/peers", self.peers)
         service.add(Route("DELETE", "/v1/peers/{id}", self.remove, "oc"))
@@ -71,6 +72,13 @@ class AgentApi:
             text = f"the last scan ended {age_ms / 1000:.0f} s ago; expected one every {interval_ms / 1000:g} s"
             raise HttpProblem(503, text)
         return {"ok": True}
+
+    def cluster_record(self, _: Request) -> Response:
+        """It is encrypted for the members. A node that missed a key rotation has no other credentials to show."""
+        try:
+            return Response(body=SEALED_RECORD_FILE.read_bytes(), content_type="application/octet-stream")
+        except OSError as error:
+            raise HttpProblem(404, "this node has no cluster record; `manor setup` writes one") from error
 
     def probe(self, request: Request) -> Response:
         """Prometheus's health checks. Both fail when scans have stalled, and `ready` also before the first scan."""

@@ -11,10 +11,11 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from manor.cli.clusters import CANTAL_PORT, VERWALTER_PORT, Cluster, Host, RemoteFailed, act
-from manor.cli.preflight import SetupFailed
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import Client, ClientError
+from manor.provision.errors import SetupFailed
+from manor.provision.members import record_removal
 
 T = TypeVar("T")
 
@@ -119,8 +120,7 @@ def remove_node(cluster: Cluster, login: str, display: Display, *, dry_run: bool
     if others.file.hosts:  # so that it no longer counts towards the quorum
         agent = others.any_agent()
         _wait(FORGOTTEN_WITHIN_S, f"{host.login}: still a member", lambda: _is_forgotten(agent, host.name))
-    cluster.file.hosts = others.file.hosts  # last, so that an interrupted removal can be repeated
-    cluster.save()
+    record_removal(cluster, host.name)  # last, so that an interrupted removal can be repeated
     display.node(host.login, "taken out" if alive else "forgotten")
 
 

@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from manor.cli.packages import find_packages
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
+from manor.provision.packages import find_packages
 from manor.verwalter.health.client import fetch_problems
 from manor.verwalter.models import Kind
 

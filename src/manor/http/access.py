@@ -105,7 +105,7 @@ def check_permission(identity: Identity | None, access: str) -> None:
 
 
 class FailureLimit:
-    """Locks an address out for a minute after ten failed authentications within a minute."""
+    """Locks a caller out for a minute after ten failed authentications within a minute. `address` identifies it."""
 
     def __init__(self) -> None:
         self._failures: OrderedDict[str, list[float]] = OrderedDict()  # address -> moments, oldest address first
@@ -116,7 +116,12 @@ class FailureLimit:
         until = self._locked_until.get(address, 0.0)
         if now < until:
             headers = {"Retry-After": str(int(until - now) + 1)}
-            raise HttpProblem(429, "too many wrong credentials from this address; wait a minute", headers=headers)
+            raise HttpProblem(
+                429, "too many wrong credentials for this name from this address; wait a minute", headers=headers
+            )
+
+    def has_failed(self, address: str, now: float) -> bool:
+        return any(at > now - FAILURES_WITHIN_S for at in self._failures.get(address, ()))
 
     def failed(self, address: str, now: float) -> None:
         """Record a failed authentication."""

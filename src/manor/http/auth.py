@@ -6,6 +6,7 @@ Without a token file, every caller is an admin. With one, a service may still le
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol
@@ -106,16 +107,29 @@ class Authenticator:
 
 
 async def _verify_token(token: str, tokens: Tokens, remote: str, failures: FailureLimit) -> Identity:
+    """Limit failures by token and by name, not by address alone: through SSH, everybody comes from loopback.
+
+    A token that keeps failing counts against its name only once, because its successor may have the same name.
+    """
     identity = tokens.remembered(token)
     if identity is None:
         now = time.monotonic()
-        failures.check(remote, now)
+        by_name = f"{remote} name {_digest(token.partition('.')[0])}"
+        by_token = f"{remote} token {_digest(token)}"
+        failures.check(by_name, now)
+        failures.check(by_token, now)
         identity = await asyncio.to_thread(tokens.authenticate, token)
         if identity is None:
-            failures.failed(remote, now)
+            if not failures.has_failed(by_token, now):
+                failures.failed(by_name, now)
+            failures.failed(by_token, now)
             challenge = {"WWW-Authenticate": "Bearer"}
             raise HttpProblem(401, "unknown or expired token", headers=challenge)
     return identity
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
 
 
 def on_behalf_of(identity: Identity | None) -> str:

@@ -1,1 +1,8 @@
-"""Set up clusters and reach their nodes over SSH: members, settings, keys and tokens. Start with `clusters.py`."""
+"""Set up clusters over SSH, and manage their members, settings, keys and tokens.
+
+The nodes hold all of these in the cluster record; a computer's ~/.config/manor is a cache. Start with `record.py`.
+
+    cores, without I/O    record, keyring, node_state, adoption, survey, credentials
+    on your computer      setup, ssh_nodes, local_copy, members, clusters, remote, preflight, packages, wireguard
+    on a node, as root    on_node, node_store, sync
+"""

@@ -1,4 +1,6 @@
-"""The clusters that `manor setup` has saved on this machine, and connections to their nodes.
+"""The clusters that are saved on this machine, and connections to their nodes.
+
+Everything here but the token, the logins and the path of `--etc` is a copy of the cluster record.
 
 ~/.config/manor/clusters/NAME/      readable by its owner only
     cluster.yaml                    the hosts and the ssh command
@@ -24,6 +26,7 @@ from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT as VERWALTER_PORT
+from manor.provision.record import WireguardPeer as WireguardPeer
 from manor.provision.remote import THIS_MACHINE as THIS_MACHINE
 from manor.provision.remote import Remote as Remote
 from manor.provision.remote import RemoteFailed as RemoteFailed
@@ -46,14 +49,6 @@ class NoCluster(ManorError):
     exit_status = 2
 
 
-class WireguardPeer(msgspec.Struct, frozen=True, kw_only=True):
-    """A node in the mesh of `manor setup --encrypt`."""
-
-    address: str  # inside the mesh
-    public_key: str
-    endpoint: str  # ADDRESS:PORT at which the other nodes reach it
-
-
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """One node. `login` is the ssh destination: an alias, HOST or USER@HOST."""
 
@@ -62,6 +57,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     address: str  # at which the other nodes reach it
     options: dict[str, str] = {}  # file in /etc/default -> the OPTIONS that setup wrote there
     wireguard: WireguardPeer | None = None
+    serial: int = 0  # of its entry in the cluster record, when that was read
 
 
 class ClusterFile(msgspec.Struct, kw_only=True):
@@ -72,6 +68,8 @@ class ClusterFile(msgspec.Struct, kw_only=True):
     etc: str | None = None  # the directory of `--etc`, absolute
     default_sandbox: bool = False  # whether setup writes it to the nodes
     wireguard_network: str | None = None  # set by `--encrypt`
+    id: str | None = None  # of the cluster record
+    etc_digest: str | None = None  # of the files that this computer last installed from `etc`
 
 
 @dataclass(frozen=True, slots=True)

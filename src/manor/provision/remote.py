@@ -84,9 +84,14 @@ class Remote:
 
 def connect_all(remotes: Sequence[Remote]) -> list[str]:
     """Connect in parallel, then one at a time to hosts that prompt for a host key or password. Returns the errors."""
+    return [error for error in connection_errors(remotes) if error is not None]
+
+
+def connection_errors(remotes: Sequence[Remote]) -> list[str | None]:
+    """Like `connect_all`, with a result for each machine."""
     with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
         errors = list(pool.map(lambda remote: remote.connect(prompt=False), remotes))
     for index, error in enumerate(errors):
         if error is not None and "ssh: connect to host" not in error:
             errors[index] = remotes[index].connect(prompt=True)
-    return [error for error in errors if error is not None]
+    return errors

@@ -12,9 +12,9 @@ from typing import Final
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
-from manor.cli.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
+from manor.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
 
 
 def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""The part of `manor setup` that runs on a node: `python -m manor.cli.on_node` reads a Request and prints a Result.
+"""The part of `manor setup` that runs on a node, as a program that reads a Request and prints a Result.
 
 Only files that differ are replaced, each atomically, and only the daemons that use them are reloaded.
 """
@@ -19,11 +19,13 @@ from typing import Final
 
 import msgspec
 
-from manor.cli.default_sandbox import default_sandbox_files
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.sources import SHARE, walk
+from manor.provision.default_sandbox import default_sandbox_files
+from manor.provision.node_store import NodeStore
+from manor.provision.record import Record
 
 ETC: Final = Path("/etc")
 NEVER_DELETED: Final = ("lithos/processes", "lithos/keys", "verwalter/runtime", "verwalter/machine", "default")
@@ -43,6 +45,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     delete: bool
     check_only: bool  # validate the files and change nothing
     default_sandbox_key: str | None = None  # set to enable the default sandbox
+    record: Record | None = None  # replaces `cluster_key` and `tokens`, which are for older releases
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -52,6 +55,7 @@ class Result(msgspec.Struct, kw_only=True):
     left_alone: list[str] = []
     changed: list[str] = []
     knows_default_sandbox: bool = True  # absent from the first release's result
+    knows_record: bool = True
 
 
 def main() -> int:
@@ -80,17 +84,23 @@ def with_default_sandbox_key(wanted: Request) -> Request:
 
 
 def apply(wanted: Request, told: Result) -> None:
-    if not (ETC / "manor/cluster.key").exists():  # `manor setup --remove` disables the units
+    is_new = not (ETC / "manor/cluster.key").exists()
+    if is_new:  # `manor setup --remove` disables the units
         subprocess.run(["systemctl", "enable", "--quiet", *DAEMONS], stdout=subprocess.DEVNULL)
+    stored = []
+    if wanted.record is not None:
+        stored = [os.path.relpath(path, ETC) for path in NodeStore().install(wanted.record, list(wanted.keys))]
+        wanted = with_default_sandbox_key(wanted)
     configure(wanted, told)
     replace_etc(wanted, told)
     try:
-        reload_daemons(told.changed)
+        reload_daemons(told.changed + stored if is_new else told.changed)  # the store reloads a running node itself
     except subprocess.CalledProcessError as error:
         failed = (
             sorted(units_in_state("is-enabled", "enabled") - units_in_state("is-active", "active")) or error.cmd[2:]
         )
         raise ManorError(f"{', '.join(failed)} failed to start; see `journalctl -u {' -u '.join(failed)}`") from error
+    told.changed += stored
 
 
 def check(wanted: Request) -> list[str]:
@@ -124,8 +134,9 @@ def check(wanted: Request) -> list[str]:
 def configure(wanted: Request, told: Result) -> None:
     """Write keys, tokens and the agents' options. Options that were edited by hand are preserved."""
     (ETC / "manor").mkdir(mode=0o755, exist_ok=True)
-    for name, text in (("cluster.key", wanted.cluster_key), ("tokens.yaml", wanted.tokens)):
-        replace(ETC / "manor" / name, text.encode(), told, mode=KEY_MODE, owner="verwalter")
+    if wanted.record is None:
+        for name, text in (("cluster.key", wanted.cluster_key), ("tokens.yaml", wanted.tokens)):
+            replace(ETC / "manor" / name, text.encode(), told, mode=KEY_MODE, owner="verwalter")
     for path, text in wanted.keys.items():
         if not os.path.lexists(path):
             Path(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from manor.cli.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
-from manor.cli.packages import Package
 from manor.delivery.progress import Display
 from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
+from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
 from manor.provision.errors import SetupFailed as SetupFailed
+from manor.provision.packages import Package
 
 CLOCK_WARNING_S: Final = 2.0
 CLOCK_REFUSED_S: Final = 60.0

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.cli.remote import Remote, RemoteFailed
 from manor.config.errors import ManorError
 from manor.config.programs import require_programs
 from manor.delivery.progress import Display
 from manor.packaging.deb import build_package, package_path
 from manor.packaging.sources import cache_directory, package_version
 from manor.packaging.targets import Target, local_target
+from manor.provision.remote import Remote, RemoteFailed
 
 CACHE: Final = cache_directory() / "packages"
 FETCH_TIMEOUT_S: Final = 600.0

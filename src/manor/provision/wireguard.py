@@ -16,10 +16,10 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from manor.cli.clusters import Cluster, Host, RemoteFailed, WireguardPeer
-from manor.cli.membership import in_parallel
-from manor.cli.preflight import Facts, SetupFailed
 from manor.delivery.progress import Display
+from manor.provision.clusters import Cluster, Host, RemoteFailed, WireguardPeer
+from manor.provision.joining import in_parallel
+from manor.provision.preflight import Facts, SetupFailed
 
 DEFAULT_NETWORK: Final = "10.212.0.0/16"
 PORT: Final = 51821  # WireGuard's usual port stays free for the administrator's own VPN

@@ -1,0 +1,83 @@
+"""`manor token`: create, list and revoke API tokens on all nodes."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from typing import get_args
+
+from manor.cli.runner import Command, Context, Parser
+from manor.provision import administration
+from manor.trust.tokens import Role, make_token
+from manor.verwalter.ctl.command import duration
+from manor.verwalter.ctl.session import print_json
+
+
+def token_name(text: str) -> str:
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_@-]{0,62}", text):
+        raise argparse.ArgumentTypeError("use at most 63 letters, digits, `_`, `-` and `@`")
+    return text
+
+
+def _project(text: str) -> str:
+    if not re.fullmatch(r"[\w.*?-]+", text, re.ASCII):
+        raise argparse.ArgumentTypeError("use a project's name, or a pattern such as `shop-*`")
+    return text
+
+
+def _create_arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("name", metavar="NAME", type=token_name, help="who uses it, as the audit log will show")
+    add("--role", required=True, choices=get_args(Role), help="what it may do")
+    add("--ttl", metavar="DURATION", type=duration, help="time until it expires, such as 90d (default: never)")
+    add(
+        "--project",
+        metavar="NAME",
+        type=_project,
+        action="append",
+        default=[],
+        help="limit it to this project; repeatable",
+    )
+
+
+def _create(context: Context) -> None:
+    options = context.options
+    projects = tuple(options.project)
+    token, entry = make_token(
+        options.name, options.role, options.ttl, roles_allowed=projects, limit_reads=bool(projects)
+    )
+    administration.add_token(context.cluster, entry, context.warn)
+    if options.json:
+        print_json({"name": options.name, "role": options.role, "token": token})
+    else:
+        print(token)
+
+
+def _list(context: Context) -> None:
+    tokens = administration.list_tokens(context.cluster, context.warn)
+    document = [
+        {"name": token.name, "role": token.role, "expires": token.expires, "projects": token.roles_allowed}
+        for token in tokens
+    ]
+    rows = [(token.name, token.role, token.expires or "never", ", ".join(token.roles_allowed)) for token in tokens]
+    context.print_listing(document, ("NAME", "ROLE", "EXPIRES", "PROJECTS"), rows)
+
+
+def _revoke_arguments(parser: Parser) -> None:
+    parser.add_argument("name", metavar="NAME", help="as in `manor token list`")
+
+
+def _revoke(context: Context) -> None:
+    administration.revoke_token(context.cluster, context.options.name, context.warn)
+    print(f"revoked {context.options.name}")
+
+
+main = Command(
+    "token",
+    "Create, list and revoke API tokens on all nodes. Needs root on the nodes.",
+    subcommands=[
+        Command("create", "create a token and print it, once", _create, _create_arguments, json="print it as JSON"),
+        Command("list", "list the tokens", _list, json="print JSON instead of a table", aliases=["ls"]),
+        Command("revoke", "revoke all tokens of a name", _revoke, _revoke_arguments),
+    ],
+)

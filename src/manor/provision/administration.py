@@ -1,0 +1,113 @@
+"""What `manor login`, `manor token` and `manor key` do: read the cluster, change its record, and save a copy."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Final
+
+from manor.config.errors import ManorError
+from manor.http.client import ClientError, Refused
+from manor.provision import credentials, local_copy
+from manor.provision.clusters import Cluster, Host
+from manor.provision.errors import SetupFailed
+from manor.provision.key_files import generate_identity
+from manor.provision.record import Record, live_tokens, parse_tokens, with_tokens
+from manor.provision.ssh_nodes import SshNodes
+from manor.provision.survey import NOT_SET_UP, Survey, publish, survey_cluster
+from manor.trust.keys import generate_key
+from manor.trust.tokens import TokenEntry
+
+Say = Callable[[str], None]
+
+RELOAD_PAUSES_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)  # fewer attempts than would lock the token out
+
+
+def log_in(cluster: Cluster, login: str, name: str | None, warn: Say) -> None:
+    """Save the cluster that a node belongs to, and give this computer an admin token unless it has one."""
+    nodes = SshNodes(cluster)
+    survey = survey_cluster(nodes, cluster.file, [login])
+    if login in survey.joining:
+        reason = NOT_SET_UP if survey.joining[login].is_blank else "was removed from its cluster; name a current node"
+        raise SetupFailed(f"{login}: {reason}")
+    record = credentials.require_current_release(survey, f"manor setup {login}")
+    record, _ = local_copy.with_personal_token(cluster, record, name)
+    _warn_about(publish(nodes, survey, record), warn)
+    local_copy.save_members(cluster, survey)
+    local_copy.save_credentials(cluster, record, local_copy.sandboxes_of(survey))
+    _wait_for_token(cluster, next(host for host in cluster.file.hosts if host.name in survey.configured))
+
+
+def log_in_with_token(cluster: Cluster, login: str, token: str) -> None:
+    """Save a cluster for someone without root on its nodes, after checking the token."""
+    if cluster.file.hosts and login not in (host.login for host in cluster.file.hosts):
+        raise ManorError(f"{login} is not a saved host of cluster `{cluster.name}`; choose a new name with --cluster")
+    agent = replace(cluster.agent(Host(login=login, name="", address="")), token=token)
+    own, known = agent.get("/v1/status")["hostname"], agent.get("/v1/nodes")
+    if not cluster.file.hosts:
+        user = login[: login.rfind("@") + 1]
+        others = (Host(login=user + name, name=name, address="") for name in known if name != own)
+        cluster.file.hosts = (Host(login=login, name=own, address=""), *others)
+    local_copy.save_token(cluster, token)
+    cluster.save()
+
+
+def add_token(cluster: Cluster, entry: str, warn: Say) -> None:
+    """Add an entry as `make_token` returns it."""
+    _change(cluster, lambda record: with_tokens(record, parse_tokens(entry.encode(), "the new token")), warn)
+
+
+def revoke_token(cluster: Cluster, name: str, warn: Say) -> None:
+    _change(cluster, lambda record: credentials.revoke_tokens(record, name), warn)
+    if (cluster.token or "").partition(".")[0] == name:
+        warn("that was this computer's token; `manor login HOST` creates a new one")
+
+
+def list_tokens(cluster: Cluster, warn: Say) -> tuple[TokenEntry, ...]:
+    survey = survey_cluster(SshNodes(cluster), cluster.file)
+    record = survey.require_record()
+    for reason in survey.unreachable.values():
+        warn(reason)
+    return live_tokens(record)
+
+
+def rotate(cluster: Cluster, say: Say, warn: Say) -> None:
+    nodes = SshNodes(cluster)
+    with nodes.locked(survey_cluster(nodes, cluster.file)):
+        survey = survey_cluster(nodes, cluster.file)  # again: the last holder of the lock may have changed things
+        identities = {path: generate_identity() for path in survey.require_record().secret_keys}
+        credentials.rotate_keys(nodes, survey, generate_key(), identities, say)
+    _warn_about(survey.unreachable, warn)
+    _save(cluster, survey)
+
+
+def _change(cluster: Cluster, change: Callable[[Record], Record], warn: Say) -> None:
+    nodes = SshNodes(cluster)
+    survey = survey_cluster(nodes, cluster.file)
+    _warn_about(publish(nodes, survey, change(credentials.require_current_release(survey))), warn)
+    _save(cluster, survey)
+
+
+def _save(cluster: Cluster, survey: Survey) -> None:
+    if cluster.directory.is_dir():  # not for `--cluster USER@HOST`
+        local_copy.save_members(cluster, survey)
+        local_copy.save_credentials(cluster, survey.require_record(), local_copy.sandboxes_of(survey))
+
+
+def _warn_about(missed: Mapping[str, str], warn: Say) -> None:
+    for name, reason in missed.items():
+        warn(f"{reason}; {name} fetches the change from the other nodes when it is back")
+
+
+def _wait_for_token(cluster: Cluster, host: Host) -> None:
+    """verwalter reloads in the background."""
+    for pause_s in RELOAD_PAUSES_S:
+        try:
+            cluster.agent(host).get("/v1/status")
+        except ClientError as error:
+            if isinstance(error, Refused) and error.status == 401:
+                time.sleep(pause_s)
+                continue
+        return
+    raise SetupFailed(f"{host.login}: verwalter does not accept the new token; see `journalctl -u verwalter` there")

@@ -1,0 +1,77 @@
+"""Work out a cluster's record from its nodes, also from those that a release without records has set up."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Mapping, Sequence
+from functools import reduce
+
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
+from manor.provision.clusters import DEFAULT, ClusterFile
+from manor.provision.keyring import fingerprint, with_file
+from manor.provision.node_state import NodeState, absorb
+from manor.provision.record import Member, Record, Settings, WireguardPeer, merge_records, with_member
+
+
+def is_same_cluster(first: NodeState, second: NodeState) -> bool:
+    if first.record is not None and second.record is not None:
+        return first.record.id == second.record.id
+    return not _known_keys(first).isdisjoint(_known_keys(second))
+
+
+def _known_keys(state: NodeState) -> set[str]:
+    return {*map(fingerprint, state.cluster_keys), *(state.record.cluster_keys if state.record else ())}
+
+
+def adopt(nodes: Mapping[str, NodeState], saved: ClusterFile) -> Record:
+    """Combine what the nodes of one cluster know. `nodes` is by login; none is blank."""
+    records = [state.record for state in nodes.values() if state.record is not None]
+    record = reduce(merge_records, records) if records else _infer_record(list(nodes.values()), saved)
+    # A machine that was removed while it was down has no say in keys and tokens.
+    members = {login: state for login, state in nodes.items() if not record.has_removed(state.name)}
+    record = reduce(absorb, members.values(), record)
+    if not records:
+        for host in saved.hosts:
+            member = Member(login=host.login, address=host.address, wireguard=host.wireguard)
+            record = with_member(record, host.name, member)
+    for login, state in members.items():
+        if state.name not in record.members:
+            record = with_member(record, state.name, _infer_member(login, state, list(members.values())))
+    return record
+
+
+def _infer_record(states: Sequence[NodeState], saved: ClusterFile) -> Record:
+    """Keep only the keys that are in use: in the middle of a manual rotation, some nodes still list the old one."""
+    signing = [state.cluster_keys[0] for state in states]
+    shared = [key for key in states[0].cluster_keys if all(key in state.cluster_keys for state in states)]
+    keys = list(dict.fromkeys([*(key for key in shared if key in signing), *shared, *signing]))
+    mesh = next(filter(None, map(_mesh_interface, states)), None)
+    has_default_sandbox = all(state.sandboxes.get("default-sandbox") == DEFAULT_SANDBOX_KEY for state in states)
+    return Record(
+        id=fingerprint(keys[0]),
+        name=next(filter(None, (state.daemon_option("--cluster-name") for state in states)), DEFAULT),
+        cluster_keys=with_file({}, keys),
+        settings=Settings(
+            default_sandbox=saved.default_sandbox or has_default_sandbox,
+            wireguard_network=str(mesh.network) if mesh else saved.wireguard_network,
+            etc="" if saved.etc is not None or any(state.has_etc for state in states) else None,
+        ),
+    )
+
+
+def _infer_member(login: str, state: NodeState, states: Sequence[NodeState]) -> Member:
+    address, peer = state.daemon_option("--host") or "", None
+    if mesh := _mesh_interface(state):
+        pattern = rf"PublicKey = (\S+)\nAllowedIPs = {re.escape(str(mesh.ip))}/32\nEndpoint = (\S+)"
+        if found := re.search(pattern, "\n".join(other.wireguard for other in states)):
+            peer = WireguardPeer(address=str(mesh.ip), public_key=found[1], endpoint=found[2])
+    return Member(login=login, address=address, wireguard=peer, node_key=state.node_key)
+
+
+def _mesh_interface(state: NodeState) -> ipaddress.IPv4Interface | None:
+    found = re.search(r"(?m)^Address = (\S+)", state.wireguard)
+    try:
+        return ipaddress.IPv4Interface(found[1]) if found else None
+    except ValueError:
+        return None

@@ -1,0 +1,201 @@
+"""Store the cluster record on a node, as root, and derive the daemons' key and token files from it.
+
+python -m manor.provision.node_store install    merge the record on standard input
+python -m manor.provision.node_store node-key   print the node's public key, creating it if necessary
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import pwd
+import secrets
+import socket
+import stat
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.http.client import Client, ClientError, Refused
+from manor.kernel.files import write_whole
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.provision.errors import SetupFailed, TwoClusters
+from manor.provision.key_files import identities_file, public_key_of, sandbox_key_paths
+from manor.provision.keyring import live_keys
+from manor.provision.node_state import (
+    CLUSTER_KEY,
+    NODE_PUBLIC_KEY,
+    RECORD,
+    TOKENS,
+    NodeState,
+    absorb,
+    parse_files,
+    parse_record,
+)
+from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file
+from manor.provision.sealed_record import public_node_key, seal_record
+from manor.trust.keys import SEALED_RECORD_FILE, ClusterKeys
+from manor.trust.requests import MACHINE_ID_FILE, sign
+
+NODE_KEY: Final = "/etc/manor/node.key"
+SEALED: Final = str(SEALED_RECORD_FILE)
+LOCK: Final = "/etc/manor/cluster.lock"
+NODE_KEY_BYTES: Final = 32
+RELOADED_WITHIN_S: Final = 60.0
+
+
+def reload_agents(keys: Sequence[str]) -> None:
+    """Make cantal and verwalter read their keys and tokens, and wait until they accept all of `keys`."""
+    for unit, port, purpose in (("cantal", CANTAL_PORT, "peer"), ("verwalter", VERWALTER_PORT, "node-report")):
+        if subprocess.run(["systemctl", "reload", unit], capture_output=True).returncode != 0:
+            continue  # it is not running, and reads them when it starts
+        deadline = time.monotonic() + RELOADED_WITHIN_S
+        while any(_rejects(port, purpose, key) for key in keys):
+            if time.monotonic() > deadline:
+                raise SetupFailed(f"{unit} does not accept the keys in {CLUSTER_KEY}; see `journalctl -u {unit}`")
+            time.sleep(0.1)
+
+
+def _rejects(port: int, purpose: str, secret: str) -> bool:
+    keys, node = ClusterKeys([bytes.fromhex(secret)]).purpose(purpose), MACHINE_ID_FILE.read_text().strip()
+
+    def signer(method: str, path: str, body: bytes) -> str:
+        return sign(keys, method=method, path=path, body=body, node_id=node, to=node, now=time.time())
+
+    try:
+        Client(f"127.0.0.1:{port}", None, signer, port).get("/v1/status")
+    except ClientError as error:
+        return isinstance(error, Refused) and error.status == 401
+    return False
+
+
+class NodeStore:
+    """The files of one node, below `root`."""
+
+    def __init__(self, root: Path = Path("/"), reload: Callable[[Sequence[str]], None] = reload_agents) -> None:
+        self._root = root
+        self._reload = reload
+
+    def path(self, absolute: str) -> Path:
+        return self._root / absolute.lstrip("/")
+
+    def read(self, key_paths: Iterable[str] = ()) -> NodeState:
+        etc = self.path("/etc")
+        found = [*etc.glob("lithos/sandboxes/*.yaml"), *etc.glob("lithos/default-sandbox.yaml")]
+        sandboxes = {str(path.relative_to(etc)): path.read_bytes() for path in found if path.is_file()}
+        paths = [RECORD, CLUSTER_KEY, TOKENS, NODE_PUBLIC_KEY, *sandbox_key_paths(sandboxes).values(), *key_paths]
+        files = {path: self.path(path).read_bytes() for path in paths if self.path(path).is_file()}
+        return parse_files(socket.gethostname(), files | {f"/etc/{path}": text for path, text in sandboxes.items()})
+
+    def read_record(self) -> Record | None:
+        is_member = self.path(CLUSTER_KEY).exists() and self.path(RECORD).exists()
+        return parse_record(self.path(RECORD).read_bytes()) if is_member else None
+
+    def node_key(self) -> bytes:
+        """Return the node's private key, creating it on first use."""
+        self.path(NODE_KEY).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        if not self.path(NODE_KEY).exists():
+            self._write(NODE_KEY, secrets.token_bytes(NODE_KEY_BYTES))
+        private = self.path(NODE_KEY).read_bytes()
+        self._write(NODE_PUBLIC_KEY, f"{public_node_key(private)}\n".encode(), mode=0o644)
+        return private
+
+    def install(self, incoming: Record, key_paths: Sequence[str] = ()) -> list[str]:
+        """Merge a record into this node's, apply it, and return the paths that changed.
+
+        Of the keys for secrets, the node gets those that its own sandboxes or `key_paths` name: a record cannot make
+        it write elsewhere. The record is written after the files that it describes. Otherwise, after a crash, an
+        entry that is missing from a file would look like one that was deleted by hand.
+        """
+        with self._locked():
+            state = self.read(key_paths)
+            if state.record is not None and state.record.id != incoming.id:
+                raise TwoClusters(f"belongs to another cluster; remove it from that one, or delete {CLUSTER_KEY}")
+            record = absorb(incoming, state)
+            keys, tokens = live_keys(record.cluster_keys), live_tokens(record)
+            if state.is_blank:
+                self.path(RECORD).unlink(missing_ok=True)
+            changed = self._write_secret_keys(record, state, {*state.sandboxes.values(), *key_paths})
+            is_current = state.tokens is not None and set(state.tokens) == set(tokens)
+            changed += self._write(TOKENS, None if is_current else tokens_file(record).encode(), owner="verwalter")
+            is_current = not keys or (state.cluster_keys[:1], set(state.cluster_keys)) == (keys[:1], set(keys))
+            key_file = None if is_current else cluster_key_file(record).encode()
+            if state.is_blank:  # the key comes last, because it makes the machine a node
+                changed += self._write_record(record)
+                return changed + self._write(CLUSTER_KEY, key_file, owner="verwalter")
+            changed += self._write(CLUSTER_KEY, key_file, owner="verwalter")
+            if changed or record != state.record:
+                self._reload(keys if len(keys) > 1 else ())  # in a rotation, the next step relies on it
+            if record != state.record or not self.path(SEALED).exists():
+                changed += self._write_record(record)
+            return changed
+
+    def _write_secret_keys(self, record: Record, state: NodeState, paths: set[str]) -> list[str]:
+        changed = []
+        for path in sorted(paths & record.secret_keys.keys()):
+            identities, present = live_keys(record.secret_keys[path]), state.secret_keys.get(path)
+            if identities != present and (present or not os.path.lexists(self.path(path))):
+                self.path(path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                changed += self._write(path, identities_file(identities).encode())
+            public = next(filter(None, map(public_key_of, identities)), None)
+            if path == DEFAULT_SANDBOX_KEY and public and self.path(DEFAULT_SANDBOX_PUBLIC_KEY).exists():
+                changed += self._write(DEFAULT_SANDBOX_PUBLIC_KEY, f"{public}\n".encode(), mode=0o644)
+        return changed
+
+    def _write_record(self, record: Record) -> list[str]:
+        self._write(SEALED, seal_record(record, self.node_key()))
+        return self._write(RECORD, msgspec.json.encode(record))
+
+    def _write(self, path: str, content: bytes | None, *, mode: int = 0o600, owner: str | None = None) -> list[str]:
+        """Replace a file if its content, mode or owner differs. None keeps the content."""
+        file, ids = self.path(path), _ids_of(owner)
+        if file.exists():
+            status, present = file.stat(), file.read_bytes()
+            content = present if content is None else content
+            is_owned = ids is None or status.st_uid == ids[0]
+            if content == present and stat.S_IMODE(status.st_mode) == mode and is_owned:
+                return []
+        write_whole(file, content or b"", mode=mode, durable=True, owner=ids)
+        return [path]
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        self.path(LOCK).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        with open(os.open(self.path(LOCK), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+
+def _ids_of(owner: str | None) -> tuple[int, int] | None:
+    try:
+        user = pwd.getpwnam(owner) if owner is not None and os.geteuid() == 0 else None
+    except KeyError:
+        return None
+    return None if user is None else (user.pw_uid, user.pw_gid)
+
+
+def main(argv: Sequence[str]) -> str | None:
+    """Return an error message, or None."""
+    store = NodeStore()
+    try:
+        if list(argv) == ["node-key"]:
+            print(public_node_key(store.node_key()))
+        elif not store.path(CLUSTER_KEY).exists():
+            return "has no cluster key; run `manor setup`"
+        else:
+            store.install(msgspec.json.decode(sys.stdin.buffer.read(), type=Record))
+    except (ManorError, OSError, msgspec.MsgspecError) as error:
+        return str(error)
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,94 @@
+"""The decisions of `manor setup`: whether it may run, and what the record says afterwards."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.provision.clusters import ClusterFile, Host
+from manor.provision.errors import SetupFailed
+from manor.provision.keyring import fingerprint, with_file
+from manor.provision.record import Member, Record, Settings, with_member
+from manor.provision.survey import Survey
+
+EtcFiles = dict[str, tuple[bytes, bool]]  # by path below /etc: content, and whether it is executable
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SetupOptions:
+    """The command line of `manor setup`. None leaves a setting as the cluster has it."""
+
+    hosts: Sequence[str] = ()
+    etc: Path | None = None
+    delete: bool = False
+    listen: str | None = None
+    package: Sequence[Path] = ()
+    default_sandbox: bool | None = None
+    encrypt: bool = False
+    encrypt_network: str | None = None
+    allow_downgrade: bool = False
+    dry_run: bool = False
+
+
+def logins_to_set_up(survey: Survey) -> list[str]:
+    """Return all members and the machines that were named. Raises SetupFailed if one is out of reach."""
+    missing = list(survey.unreachable.values())
+    if survey.record is not None and survey.record.settings.wireguard_network is not None:
+        missing += survey.unlisted.values()  # they would drop out of the mesh
+    if missing:
+        raise SetupFailed(
+            "\n".join(missing) + "\nnothing was changed; start each such node, name it as USER@HOST if this computer "
+            "reaches it differently, or remove it with `manor setup --remove HOST`"
+        )
+    if logins := [*survey.logins.values(), *survey.joining]:
+        return logins
+    if survey.dropped:
+        raise SetupFailed(
+            f"{', '.join(survey.dropped)}: no longer in any cluster; name a current node, or the machines of a new "
+            "cluster: `manor setup root@HOST...`"
+        )
+    raise SetupFailed("the cluster has no nodes yet; name them: `manor setup root@HOST...`")
+
+
+def new_record(name: str, saved: ClusterFile, cluster_key: str, *, default_sandbox: bool) -> Record:
+    """Start a cluster. One that is rebuilt on reinstalled machines keeps its saved settings."""
+    settings = Settings(
+        default_sandbox=saved.default_sandbox if saved.hosts else default_sandbox,
+        wireguard_network=saved.wireguard_network,
+    )
+    return Record(id=fingerprint(cluster_key), name=name, settings=settings, cluster_keys=with_file({}, [cluster_key]))
+
+
+def known_hosts(survey: Survey, saved: ClusterFile) -> tuple[Host, ...]:
+    """Return the members, with a WireGuard endpoint that was edited in cluster.yaml since it was last read."""
+    edited = {(host.name, host.serial): host.wireguard for host in saved.hosts if host.wireguard is not None}
+    hosts = survey.hosts() if survey.record is not None else ()
+    return tuple(replace(host, wireguard=edited.get((host.name, host.serial), host.wireguard)) for host in hosts)
+
+
+def with_hosts(record: Record, hosts: Sequence[Host], node_keys: Mapping[str, str]) -> Record:
+    """Record the nodes as setup configures them. `node_keys` is by login."""
+    for host in hosts:
+        known = record.live_members.get(host.name)
+        member = Member(
+            login=host.login if known is None else known.login,
+            address=host.address,
+            wireguard=host.wireguard,
+            node_key=node_keys[host.login],
+        )
+        record = with_member(record, host.name, member)
+    return record
+
+
+def etc_digest(files: EtcFiles) -> str:
+    return hashlib.blake2b(msgspec.json.encode(files, order="sorted"), digest_size=16).hexdigest()
+
+
+def is_etc_outdated(settings: Settings, saved: ClusterFile, digest: str | None) -> bool:
+    """Whether another computer has installed other files since this one did. `digest` is of the directory now."""
+    return bool(settings.etc) and settings.etc not in (saved.etc_digest, digest)

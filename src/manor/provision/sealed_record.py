@@ -1,0 +1,60 @@
+"""The record as a node offers it to the others: readable by members only, and provably from one.
+
+It does not depend on the cluster key, because it must reach a node that was down while that key was rotated. Each
+node has an X25519 key that never leaves it. The record is encrypted once with a random key; each member gets that key
+and the ciphertext's digest in a NaCl box from the sender.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+
+import msgspec
+from nacl.exceptions import CryptoError
+from nacl.public import Box, PrivateKey, PublicKey
+from nacl.secret import SecretBox
+
+from manor.provision.record import Record
+
+
+class Sealed(msgspec.Struct, frozen=True, kw_only=True):
+    sender: str  # public keys, in hex
+    boxes: dict[str, bytes]
+    body: bytes
+
+
+def public_node_key(private: bytes) -> str:
+    return bytes(PrivateKey(private).public_key).hex()
+
+
+def seal_record(record: Record, private: bytes) -> bytes:
+    key = secrets.token_bytes(SecretBox.KEY_SIZE)
+    body = bytes(SecretBox(key).encrypt(msgspec.json.encode(record)))
+    message = key + hashlib.sha256(body).digest()
+    boxes = {public: bytes(_box(private, public).encrypt(message)) for public in _node_keys(record)}
+    return msgspec.json.encode(Sealed(sender=public_node_key(private), boxes=boxes, body=body))
+
+
+def open_record(content: bytes, own: Record, private: bytes) -> Record | None:
+    """Return the record if a member of `own` has sealed it for this node."""
+    try:
+        sealed = msgspec.json.decode(content, type=Sealed)
+        if sealed.sender not in _node_keys(own):
+            return None
+        message = _box(private, sealed.sender).decrypt(sealed.boxes[public_node_key(private)])
+        key, digest = message[: SecretBox.KEY_SIZE], message[SecretBox.KEY_SIZE :]
+        if digest != hashlib.sha256(sealed.body).digest():
+            return None
+        record = msgspec.json.decode(SecretBox(key).decrypt(sealed.body), type=Record)
+    except (msgspec.MsgspecError, CryptoError, KeyError):
+        return None
+    return record if record.id == own.id else None
+
+
+def _node_keys(record: Record) -> set[str]:
+    return {member.node_key for member in record.live_members.values() if member.node_key}
+
+
+def _box(private: bytes, public: str) -> Box:
+    return Box(PrivateKey(private), PublicKey(bytes.fromhex(public)))

@@ -1,0 +1,299 @@
+"""Install, upgrade and configure the nodes of a cluster over SSH.
+
+    read the cluster from its nodes -> lock -> preflight checks -> install -> write the record and /etc -> wait
+
+Setup is idempotent: a second run, from any computer, changes only what differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from manor.delivery.progress import Display
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
+from manor.packaging.targets import MACHINES, Target
+from manor.provision import local_copy, node_config, planning, wireguard
+from manor.provision.clusters import DEFAULT, Cluster, Host
+from manor.provision.credentials import is_rotating
+from manor.provision.errors import SetupFailed, refuse_if
+from manor.provision.joining import has_leader, in_parallel, wait_until_joined
+from manor.provision.packages import (
+    Package,
+    ensure_built,
+    find_packages,
+    install,
+    install_ingress,
+    is_downgrade,
+    plan_packages,
+)
+from manor.provision.planning import EtcFiles, SetupOptions
+from manor.provision.preflight import Facts, gather_facts, problems_of
+from manor.provision.record import Record, Settings, with_settings, with_tokens
+from manor.provision.ssh_nodes import SshNodes
+from manor.provision.survey import Survey, survey_cluster
+from manor.trust.keys import generate_key
+from manor.verwalter.limits import NODES_MAX
+
+
+def setup(cluster: Cluster, options: SetupOptions, display: Display) -> int:
+    count = len({*(host.login for host in cluster.file.hosts), *options.hosts})
+    if count > max(NODES_MAX, len(cluster.file.hosts)):
+        raise SetupFailed(f"{count:,} nodes; a cluster has at most {NODES_MAX:,}; start a second one with `--cluster`")
+    if options.etc is not None:
+        node_config.etc_files(options.etc)  # report a wrong path before connecting
+    nodes = SshNodes(cluster)
+    run = _Setup(cluster, options, display, nodes)
+    if options.dry_run:
+        run.describe()
+        return 0
+    with nodes.locked(run.survey):
+        _Setup(cluster, options, display, nodes).execute()  # reads again: the last holder may have changed things
+    return 0
+
+
+class _Setup:
+    """One run. The constructor reads the cluster; nothing is changed until `_check` has passed."""
+
+    record: Record
+    facts: list[Facts]
+    packages: dict[str, Package]  # by login
+    etc: EtcFiles | None  # from this computer
+
+    def __init__(self, cluster: Cluster, options: SetupOptions, display: Display, nodes: SshNodes) -> None:
+        self.cluster = cluster
+        self.options = options
+        self.display = display
+        self.nodes = nodes
+        self.survey: Survey = survey_cluster(nodes, cluster.file, options.hosts)
+        self.logins = planning.logins_to_set_up(self.survey)
+        self.states = {
+            self.survey.logins[name]: state for name, state in self.survey.reached.items()
+        } | self.survey.joining
+
+    def describe(self) -> None:
+        self._check()
+        if (network := self.cluster.file.wireguard_network) is not None:
+            self.display.say(f"would connect the nodes with WireGuard on {network}")
+        for node in self.facts:
+            upgrade = f"upgrade from {node.package}" if self._is_outdated(node) else "compare its settings"
+            self.display.node(node.login, f"would {upgrade if node.package else 'install'}")
+
+    def execute(self) -> None:
+        self._check()
+        self._choose_tokens()
+        installed = self._install()
+        hosts, mesh_changed = self._connect()
+        configured = self._configure(hosts)
+        has_scheduler = any(path.startswith("verwalter/scheduler/") for path in self.etc or ())
+        wait_until_joined(self.cluster, hosts, self.display, leader=self.cluster.file.default_sandbox or has_scheduler)
+        self._report(hosts, changed=installed or mesh_changed or configured)
+
+    def _check(self) -> None:
+        file, options = self.cluster.file, self.options
+        self.facts = in_parallel(self._gather_facts, self.logins)
+        self.packages = choose_packages(self.facts, options)
+        # The default sandbox widens what a deployer token can do, so existing nodes never get it unasked.
+        is_fresh = not any(map(self._is_outdated, self.facts))
+        self.record = self.survey.record or planning.new_record(
+            self.cluster.name, file, generate_key(), default_sandbox=is_fresh
+        )
+        self._say_what_was_found()
+        settings = self.record.settings
+        self.etc = self._choose_etc(settings)
+        file.hosts = planning.known_hosts(self.survey, file)
+        file.default_sandbox = settings.default_sandbox if options.default_sandbox is None else options.default_sandbox
+        network = options.encrypt_network or settings.wireguard_network
+        file.wireguard_network = network or (wireguard.DEFAULT_NETWORK if options.encrypt else None)
+        if file.etc is not None and not any(node.package for node in self.facts):  # no node can validate the files yet
+            node_config.validate_locally(Path(file.etc) / "verwalter")
+
+    def _gather_facts(self, login: str) -> Facts:
+        """A member keeps its address, although this computer may reach it by another one."""
+        facts = gather_facts(self.cluster.remote(login), self.options.listen, self.display)
+        record = self.survey.record
+        if record is None or record.settings.wireguard_network is not None or self.options.listen:
+            return facts
+        member = record.live_members.get(facts.name)
+        is_usable = member is not None and member.address in set(self.states[login].addresses) - {"127.0.0.1", "::1"}
+        return replace(facts, address=member.address) if member is not None and is_usable else facts
+
+    def _is_outdated(self, node: Facts) -> bool:
+        return bool(node.package) and node.package != self.packages[node.login].version
+
+    def _say_what_was_found(self) -> None:
+        survey, say = self.survey, self.display.say
+        known = {host.name for host in self.cluster.file.hosts}
+        if found := [name for name in survey.logins if name not in known]:
+            say(f"found {', '.join(found)} in the existing cluster; its keys, tokens and settings are kept")
+        for login in survey.dropped:
+            say(f"{login} is no longer in the cluster; `manor setup {login}` adds it again")
+        for name, reason in survey.unlisted.items():
+            say(f"warning: {reason}; {name} is left as it is until you name it in `manor setup`")
+        if is_rotating(self.record):
+            say("warning: a key rotation is unfinished; run `manor key rotate`")
+
+    def _choose_etc(self, settings: Settings) -> EtcFiles | None:
+        file = self.cluster.file
+        if self.options.etc is not None:
+            file.etc = str(self.options.etc.absolute())
+        elif file.etc is not None:
+            digest = planning.etc_digest(node_config.etc_files(Path(file.etc))) if Path(file.etc).is_dir() else None
+            if planning.is_etc_outdated(settings, file, digest):
+                self.display.say(
+                    f"another computer has changed /etc since; pass `--etc {file.etc}` to replace its files"
+                )
+                return None
+        return node_config.etc_files(Path(file.etc)) if file.etc is not None else None
+
+    def _choose_tokens(self) -> None:
+        """Take entries that were added to the saved tokens.yaml, unless the cluster may have revoked them unseen."""
+        saved = [entry for entry in local_copy.saved_tokens(self.cluster) if entry.hash not in self.record.tokens]
+        if self.survey.record is None or self.cluster.file.id == self.record.id:
+            self.record = with_tokens(self.record, saved)
+        elif saved:
+            names = ", ".join(entry.name for entry in saved)
+            self.display.say(f"warning: the nodes do not have the saved tokens {names}; `manor token create` adds one")
+        self.record, name = local_copy.with_personal_token(self.cluster, self.record)
+        if name is not None and self.survey.record is not None:
+            self.display.say(f"created the token {name} for this computer")
+            if any(map(self._is_outdated, self.facts)):  # the upgrade needs it to see that each node is back
+                self.nodes.share_tokens(self.survey, self.record)
+
+    def _install(self) -> bool:
+        cluster, packages, display = self.cluster, self.packages, self.display
+        old = [node.login for node in self.facts if self._is_outdated(node)]
+        new = [node.login for node in self.facts if not node.package]
+        for login in (*old, *new):
+            ensure_built(packages[login], display)
+        if old:
+            members = tuple(
+                host for host in cluster.file.hosts if host.name in self.survey.configured and host.login not in new
+            )
+            running = replace(cluster, file=msgspec.structs.replace(cluster.file, hosts=members))
+            upgrade(running, {login: packages[login] for login in old}, display)
+        in_parallel(lambda login: install(cluster.remote(login), login, packages[login], display), new)
+        with_ingress = self.logins if cluster.file.default_sandbox else []
+        added = in_parallel(
+            lambda login: install_ingress(cluster.remote(login), packages[login], display), with_ingress
+        )
+        return bool(old or new or any(added))
+
+    def _connect(self) -> tuple[list[Host], bool]:
+        def node_key(login: str) -> str:
+            state = self.states[login]
+            return state.node_key if state.node_key and not state.is_blank else self.nodes.create_node_key(login)
+
+        cluster = replace(self.cluster, name=self.record.name)
+        hosts, changed = connect_hosts(cluster, self.facts, self.display, interface_given=bool(self.options.listen))
+        node_keys = dict(zip(self.logins, in_parallel(node_key, self.logins), strict=True))
+        self.record = planning.with_hosts(self.record, hosts, node_keys)
+        hosts = [msgspec.structs.replace(host, serial=self.record.members[host.name].serial) for host in hosts]
+        return hosts, changed
+
+    def _configure(self, hosts: Sequence[Host]) -> bool:
+        cluster, file = self.cluster, self.cluster.file
+        for_new_nodes = self._copy_etc()
+        sandboxes = local_copy.sandboxes_of(self.survey) | node_config.key_paths(self.etc or {})
+        sandboxes |= {"default-sandbox": DEFAULT_SANDBOX_KEY} if file.default_sandbox else {}
+        self.record = local_copy.with_secret_keys(cluster, self.record, sandboxes)
+        local_copy.save_credentials(cluster, self.record, sandboxes)
+        file.hosts = tuple(hosts)
+        file.id = file.id if file.id == self.record.id else None
+        cluster.save()
+
+        source = cluster if self.etc is not None else replace(cluster, file=msgspec.structs.replace(file, etc=None))
+        requests = {host.login: node_config.request_for(source, host, delete=self.options.delete) for host in hosts}
+        if for_new_nodes is not None:
+            for login in filter(self._lacks_etc, self.logins):
+                requests[login] |= {"etc": for_new_nodes, "keys": node_config.sandbox_keys(cluster, for_new_nodes)}
+        node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
+
+        digest = planning.etc_digest(self.etc) if self.etc is not None else self.record.settings.etc
+        settings = Settings(default_sandbox=file.default_sandbox, wireguard_network=file.wireguard_network, etc=digest)
+        record = {"record": with_settings(self.record, settings)}
+        changed = in_parallel(
+            lambda host: node_config.configure(cluster, host, requests[host.login] | record, self.display), hosts
+        )
+        if self.etc is not None:
+            file.etc_digest = digest
+        cluster.save()
+        return any(changed)
+
+    def _copy_etc(self) -> EtcFiles | None:
+        """Without the cluster's `--etc` on this computer, new nodes get a member's files."""
+        configured = self.survey.configured
+        members = [
+            self.survey.logins[name] for name in sorted(configured, key=lambda name: not configured[name].has_etc)
+        ]
+        is_needed = self.etc is None and self.record.settings.etc is not None
+        if is_needed and members and any(map(self._lacks_etc, self.logins)):
+            return node_config.copy_etc(self.cluster, members[0])
+        return None
+
+    def _lacks_etc(self, login: str) -> bool:
+        """Also true for a node whose first setup was interrupted."""
+        state = self.states[login]
+        return state.is_blank or (not state.has_etc and any(other.has_etc for other in self.states.values()))
+
+    def _report(self, hosts: Sequence[Host], *, changed: bool) -> None:
+        display = self.display
+        for host in hosts:
+            display.node(host.login, "ready")
+        if not changed:
+            display.say("nothing had to be changed")
+        option = "" if self.cluster.name == DEFAULT else f" --cluster {self.cluster.name}"
+        display.say(f"next: `manor deploy{option}` in a project, or `manor pages{option}` for the web UI")
+        display.done({"hosts": [host.name for host in hosts], "changed": changed})
+
+
+def choose_packages(facts: Sequence[Facts], options: SetupOptions) -> dict[str, Package]:
+    """Run the preflight checks, and return the package for each login. It may not be built yet."""
+    targets = [Target(one.architecture, one.python) for one in facts if one.architecture in MACHINES and one.python]
+    packages = find_packages(options.package) if options.package else plan_packages(targets)
+    refuse_if(problem for one in facts for problem in problems_of(one, facts, packages))
+    chosen = {one.login: next(p for p in packages if p.fits(one.architecture, one.python)) for one in facts}
+    refuse_if(
+        f"{one.login}: has manor {one.package}, which is newer than {chosen[one.login].version}; "
+        "upgrade manor on this machine, or pass --allow-downgrade"
+        for one in facts
+        if one.package and not options.allow_downgrade and is_downgrade(one.package, chosen[one.login].version)
+    )
+    return chosen
+
+
+def upgrade(cluster: Cluster, packages: Mapping[str, Package], display: Display) -> None:
+    """Rolling upgrade: a member must rejoin the cluster before the next node is touched."""
+    had_leader = has_leader(cluster)
+    for login, package in packages.items():
+        install(cluster.remote(login), login, package, display)
+        if member := [host for host in cluster.file.hosts if host.login == login]:
+            wait_until_joined(cluster, member, display, leader=had_leader)
+
+
+def connect_hosts(
+    cluster: Cluster, facts: Sequence[Facts], display: Display, *, interface_given: bool
+) -> tuple[list[Host], bool]:
+    """Describe all nodes, after joining them with WireGuard if the cluster uses it. The flag says if that changed."""
+    known, network = {host.login: host for host in cluster.file.hosts}, cluster.file.wireguard_network
+    if network is None:
+        return [host_of(one, known.get(one.login), cluster.name, facts) for one in facts], False
+    peers, changed = wireguard.join_mesh(cluster, network, facts, display, interface_given=interface_given)
+    facts = [replace(one, address=peers[one.login].address) for one in facts]
+    hosts = (host_of(one, known.get(one.login), cluster.name, facts) for one in facts)
+    return [msgspec.structs.replace(host, wireguard=peers[host.login]) for host in hosts], changed
+
+
+def host_of(one: Facts, known: Host | None, cluster: str, all_: Sequence[Facts]) -> Host:
+    """Describe a node with its daemons' options: its listen address, and the first hosts as gossip seeds."""
+    joins = "".join(f" --join {other.address}" for other in list(all_)[:3] if other is not one)
+    options = {
+        "cantal": f"--host {one.address} --cluster-name {cluster}{joins}",
+        "verwalter": f"--host {one.address} --cluster {cluster} --hostname {one.name} --name {one.name}",
+    }
+    if known is not None and known.address == one.address:
+        options["cantal"] = known.options.get("cantal", options["cantal"])  # other seeds are no reason for a restart
+    return Host(login=one.login, name=one.name, address=one.address, options=options)

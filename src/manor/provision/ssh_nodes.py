@@ -1,0 +1,197 @@
+"""Read, write and lock the cluster record on nodes over SSH."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import getpass
+import shlex
+import socket
+import subprocess
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.config.errors import ManorError
+from manor.provision.clusters import CANTAL_PORT, Cluster
+from manor.provision.errors import ClusterBusy
+from manor.provision.joining import in_parallel
+from manor.provision.node_state import NodeState, Peer, parse_files
+from manor.provision.record import Record, tokens_file
+from manor.provision.remote import RemoteFailed, connection_errors
+from manor.provision.survey import Survey
+
+NODE_STORE: Final = "/usr/lib/manor/bin/python3 -Im manor.provision.node_store"
+READ_TIMEOUT_S: Final = 120.0
+LOCKED_MEMBERS: Final = 3
+HEARTBEAT_S: Final = 10.0
+
+# Prints a name and a value in base64 on each line. A shell script, because manor may be missing or of any release.
+_READ: Final = rf"""
+put() {{ printf '%s %s\n' "$1" "$(base64 -w0)"; }}
+sandboxes="/etc/lithos/sandboxes/*.yaml /etc/lithos/default-sandbox.yaml"
+keys="$(sed -n 's|^[^#]*secrets[-_]private[-_]key[^/]*\(/[^ ",}}'"'"'\r]*\).*|\1|p' $sandboxes 2>/dev/null || true)"
+cd /etc/manor 2>/dev/null && own="$PWD/cluster.json $PWD/cluster.key $PWD/tokens.yaml $PWD/node.pub $PWD/setup.json"
+[ ! -e /etc/manor/cluster.lock ] || {{ exec 9</etc/manor/cluster.lock; flock -s -w 60 9; }}
+for file in ${{own:-}} $sandboxes $keys /etc/default/cantal; do
+    [ ! -f "$file" ] || put "$file" < "$file"
+done
+exec 9<&-
+hostname | put name
+cat /etc/machine-id 2>/dev/null | put machine_id
+ip -o address show 2>/dev/null | awk '{{ sub("/.*", "", $4); print $4 }}' | put addresses
+grep -sv PrivateKey /etc/wireguard/manor0.conf | put wireguard
+find /etc/verwalter/scheduler /etc/lithos/sandboxes -type f -print -quit 2>/dev/null | put etc
+[ ! -e /etc/manor/cluster.key ] || /usr/lib/manor/bin/python3 -ISc 'import http.client as h, sys
+c = h.HTTPConnection("127.0.0.1", {CANTAL_PORT}, timeout=20)
+c.request("GET", "/v1/peers", headers={{"Accept": "application/json"}})
+sys.stdout.buffer.write(c.getresponse().read())' 2>/dev/null | put peers
+"""
+_WRITE_TOKENS: Final = """
+cd /etc/manor
+cp -p tokens.yaml .tokens.new && cat > .tokens.new && sync .tokens.new && mv .tokens.new tokens.yaml
+systemctl reload cantal verwalter || true
+"""
+# $1: the holder. The lock ends with the connection, or two minutes after the last heartbeat.
+_LOCK: Final = """
+umask 077
+exec 9>>/run/manor-setup.lock
+flock -w 3 9 || { echo "busy $(cat /run/manor-setup.lock)"; exit; }
+echo "$1 since $(date -u '+%H:%M:%S UTC')" > /run/manor-setup.lock
+echo locked
+while [ -n "$(timeout 120 head -c 1)" ]; do :; done
+"""
+
+
+class _Peers(msgspec.Struct):
+    peers: tuple[Peer, ...]
+
+
+class SshNodes:
+    """The `Nodes` of a saved cluster."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._connections: dict[str, str | None] = {}  # by login: why it failed
+
+    def read(self, logins: Sequence[str]) -> Mapping[str, NodeState | str]:
+        new = [login for login in logins if login not in self._connections]
+        self._connections.update(zip(new, connection_errors(list(map(self._cluster.remote, new))), strict=True))
+        return dict(zip(logins, in_parallel(self._read, logins), strict=True))
+
+    def _read(self, login: str) -> NodeState | str:
+        try:
+            return self._connections[login] or parse_state(
+                self._cluster.remote(login).run(_READ, timeout_s=READ_TIMEOUT_S)
+            )
+        except RemoteFailed as error:
+            return str(error)
+        except ManorError as error:
+            return f"{login}: {error}"
+
+    def write(self, logins: Sequence[str], record: Record) -> Mapping[str, str]:
+        data = msgspec.json.encode(record)
+
+        def write(login: str) -> str | None:
+            try:
+                self._cluster.remote(login).run(f"exec {NODE_STORE} install", data=data)
+            except RemoteFailed as error:
+                return str(error)
+            return None
+
+        return {login: error for login, error in zip(logins, in_parallel(write, logins), strict=True) if error}
+
+    def share_tokens(self, survey: Survey, record: Record) -> None:
+        """Give the record's tokens to the members, whichever release they have. Raises SetupFailed."""
+
+        def share(name: str) -> None:
+            state, remote = survey.reached[name], self._cluster.remote(survey.logins[name])
+            if state.record is not None:
+                remote.run(f"exec {NODE_STORE} install", data=msgspec.json.encode(record))
+            elif state.tokens is not None:
+                remote.run(_WRITE_TOKENS, data=tokens_file(record).encode())
+
+        in_parallel(share, survey.configured)
+
+    def create_node_key(self, login: str) -> str:
+        """Return the node's public key, or nothing if its package is too old to have one."""
+        return self._cluster.remote(login).run(f"{NODE_STORE} node-key 2>/dev/null || true").strip()
+
+    @contextlib.contextmanager
+    def locked(self, survey: Survey) -> Iterator[None]:
+        """Keep other administrators' setups and rotations out. Raises ClusterBusy.
+
+        Everybody locks the same few members, and any machine that is about to become one.
+        """
+        members = [survey.logins[name] for name in sorted(survey.configured)][:LOCKED_MEMBERS]
+        others = {state.name: survey.logins[name] for name, state in survey.reached.items() if state.is_blank}
+        others |= {state.name: login for login, state in survey.joining.items()}
+        logins = [*members, *(others[name] for name in sorted(others))]
+        with contextlib.ExitStack() as stack:
+            for batch in (logins[:1], logins[1:]):  # the first lock decides, so that one of two rivals wins
+                in_parallel(lambda login: stack.enter_context(self._lock(login)), batch)
+            yield
+
+    @contextlib.contextmanager
+    def _lock(self, login: str) -> Iterator[None]:
+        words = shlex.join(["sh", "-euc", _LOCK, "sh", "@".join(this_user())])
+        command, pipe = self._cluster.remote(login).command(words), subprocess.PIPE
+        released = threading.Event()
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0) as holder:
+            assert holder.stdin is not None and holder.stdout is not None
+            state, _, rival = holder.stdout.readline().decode(errors="replace").strip().partition(" ")
+            if state == "busy":
+                raise ClusterBusy(f"{login}: is being changed by {rival}; try again when that command has finished")
+            if state != "locked":
+                raise RemoteFailed(f"{login}: cannot lock /run/manor-setup.lock; check the connection and try again")
+            heartbeat = threading.Thread(target=_beat, args=(holder.stdin.fileno(), released), daemon=True)
+            heartbeat.start()
+            try:
+                yield
+            finally:
+                released.set()
+                heartbeat.join()
+                holder.stdin.close()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    holder.wait(HEARTBEAT_S)
+                holder.terminate()
+
+
+def _beat(descriptor: int, released: threading.Event) -> None:
+    with contextlib.suppress(OSError), open(descriptor, "wb", buffering=0, closefd=False) as pipe:
+        while not released.wait(HEARTBEAT_S):
+            pipe.write(b".")
+
+
+def this_user() -> tuple[str, str]:
+    """Return the names of the local user and of this computer."""
+    try:
+        return getpass.getuser(), socket.gethostname()
+    except (KeyError, OSError):  # a container's user may have no name
+        return "unknown", socket.gethostname()
+
+
+def parse_state(output: str) -> NodeState:
+    values = {
+        name: base64.b64decode(value) for name, _, value in (line.rpartition(" ") for line in output.splitlines())
+    }
+
+    def text(name: str) -> str:
+        return values.get(name, b"").decode(errors="replace").strip()
+
+    try:
+        peers = msgspec.json.decode(values.get("peers", b""), type=_Peers).peers
+    except msgspec.MsgspecError:  # cantal is not running
+        peers = ()
+    return replace(
+        parse_files(text("name"), {path: content for path, content in values.items() if path.startswith("/")}),
+        machine_id=text("machine_id"),
+        addresses=tuple(text("addresses").split()),
+        peers=peers,
+        daemon_options=text("/etc/default/cantal"),
+        wireguard=text("wireguard"),
+        has_etc=bool(text("etc")),
+    )
