@@ -47,3 +47,10 @@ def compile_with(directory, dockerfile, ignored=""):
 def test_copied_secret_files_are_named(tmp_path, dockerfile, ignored, copied):
     _, warnings = compile_with(tmp_path, dockerfile, ignored)
     assert set(re.findall(r"copies (\S+) into the image", warnings)) == copied
+
+
+def test_an_env_file_in_a_mounted_directory_is_encrypted(tmp_path):
+    native, _ = compile_with(tmp_path, "FROM a")
+    steps = native.containers["shop-db"]["setup"]
+    assert "!/db.env" in next(step for step in steps if step.tag == "Copy").value["rules"]
+    assert "/conf/db.env: !SecretFile" in steps[-1].value["/config/service.yaml"]

@@ -12,6 +12,7 @@ from typing import Final
 
 from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
 from manor.compose.parser.resolve import shown_path
+from manor.compose.secret_files import secret_files
 from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import image_has_files, is_source_tree
 from manor.compose.spec import Mount
@@ -157,6 +158,6 @@ class Binds:
     def _secrets_inside(self, source: Source) -> list[Path]:
         """The project's own .env and secret files below a shipped directory. They must not travel in clear text."""
         project = self._service.project
-        declared = [Path(secret.file) for secret in project.spec.secrets.values() if secret.file]
+        declared = sorted(secret_files(project))
         beside = [file for file in project.directory.iterdir() if SECRET_NAME.search(file.name)]
         return sorted({file for file in declared + beside if source.path in file.parents and os.path.isfile(file)})

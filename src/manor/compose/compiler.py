@@ -17,6 +17,7 @@ from manor.compose.images import base_containers, project_root
 from manor.compose.mounts import Mounts
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.ports import check_routes, shared_networks
+from manor.compose.secret_arguments import SecretArguments, hide_in_backups
 from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
 from manor.compose.support import check_keys, check_usage
@@ -99,7 +100,8 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
         if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
             daemon["min_age_once"] = True
     networks = sorted({network for service in services.values() for network in shared_networks(service)})
-    role |= given({"networks": networks, "backups": scheduling.declare_backups(project, target, diagnostics)})
+    backups = hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics))
+    role |= given({"networks": networks, "backups": backups})
     for problem in _schema_problems(role, Role):
         diagnostics.error(role_position(project, problem.path), problem.text)
     diagnostics.raise_errors()
@@ -137,6 +139,8 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options
     check_secret_files(service)
+    secrets = SecretArguments(service)
+    overrides = secrets.hide_in_overrides(overrides)
     mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
     native.volumes.update({options["name"]: options for options in mounted if "name" in options})
     for problem in _schema_problems(config | {"executable": "/"}, ContainerConfig):
@@ -145,7 +149,8 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     native.containers[container] = {"setup": steps, "auto-clean": True}
 
     def add_process(kind: str, name: str, declaration: Data, overrides: Data, resolved: str, file: str) -> None:
-        text = dump({"extends": resolved, "kind": "Daemon" if kind == "daemons" else "Command"} | config)
+        header = {"extends": resolved, "kind": "Daemon" if kind == "daemons" else "Command"}
+        text = dump(header | config | secrets.container_options)
         steps.extend([Tagged("ImageConfig", {"path": resolved} | overrides), Tagged("Text", {file: text})])
         native.release[kind][name] = {"config": file}
         native.release["role"][kind][name] = declaration
@@ -156,7 +161,9 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         try:
             if name in services:
                 raise ValueError(f"this command needs the name `{name}`; rename that service")
-            hook = {"command": extension_command(service.extension["before-deploy"]), "health-check": NO_HEALTH_CHECK}
+            written = service.extension["before-deploy"]
+            command = secrets.hide_command(("x-manor", "before-deploy"), extension_command(written), written)
+            hook = {"command": command, "health-check": NO_HEALTH_CHECK}
         except ValueError as error:
             service.error(("x-manor", "before-deploy"), str(error))
         else:

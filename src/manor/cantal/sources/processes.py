@@ -11,6 +11,7 @@ Most new processes exit within a tick, so cgroup and environment are read at the
 
 from __future__ import annotations
 
+import glob
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -37,6 +38,7 @@ CPU_MARKS: Final = 6  # of those: processes are compared by the CPU time of the 
 TURNOVER: Final = 8  # how often the set of processes with series may be replaced within the retention
 CONTAINER_EVERY: Final = 30  # ticks
 COMMAND_LINE_BYTES_MAX: Final = 4096
+LITHOS_CONTAINERS: Final = "/run/lithos/containers"  # holds SANDBOX+PROCESS.N+START/
 ALWAYS: Final = frozenset({"lithos_tree", "verwalter"})  # and this agent
 
 Numbers = NDArray[np.int64]
@@ -290,19 +292,21 @@ class Processes:
 
     def described(self, *, hide_command_lines: bool) -> list[dict[str, object]]:
         """Return all processes as documents, reading the expensive fields on demand."""
-        found = []
+        found, with_secrets = [], _instances_with_secret_arguments()
         for process, numbers in zip(*self.table, strict=True):
             row = numbers.tolist()
             path = f"{self._root}/{process.pid}"
             written = _disk_bytes(path)
-            words = _text(f"{path}/cmdline", COMMAND_LINE_BYTES_MAX).split("\0") if not hide_command_lines else []
+            instance = process.container.lithos.get("instance_name") if process.container is not None else None
+            is_hidden = hide_command_lines or instance in with_secrets
+            words = _text(f"{path}/cmdline", COMMAND_LINE_BYTES_MAX).split("\0") if not is_hidden else []
             found.append(
                 {
                     "pid": process.pid,
                     "ppid": row[PPID],
                     "uid": _uid(path),
                     "name": process.name,
-                    "cmdline": [process.name] if hide_command_lines else words[:-1] if words[-1:] == [""] else words,
+                    "cmdline": [process.name] if is_hidden else words[:-1] if words[-1:] == [""] else words,
                     "state": process.state,
                     "threads": row[THREADS],
                     "container": process.container.name if process.container is not None else None,
@@ -330,6 +334,11 @@ def _uid(path: str) -> int | None:
         return os.stat(path).st_uid
     except OSError:
         return None
+
+
+def _instances_with_secret_arguments() -> set[str]:
+    marks = glob.glob("*/secret-arguments", root_dir=LITHOS_CONTAINERS)
+    return {mark.rpartition("+")[0].replace("+", "/", 1) for mark in marks}
 
 
 def _disk_bytes(path: str) -> tuple[int, int] | None:

@@ -320,6 +320,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     environ: dict[EnvironmentName, Text] = {}
     secret_environ: SecretEnviron = {}
     secret_environ_file: str | None = None
+    secret_arguments: dict[str, Secret] = {}
     workdir: AbsolutePath = "/"
     user_id: Id | None = None
     group_id: Id | None = None

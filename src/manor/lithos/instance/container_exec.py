@@ -16,6 +16,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.lithos.instance.secret_arguments import reveal_arguments
+
 MAIN_ENVIRON: Final = "MANOR_MAIN_ENVIRON=1"  # see requested_environment() in init.c
 EXEC_OPTIONS: Final = "restart this container to use exec options"  # see execute_request() in init.c
 ANSWER_BYTES_MAX: Final = 32
@@ -30,6 +32,7 @@ def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], 
 
     `files` is the container's runtime directory. Raises OSError, or BlockingIOError if the backlog is full.
     """
+    command = reveal_arguments(files, command)
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     directory = os.open(files, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -41,6 +41,7 @@ from manor.lithos.instance.name_resolution import write_name_resolution
 from manor.lithos.instance.own_ids import user_namespace, with_allocated_ids
 from manor.lithos.instance.plan import Prepared, container_plan
 from manor.lithos.instance.rootfs import assemble_rootfs
+from manor.lithos.instance.secret_arguments import reveal_arguments, store_arguments
 from manor.lithos.instance.shipped_volumes import with_shipped_files
 from manor.lithos.log import log
 from manor.lithos.network.bridge import make_network
@@ -48,7 +49,7 @@ from manor.lithos.network.router import Router
 from manor.lithos.validation.image import image_findings
 from manor.lithos.validation.resolve import has_secrets
 from manor.lithos.validation.results import Instance, PlannedVolume, start_line
-from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, sandbox_keys, secret_variables
+from manor.lithos.validation.secrets import BadSecret, Keys, decrypt, decrypt_texts, sandbox_keys, secret_variables
 from manor.lithos.validation.volumes import volume_above
 
 CONTROL_BACKLOG: Final = 8
@@ -160,6 +161,7 @@ def _launch(
 ) -> Container:
     instance = request.instance
     plan = container_plan(instance, prepared)
+    plan["argv"] = reveal_arguments(prepared.files, plan["argv"])
     if not instance.limits.own_ids:
         return launch_container(plan, stdio, around)
     first_id = instance.identity.uid_map[0].outside
@@ -345,6 +347,7 @@ def _write_secrets(instance: Instance, files: Path) -> dict[str, str]:
                 path.chmod(0o555)
                 for name, secret in volume.files.items():
                     _write_secret_file(path / name, _decrypt_file(name, secret, keys), planned.owner, 0o400)
+        store_arguments(files, decrypt_texts(config.secret_arguments, keys))
         return secret_variables(config, keys)
     except BadSecret as error:
         raise StartRefused(f"{instance.entry.config}: {error}") from None

@@ -172,7 +172,7 @@ def _kind_findings(entry: ProcessEntry, config: ContainerConfig) -> Iterator[Fin
 
 
 def has_secrets(config: ContainerConfig) -> bool:
-    return bool(config.secret_environ) or any(
+    return bool(config.secret_environ or config.secret_arguments) or any(
         isinstance(volume, Secrets | SecretFile) for volume in config.volumes.values()
     )
 

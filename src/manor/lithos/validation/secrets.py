@@ -6,7 +6,7 @@ import base64
 import os
 import stat
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -135,8 +135,13 @@ def decrypt(secret: Secret, keys: Keys) -> bytes:
 
 def secret_variables(config: ContainerConfig, keys: Keys) -> dict[str, str]:
     """`secret-environ`, decrypted. Raises BadSecret, with the name of the variable."""
+    return decrypt_texts(config.secret_environ, keys)
+
+
+def decrypt_texts(secrets: Mapping[str, Secret], keys: Keys) -> dict[str, str]:
+    """Decrypt variables or arguments. Raises BadSecret, with the name."""
     found = {}
-    for name, secret in config.secret_environ.items():
+    for name, secret in secrets.items():
         try:
             found[name] = _as_variable(decrypt(secret, keys))
         except BadSecret as error:
@@ -166,7 +171,7 @@ def secret_findings(config: ContainerConfig, limits: SandboxConfig, role: str = 
     for path, secret in _all_secrets(config):
         try:
             plain = decrypt(secret, keys)
-            if path[0] == "secret_environ":
+            if path[0] != "volumes":
                 _as_variable(plain)
         except BadSecret as error:
             yield container(path, f"secret `{path[-1]}`: {error}")
@@ -175,6 +180,8 @@ def secret_findings(config: ContainerConfig, limits: SandboxConfig, role: str = 
 def _all_secrets(config: ContainerConfig) -> Iterator[tuple[OptionPath, Secret]]:
     for name, secret in config.secret_environ.items():
         yield ("secret_environ", name), secret
+    for name, secret in config.secret_arguments.items():
+        yield ("secret_arguments", name), secret
     for place, volume in config.volumes.items():
         if isinstance(volume, SecretFile):
             yield ("volumes", place), volume.text
