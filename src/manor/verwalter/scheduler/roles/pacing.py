@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from enum import Enum
 
 from manor.verwalter.scheduler.roles.role import RoleRound, other_slot
+from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 
 
 class Order(Enum):
@@ -17,7 +18,8 @@ class Order(Enum):
 
 def update_order(this: RoleRound, daemon: str) -> Order:
     declared, strategy = this.role.daemons[daemon].update_order, this.role.update.strategy
-    has_volume = any(slot.daemons[daemon].volumes for slot in this.state.slots.values() if daemon in slot.daemons)
+    setups = [slot.daemons[daemon] for slot in this.state.slots.values() if daemon in slot.daemons]
+    has_volume = any(binding_volumes(this, setup) for setup in setups)
     if declared == "start-first" or (declared is None and not has_volume and strategy != "restart"):
         return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
     shares_volume = has_volume and daemon not in this.hosts

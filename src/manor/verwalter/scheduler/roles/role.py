@@ -88,6 +88,7 @@ class RoleRound:
                 config=one.config,
                 variables=role.commands[key].variables,
                 volumes=sorted(one.named_volumes),
+                shipped_volumes=sorted(one.shipped_volumes),
             )
             for key, one in release.commands.items()
             if key in role.commands
@@ -244,5 +245,6 @@ def _setup(process: Process, daemon: Daemon) -> Setup:
         cpu=needs.cpu,
         memory=needs.memory,
         volumes=sorted({*process.named_volumes, *daemon.volumes}),
+        shipped_volumes=sorted(process.shipped_volumes),
         exposed_ports=list(process.exposed_ports),
     )

@@ -41,6 +41,7 @@ class Setup(_Fixed, frozen=True, kw_only=True):
     memory: int | None = None
     volumes: list[str] = []
     exposed_ports: list[str] = []
+    shipped_volumes: list[str] = []  # see `shipped_volumes.py`
 
 
 class Slot(_Fixed, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.state import VolumeLock, VolumePin
 from manor.verwalter.scheduler.roles.volume_copies import holders_of, is_gone, moved
 from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups
@@ -95,7 +96,7 @@ class VolumeActions:
         for this in self._roles(key):
             together.update(*(group for group in volume_groups(this) if name in group))
             for user, setup in setups_of(this):
-                if together.isdisjoint(setup.volumes):
+                if together.isdisjoint(binding_volumes(this, setup)):
                     continue
                 if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
                     raise ActionRefused(f"{this.name}/{user} requires `{rule}`, which {host} does not satisfy")
@@ -126,7 +127,7 @@ class VolumeActions:
 
 
 def _users(this: RoleRound, key: str) -> list[str]:
-    return sorted({name for name, setup in setups_of(this) if key.partition("/")[2] in setup.volumes})
+    return sorted({name for name, setup in setups_of(this) if key.partition("/")[2] in binding_volumes(this, setup)})
 
 
 def _is_in_use(this: RoleRound, key: str, host: str) -> bool:

@@ -17,6 +17,7 @@ from manor.verwalter.scheduler.roles.declaration import PerNode
 from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes, hosts_of_sharers, pin_written_volumes
 from manor.verwalter.scheduler.roles.state import Setup, VolumePin
 from manor.verwalter.scheduler.roles.volume_copies import has_copy, holders_of, is_gone
 from manor.verwalter.scheduler.roles.volume_copies import moved as moved
@@ -27,7 +28,8 @@ CONFIRM_EVERY_MS: Final = 500
 
 def locate(this: RoleRound, setup: Setup | None) -> Location | None:
     """Where a daemon or command must run because of its volumes; None if it may run anywhere."""
-    names = sorted(set(setup.volumes) - _per_node_volumes(this)) if setup is not None and setup.volumes else []
+    names = [] if setup is None else binding_volumes(this, setup)
+    names = names and sorted(set(names) - _per_node_volumes(this))
     if not names:
         return None
     for name in names:
@@ -89,6 +91,7 @@ def pin_volumes(
     this: RoleRound, pins: dict[str, VolumePin], room: NodeUsage, *, majority: bool, deleted: Collection[str] = ()
 ) -> None:
     """Record where the role's volumes are reported, and choose a node for new ones."""
+    pin_written_volumes(this, pins)
     for group in volume_groups(this):
         keys = {name: f"{this.sandbox}/{name}" for name in group}
         for name, key in keys.items():
@@ -146,15 +149,19 @@ def _choose(
         for node in this.nodes.values()
         if (node.state, node.mode) == ("alive", "active")
         and node.unmet(require) is None
-        and room.lacks(node.host, need) is None
-        and all(node.has_image(this.sandbox, setup.image) for setup in users.values())
+        and (node.host in running or room.lacks(node.host, need) is None)
     ]
+    # A running daemon may have data in an anonymous volume, which it takes along only on that node.
+    suitable = [node for node in suitable if node.host in running] or suitable
+    suitable = [node for node in suitable if all(node.has_image(this.sandbox, one.image) for one in users.values())]
     if not suitable:
         return None, f"no active node has the image, labels and resources for {', '.join(users)}"
 
+    sharing = hosts_of_sharers(this, {name for setup in users.values() for name in setup.shipped_volumes})
+
     def rank(node: Node) -> tuple[bool, int, int]:
         free_gib = node.sandboxes.get(this.sandbox or "", {}).get("free_gib", 0)
-        return node.host in running, free_gib, tie_value(this.name, group[0], node.host)
+        return node.host in sharing, free_gib, tie_value(this.name, group[0], node.host)
 
     return max(suitable, key=rank).host, ""
 
@@ -164,7 +171,7 @@ def volume_groups(this: RoleRound) -> list[list[str]]:
     groups: list[set[str]] = []
     per_node = _per_node_volumes(this)
     for _, setup in setups_of(this):
-        if names := set(setup.volumes) - per_node:
+        if names := set(binding_volumes(this, setup)) - per_node:
             merged = names.union(*(group for group in groups if group & names))
             groups = [*(group for group in groups if not group & names), merged]
     return sorted(map(sorted, groups))

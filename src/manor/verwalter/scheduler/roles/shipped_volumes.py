@@ -1,0 +1,60 @@
+"""Volumes that start as a copy of a release's files. They have no node until a service writes there.
+
+Each node makes its own copy, and reports it only once it was written to. The volume is then pinned to that node like
+any other, and its users follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from manor.verwalter.scheduler.roles.declaration import PerNode
+from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.state import Setup, VolumePin
+from manor.verwalter.scheduler.roles.volume_copies import holders_of, moved
+
+
+def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
+    """The volumes that decide where a daemon or command runs.
+
+    One that is pinned elsewhere than the others is left out: a directory that the service may only read must not keep
+    it from running.
+    """
+    names = list(setup.volumes)
+    for name in setup.shipped_volumes:
+        pin = this.pins.get(f"{this.sandbox}/{name}")
+        if pin is not None and _hosts(this, names) <= {pin.host} and not _is_per_node(this, setup):
+            names.append(name)
+    return names
+
+
+def pin_written_volumes(this: RoleRound, pins: dict[str, VolumePin]) -> None:
+    """If several nodes report one at once, one of them wins, and the other copies are stale."""
+    setups = [setup for setup in _setups(this) if not _is_per_node(this, setup)]
+    for name in sorted({name for setup in setups for name in setup.shipped_volumes}):
+        key = f"{this.sandbox}/{name}"
+        holders = holders_of(key, this.nodes)
+        if holders and key not in pins:
+            host = min(set(holders) & hosts_of_sharers(this, [name]) or holders)
+            pins[key] = moved(None, host, this.now, exists=True)
+            this.say(f"volume {name} was written to, and is on {host}")
+
+
+def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
+    """The nodes to which the users of these shipped volumes are pinned."""
+    users = (setup for setup in _setups(this) if not set(setup.shipped_volumes).isdisjoint(shipped))
+    return _hosts(this, (name for setup in users for name in (*setup.volumes, *setup.shipped_volumes)))
+
+
+def _hosts(this: RoleRound, names: Iterable[str]) -> set[str]:
+    return {pin.host for name in names if (pin := this.pins.get(f"{this.sandbox}/{name}")) is not None}
+
+
+def _setups(this: RoleRound) -> list[Setup]:
+    return [setup for slot in this.state.slots.values() for setup in (*slot.daemons.values(), *slot.commands.values())]
+
+
+def _is_per_node(this: RoleRound, setup: Setup) -> bool:
+    """Such a daemon keeps a copy on each node."""
+    per_node = [name for name, daemon in this.role.daemons.items() if isinstance(daemon.instances, PerNode)]
+    return any(slot.daemons.get(name) == setup for name in per_node for slot in this.state.slots.values())
