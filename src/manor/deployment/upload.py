@@ -88,7 +88,7 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
     for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):
         options = Options(
             image=path, sandbox=release.sandbox, name=name, way=way, has_responded=True,
-            role=release.name, version=release.version, metadata=metadata,
+            role=release.name, version=release.version, metadata=metadata, times=release.times_of(name),
         )  # fmt: skip
         if push(options, agent, display):
             raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")

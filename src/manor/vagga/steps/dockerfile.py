@@ -135,7 +135,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
         options, shared = _credential_options(guest, uses_ssh=parsed.uses_ssh)
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
-        # With this, Python validates byte code by hash. By default it uses file times, which delivery does not keep.
+        # With this, Python validates byte code by hash. By default it uses file times, which only Compose images keep.
         prologue.append(f"ARG SOURCE_DATE_EPOCH={EPOCH_MIN}")
         (job / "Dockerfile").write_text(parsed.render(names, partial(_mount_digest, guest, linked), prologue))
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
