@@ -3,14 +3,17 @@
 import itertools
 import os
 import random
+import shlex
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from manor.cli.volume_transfer import Transfer
+from manor.cli.volume_sources import stage
+from manor.cli.volume_transfer import ON_NODE, Transfer
 from manor.config.errors import ManorError
 from manor.verwalter.volume_files import Volume
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
@@ -172,3 +175,28 @@ def test_a_mounted_volume_is_not_removed(tmp_path):
             Volume(data).remove()
     Volume(data).remove()
     assert not data.exists()
+
+
+class Shell:
+    """A node's login. The installed package is this checkout."""
+
+    def __init__(self, nodes, node):
+        self._program = shlex.join(nodes.command(node, "state", KEY)[:4])
+
+    def command(self, words):
+        return ["sh", "-c", words.replace(ON_NODE, self._program)]
+
+
+@pytest.mark.parametrize("place", ["", "n1:", "n2:"])
+def test_load_takes_a_directory_here_or_on_a_node_and_a_missing_one_changes_nothing(tmp_path, place):
+    nodes, source = Nodes(tmp_path), tmp_path / "docker's data"
+    nodes.remote = lambda node: Shell(nodes, node)
+    with pytest.raises((ManorError, OSError), match="No such file"):
+        stage(nodes, KEY, "n1", Path(f"{place}{source}"))
+    nodes.assert_serves_all_rows_on("n1")
+    source.mkdir()
+    add_odd_files(source)
+    stage(nodes, KEY, "n1", Path(f"{place}{source}"))
+    nodes.activate(KEY, "n1")
+    assert_odd_files(nodes.data("n1"))
+    assert_odd_files(source)

@@ -140,11 +140,24 @@ class Transfer:
     def load(self, key: str, node: str, archive: IO[bytes], *, gzip: bool) -> None:
         self.say(f"uploading to {node}")
         self.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+        self.activate(key, node)
+
+    def activate(self, key: str, node: str) -> None:
+        """Replace a volume's content with what this transfer has uploaded."""
         with self.stopped([key], "`manor volumes load`"):
             replaced = self.on_node(node, "activate", key)
         self.act("unlock_volume", key, node=node)
         if replaced:
             self.say(f"the previous content is kept in {node}:{replaced}")
+
+    def pin_shipped(self, key: str, node: str) -> None:
+        """Give a node to a volume with shipped files that nothing has written to yet."""
+        self.on_node(node, "keep-shipped", key)
+        deadline = time.monotonic() + STOP_WITHIN_S
+        while key not in self.pins():
+            if time.monotonic() > deadline:
+                raise ManorError(f"{node} has not reported {key}; see `manor status`")
+            time.sleep(POLL_S)
 
     def move(self, key: str, target: str) -> None:
         """Also moves the volumes that share a daemon with it, and completes a move that was interrupted."""

@@ -20,12 +20,13 @@ import msgspec
 
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago, print_table
 from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Slot, StoredBackup
+from manor.verwalter.scheduler.roles.state import Places, Slot, StoredBackup
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 
@@ -52,18 +53,24 @@ class Volumes:
                 for key in (f"{sandbox}/{name}" for name in facts.get("volumes") or ()):
                     volume = self._all.setdefault(key, VolumeInfo(key))
                     volume.copies += [host] if host != volume.node else []
+        self._unwritten: dict[str, set[str]] = {}  # volumes with shipped files -> the nodes of their users
         for role, part in (self._schedule.get("roles") or {}).items():
-            for slot in msgspec.convert(
-                found_at(self._schedule, "state", role, "slots") or {}, dict[str, Slot]
-            ).values():
-                for user, setup in (slot.daemons | slot.commands).items():
-                    for key in self._all.keys() & {f"{part['sandbox']}/{name}" for name in setup.volumes}:
-                        self._all[key].users = sorted({*self._all[key].users, f"{role}/{user}"})
+            self._add_users(role, part.get("sandbox"))
+
+    def _add_users(self, role: str, sandbox: str) -> None:
+        slots = msgspec.convert(found_at(self._schedule, "state", role, "slots") or {}, dict[str, Slot])
+        for user, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
+            for name in (*setup.volumes, *setup.shipped_volumes):
+                if (key := f"{sandbox}/{name}") in self._all:
+                    self._all[key].users = sorted({*self._all[key].users, f"{role}/{user}"})
+                elif name in setup.shipped_volumes:
+                    places = msgspec.convert(found_at(self._schedule, "state", role, "place") or {}, Places)
+                    self._unwritten.setdefault(key, set()).update(*places.get(user, {}).values())
 
     def _find(self, name: str) -> VolumeInfo:
         found = [one for key, one in self._all.items() if name in (key, key.partition("/")[2])]
         if len(found) != 1:
-            known = ", ".join(sorted(self._all)) or "none"
+            known = ", ".join(sorted([*self._all, *self._unwritten])) or "none"
             raise ManorError(f"{'ambiguous' if found else 'unknown'} volume `{name}`; there are: {known}")
         return found[0]
 
@@ -123,21 +130,23 @@ class Volumes:
                 return job["node"], ["lithos_cmd", f"--in={sandbox}/{job['instance']}", *job["command"]], f"{now}.dump"
         return self._live_node(volume), [], f"{now}.tar.gz"
 
+    def _pin_if_unwritten(self, name: str, node: str | None) -> None:
+        """A project directory becomes a volume only when something is written there. Loading it counts."""
+        for key, hosts in self._unwritten.items():
+            if name in (key, key.partition("/")[2]) and (node := node or min(hosts & self._alive or self._alive)):
+                self._transfer.pin_shipped(key, node)
+                self._all[key] = VolumeInfo(key, self._transfer.pins()[key].host)
+
     def load(self, options: argparse.Namespace) -> None:
+        self._pin_if_unwritten(options.name, options.node)
         volume, transfer = self._find(options.name), self._transfer
         node = options.node or self._live_node(volume)
         if node != volume.node:
             if volume.node in self._alive and transfer.on_node(volume.node or "", "state", volume.name) == "present":
                 raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
             transfer.act("check_volume_move", volume.name, node=node)
-        with options.file.open("rb") as archive:
-            head = os.pread(archive.fileno(), 512, 0)
-            gzip = head.startswith(b"\x1f\x8b")
-            if not gzip and head[257:262] != b"ustar":
-                raise ManorError(
-                    f"{options.file} is not a tar or tar.gz; restore a dump with the database's own client"
-                )
-            transfer.load(volume.name, node, archive, gzip=gzip)
+        stage(transfer, volume.name, node, options.file)
+        transfer.activate(volume.name, node)
         print(f"{volume.name} is loaded on {node}")
 
     def move(self, options: argparse.Namespace) -> None:
@@ -231,7 +240,8 @@ def _save_arguments(parser: Parser) -> None:
 
 def _load_arguments(parser: Parser) -> None:
     _name_argument(parser)
-    parser.add_argument("file", metavar="FILE", type=Path, help="a tar or tar.gz of the volume's top directory")
+    text = "a directory, NODE:/DIRECTORY, or a tar or tar.gz of the volume's top directory"
+    parser.add_argument("file", metavar="SOURCE", type=Path, help=text)
     parser.add_argument("--node", help="restore it on this node, because its own is dead")
 
 
@@ -268,7 +278,7 @@ main = Command(
         ),
         Command(
             "load",
-            "replace its content with an archive; the old content is kept on the node",
+            "replace its content with a directory or an archive; the old content is kept on the node",
             _with_volumes(Volumes.load),
             _load_arguments,
         ),

@@ -129,6 +129,16 @@ class Volume:
             sync_directory(self.path.parent)
         return replaced
 
+    def keep_shipped(self) -> None:
+        """Turn this node's copy of a release's files into the volume, as lithos does at the first write."""
+        state = self.hidden(".shipped")
+        state.mkdir(exist_ok=True)
+        with locked_directory(state):
+            if not self.path.exists():
+                (state / "data").mkdir(exist_ok=True)
+                (state / "data").rename(self.path)
+                sync_directory(self.path.parent)
+
     def retire(self) -> None:
         """Hide the source of a move, so that the cluster never sees two copies."""
         self.require_unused()
@@ -185,6 +195,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "extract": lambda volume: volume.extract(options.id, gzip=False),
         "extract-gzip": lambda volume: volume.extract(options.id, gzip=True),
         "activate": lambda volume: volume.activate(options.id),
+        "keep-shipped": Volume.keep_shipped,
         "retire": Volume.retire,
         "reinstate": Volume.reinstate,
         "discard-retired": Volume.discard_retired,

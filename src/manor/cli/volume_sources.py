@@ -1,0 +1,64 @@
+"""What `manor volumes load` reads: an archive, a directory here, or a directory on a node."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from manor.cli.volume_transfer import ON_NODE, Transfer, run_on
+from manor.config.errors import ManorError
+
+_PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
+_REMEDY: Final = "nothing was loaded; stop what writes there, and check that the directory is readable"
+
+
+def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
+    """Upload a volume's new content to its node, for `Transfer.activate`. Raises ManorError, OSError."""
+    transfer.say(f"uploading to {node}")
+    on_node = None if source.exists() else re.fullmatch("([^/:]+):(/.*)", str(source), re.DOTALL)
+    if on_node is None and source.is_dir():
+        _pipe(transfer, key, node, [*_PACK, "-C", str(source.absolute()), "."], str(source))
+    elif on_node is None:
+        _upload_archive(transfer, key, node, source)
+    elif on_node[1] != node:
+        pack = transfer.remote(on_node[1]).command(shlex.join([*_PACK, "-C", on_node[2], "."]))
+        _pipe(transfer, key, node, pack, str(source))
+    else:  # the data need not pass through this machine
+        extract = f"{ON_NODE} -- extract {shlex.quote(key)} {transfer.id}"
+        script = f"cd {shlex.quote(on_node[2])} && {shlex.join(_PACK)} . | {extract}"
+        try:
+            run_on(node, transfer.remote(node).command(shlex.join(["bash", "-o", "pipefail", "-c", script])))
+        except ManorError as error:
+            raise ManorError(f"cannot copy {source}: {error}; {_REMEDY}") from error
+
+
+def _upload_archive(transfer: Transfer, key: str, node: str, file: Path) -> None:
+    with file.open("rb") as archive:
+        head = os.pread(archive.fileno(), 512, 0)
+        gzip = head.startswith(b"\x1f\x8b")
+        if not gzip and head[257:262] != b"ustar":
+            raise ManorError(f"{file} is not a tar or tar.gz; restore a dump with the database's own client")
+        transfer.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+
+
+def _pipe(transfer: Transfer, key: str, node: str, pack: Sequence[str], shown: str) -> None:
+    """An archive that lacks a file still unpacks, so the packer's exit status decides."""
+    with tempfile.TemporaryFile() as errors:
+        failure = None
+        with subprocess.Popen(pack, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors) as packer:
+            try:
+                transfer.on_node(node, "extract", key, stdin=packer.stdout)
+            except ManorError as error:
+                failure = error
+        errors.seek(0)
+        cause = errors.readline().decode(errors="replace").strip()
+    if packer.returncode != 0 and (cause or failure is None):
+        raise ManorError(f"cannot copy {shown}: {cause or f'exit status {packer.returncode}'}; {_REMEDY}")
+    if failure is not None:
+        raise failure
