@@ -67,11 +67,12 @@ volumes:
   data: {x-manor: {backup: {schedule: "3 4 * * *", service: db, command: pg_dumpall -U shop}}}
 """)  # fmt: skip
     assert compiled.role["daemons"] == {
-        "db": {"aliases": ["pg"]},
+        "db": {"aliases": ["pg"], "networks": ["shop_default"]},
         "web": {
             "instances": 3,
             "after": ["db"],
             "placement": {"require": ["disk=ssd", "!host=old"]},
+            "networks": ["shop_default"],
             "publish": ["8080:8000"],
             "domains": ["shop.example:8000"],
         },

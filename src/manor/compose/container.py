@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.compose.networks import network_options
 from manor.compose.parser.model import Data
 from manor.compose.ports import listening_ports
 from manor.compose.process import process_options, start_rules
@@ -76,7 +77,7 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
         "ulimits": {name: msgspec.to_builtins(limit) for name, limit in spec.ulimits.items()},
         "drop-capabilities": _capabilities(spec.cap_drop),
         "add-capabilities": _capabilities(spec.cap_add),
-        "extra-hosts": _extra_hosts(service),
+        **network_options(service),
         "dns": spec.dns,
         "dns-search": spec.dns_search,
         "volumes": dict(sorted(volumes.items())),
@@ -111,14 +112,3 @@ def extension_command(value: Any) -> list[str]:
 
 def _capabilities(names: list[str]) -> list[str]:
     return [name.upper().removeprefix("CAP_") for name in names]
-
-
-def _extra_hosts(service: Service) -> dict[str, str]:
-    hosts = {}
-    for index, entry in enumerate(service.spec.extra_hosts):
-        name, _, address = entry.partition("=")
-        if address == "host-gateway":
-            service.warn(("extra_hosts", index), f"`{name}` is left out, as a service can run on any node; name an IP")
-        else:
-            hosts[name] = address
-    return hosts

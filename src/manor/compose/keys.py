@@ -54,11 +54,11 @@ _SUPPORTED: Final = {
         "`service_completed_successfully` runs once per deployment, before anything is replaced."
     ),
     "ports": "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback",
-    "expose": "ports that other services can reach, besides those of `ports` and of the image",
+    "expose": "names the port that shows when the service is ready; other services reach all its ports without it",
     "networks links hostname container_name": (
-        "[names for the service](networking.md). An external network connects projects whose sandboxes allow it."
+        "[names, and who reaches whom](networking.md). An external network connects projects whose sandboxes allow it."
     ),
-    "extra_hosts dns dns_search": "as in Docker",
+    "extra_hosts dns dns_search": "as in Docker; `host-gateway` has the node's [open ports](networking.md#isolation)",
     "volumes tmpfs shm_size": "see [Volumes](#volumes)",
     "scale deploy.mode deploy.replicas": "instance count; `global` is one per node",
     "deploy.placement": (

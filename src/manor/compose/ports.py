@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
+from manor.compose.networks import is_internal
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.service import KeyPath, Service, Target
 from manor.verwalter.allowances import Allowances
@@ -66,6 +67,9 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
     for index, port in enumerate(service.spec.ports[:PORTS_MAX]):
         path, target = ("ports", index), port.target
         published, address = port.published.partition("-")[0], port.host_ip or "0.0.0.0"
+        if is_internal(service):
+            service.warn(path, "a service with only `internal` networks publishes no port; add another network")
+            continue
         if published in ("", "0"):
             service.warn(path, f"manor picks no random port, so {target} stays private; write `{target}:{target}`")
             continue
@@ -110,12 +114,9 @@ def aliases(service: Service) -> list[str]:
 
 
 def shared_networks(service: Service) -> list[str]:
-    """Return the external networks that the service joins. The project's own networks become one."""
+    """Return the external networks that the service joins."""
     project, shared = service.project, []
     declared = project.data["networks"]
-    if sum(not network.get("external") for network in declared.values()) > 1:
-        warning = "all services of a project reach each other; to isolate some, deploy them as another project"
-        service.diagnostics.warn(project.at("networks"), warning)
     for key, attachment in service.data.get("networks", {}).items():
         for option in (attachment or {}).keys() - {"aliases"}:
             service.warn(("networks", key, option), f"`{option}` is ignored; reach the service by its name")
@@ -123,8 +124,8 @@ def shared_networks(service: Service) -> list[str]:
         if network.get("external"):
             shared.append(name := network["name"])
             service.require_sandbox(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
-        for option in network.keys() - {"name", "external", "attachable"}:
+        for option in network.keys() - {"name", "external", "attachable", "internal"}:
             if network[option] and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
-                warning = f"`{option}` is ignored; containers get routed IPv4 addresses and can reach the internet"
+                warning = f"`{option}` is ignored; manor assigns the IPv4 addresses, so use the services' names"
                 service.diagnostics.warn(project.at("networks", key, option), warning)
     return shared

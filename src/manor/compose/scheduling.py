@@ -9,6 +9,7 @@ from typing import Any, Final
 from manor.compose import ports
 from manor.compose.container import extension_command
 from manor.compose.mounts import volume_name
+from manor.compose.networks import network_names
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Service, Target
 from manor.compose.yaml_output import given
@@ -26,6 +27,7 @@ def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
         "resources": given({"cpu": reserved.cpus, "memory": reserved.memory}),
         "update-order": service.spec.deploy.update_config.order,
         "aliases": ports.aliases(service),
+        "networks": network_names(service),
         "publish": ports.published_ports(service),
         "domains": ports.domains(service),
     }

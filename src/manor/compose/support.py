@@ -16,7 +16,7 @@ REMEDIES: Final = keys_treated(Treatment.REFUSED)
 EXTENSIONS: Final = ("autoscale", "before-deploy", "domains", "keep-image-volumes", "schedule")
 
 _ALREADY_SO: Final = {
-    "network_mode": ("bridge", "default"),
+    "network_mode": ("bridge", "default", "none"),
     "ipc": ("private", "shareable"),
     "cgroup": ("private",),
     "runtime": ("runc", "crun"),

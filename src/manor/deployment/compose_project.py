@@ -141,11 +141,6 @@ class ComposeDeployment:
         release.explain = partial(explain_finding, self.project)
         if conflict := next(volume_conflicts(release.metadata, self._facts.current, self._orphans), None):
             raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
-        awaited = {name for one in self.project.data["services"].values() for name in one.get("depends_on", ())}
-        for name in sorted(awaited & release.metadata["daemons"].keys()):
-            if not release.metadata["daemons"][name].get("exposed_ports"):
-                at = self.project.at("services", name)
-                display.say(f"{at}: warning: `{name}` declares no port and cannot be reached; add `expose: [PORT]`")
         processes = release.metadata["daemons"] | release.metadata["commands"]
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
         for notice in review_volumes(self.project, release, self._facts.current, self._facts.volumes or ()):

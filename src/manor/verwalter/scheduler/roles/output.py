@@ -144,19 +144,20 @@ def _why_unplaced(placed: Placed) -> str:
 
 
 def _services(this: RoleRound) -> dict[str, dict[str, list[str]]]:
-    """Ports and aliases for service discovery; during an update those of both versions."""
+    """Ports, aliases and networks for service discovery; during an update those of both versions."""
     found: dict[str, dict[str, list[str]]] = {}
     for _, slot in sorted(this.state.slots.items(), key=lambda item: item[0] != this.state.slot):
         for key, daemon in this.role_of(slot).daemons.items():
             exposed = slot.daemons[key].exposed_ports if key in slot.daemons else ()
             ports = exposed if daemon.listen is None else daemon.listen
-            if ports or daemon.domains or daemon.publish:
+            if ports or daemon.domains or daemon.publish or daemon.networks:
                 known = found.get(key, {"listen": [], "aliases": []})
                 found[key] = {
                     "listen": sorted({*known["listen"], *(port if "/" in port else f"{port}/tcp" for port in ports)}),
                     "aliases": sorted({*known["aliases"], *daemon.aliases}),
                 }
-                for option, texts in (("domains", daemon.domains), ("publish", daemon.publish)):
+                lists = {"domains": daemon.domains, "publish": daemon.publish, "networks": daemon.networks}
+                for option, texts in lists.items():
                     if merged := list(dict.fromkeys([*known.get(option, ()), *texts])):  # the serving version's first
                         found[key][option] = merged
     return found
