@@ -1,0 +1,162 @@
+"""The daily commands against a scripted cluster, and those that need none."""
+
+import json
+import subprocess
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import yaml
+
+from manor import cli
+from manor.cli import cp
+from manor.config.errors import ManorError
+from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
+from manor.deployment.scaling import describe_manual_counts
+from manor.deployment.services import ClusterView
+from manor.provision.clusters import Cluster, ClusterFile
+from manor.verwalter.models import NodeInfo
+
+SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
+
+
+def schedule():
+    state = {
+        "version": "v3",
+        "version_ts": 0,
+        "previous": "v1",
+        "slots": {"a": {"version": "v3", "daemons": SETUPS}},
+        "overrides": {"db": {"count": 0, "ts": 0, "by": "ann"}},
+    }
+    role = {
+        "sandbox": "shop",
+        "version": "v3",
+        "versions": ["v3", "v2", "v1"],
+        "failed_versions": {"v2": {"reason": "crashed"}},
+    }
+    return {
+        "roles": {"shop": role, "removed": {"version": None}},
+        "nodes": {"a": {"roles": {"shop": {"daemons": {"web-a": {"daemon": "web", "instances": 1}}}}}},
+        "state": {"shop": state, "_cluster": {"volumes": {"shop/data": {"host": "b", "ts": 0}}}},
+    }
+
+
+def nodes(*running):
+    instances = {name: {"state": "ready", "since": 0, "image": ""} for name in running}
+    report = {"id": "a", "hostname": "a", "at": 0, "instances": instances}
+    return msgspec.convert({"a": {"report": report}, "b": {}}, dict[str, NodeInfo])
+
+
+@pytest.fixture
+def manor(tmp_path, monkeypatch, capsys):
+    """Run a command in a project; returns its status and output. No action may be sent."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text(
+        "name: shop\nservices:\n  web: {image: 'web:${TAG:-1}'}\n  tool: {image: tool, profiles: [debug]}\n"
+    )
+    responses = {"/v1/schedule": {"schedule": schedule()}, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
+
+    def run(words):
+        try:
+            status = cli.main(words.split())
+        except SystemExit as ended:
+            status = ended.code
+        return status, "".join(capsys.readouterr())
+
+    return run
+
+
+def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
+    assert [line.split()[:3] for line in manor("ps")[1].splitlines()[1:]] == [
+        ["db", "stopped", "0/0"],
+        ["web", "running", "1/1"],
+    ]
+    assert "stopped by ann, overrides the file" in manor("ps db")[1]
+    assert [one["manual_count"] for one in json.loads(manor("ps --json")[1])] == [0, None]
+    monkeypatch.chdir("/")
+    assert manor("ps --services") == (0, "shop/db\nshop/web\n")
+
+
+def test_a_service_is_not_stopped_while_a_node_still_reports_it():
+    assert ClusterView(schedule(), nodes("shop/db-a.0")).services("shop")["db"].state == "stopping"
+
+
+def test_a_deployment_warns_of_a_manual_count():
+    (warning,) = describe_manual_counts(schedule(), "shop", {"db", "web"})
+    assert "db was stopped by ann" in warning and "`manor scale -p shop db=auto`" in warning
+
+
+def test_releases_tell_what_became_of_each(manor):
+    found = [(one["version"], one["result"], one["reason"]) for one in json.loads(manor("releases --json")[1])]
+    assert found == [("v3", "current", None), ("v2", "failed", "crashed"), ("v1", "replaced", None)]
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "message"),
+    [
+        ("scale web=2 wbe=1", 1, "no deployed service `wbe`; it has db, web"),
+        ("-p staging stop", 1, "`staging` is not deployed"),
+        ("stop -p staging shop/web", 2, "not in the project `staging`"),
+        ("down", 1, "stops all of shop on the cluster `live`; confirm it with --yes"),
+        ("down -v", 2, "`manor volumes remove NAME`"),
+        ("up -d", 2, "`manor deploy` runs it on a cluster"),
+        ("pull", 2, "use `manor deploy --pull`"),
+        ("run tol", 1, "no service `tol`; it has db, web, tool"),
+    ],
+)
+def test_a_refusal_is_one_line_and_changes_nothing(manor, words, status, message):
+    result = manor(words)
+    assert result[0] == status and message in result[1] and result[1].count("\n") == 1
+
+
+def test_config_prints_the_resolved_project(manor, monkeypatch):
+    monkeypatch.setenv("TAG", "2")
+    assert yaml.safe_load(manor("config")[1])["services"]["web"]["image"] == "web:2"
+    assert manor("--profile debug config --services") == (0, "tool\nweb\n")
+    assert manor("config --profiles --json") == (0, '["debug"]\n')
+    assert manor("config -q") == (0, "")
+
+
+def test_bash_completes_commands_and_their_options(manor):
+    complete = 'COMP_WORDS=(manor "$@"); COMP_CWORD=$#; _manor; echo "${COMPREPLY[@]}"'
+    script = f"{manor('completion bash')[1]}\n{complete}"
+    found = [
+        subprocess.check_output(["bash", "-c", script, "", *words], text=True) for words in (["rol"], ["logs", "--ta"])
+    ]
+    assert found == ["rollback\n", "--tail\n"]
+
+
+def test_a_one_off_container_runs_where_its_volume_is():
+    def plan(data, service, reachable="ab"):
+        view = ClusterView(data, nodes())
+        return plan_one_off(view, "shop", service, deployed_setup(view, "shop", service), reachable)
+
+    data = schedule()
+    assert plan(data, "web") == OneOff("a", ["shop", "web-a"])
+    assert plan(data, "db") == OneOff("b", ["--image", "db.1", "/c", "shop", "db"])
+    with pytest.raises(ManorError, match="must run on b, which has its volume"):
+        plan(data, "db", "a")
+    data["state"]["_cluster"]["volumes"]["shop/data"]["lock"] = {"id": "1", "reason": "a move", "until_ts": 0}
+    with pytest.raises(ManorError, match=r"locked \(a move\)"):
+        plan(data, "db")
+
+
+@pytest.mark.parametrize("copy", [cp.upload, cp.download])
+def test_cp_follows_dockers_rules_for_names(copy, tmp_path):
+    """This machine stands in for the container."""
+    (tmp_path / "from/sub").mkdir(parents=True)
+    (tmp_path / "from/sub/-a b").write_text("text")
+    (tmp_path / "to").mkdir()
+    for source, target in [("from", "to"), ("from", "to/new"), ("from/.", "to"), ("from/sub/-a b", "to/file")]:
+        copy(list, f"{tmp_path}/{source}", f"{tmp_path}/{target}")
+    files = {
+        str(path.relative_to(tmp_path / "to")): path.read_text()
+        for path in (tmp_path / "to").rglob("*")
+        if path.is_file()
+    }
+    assert files == dict.fromkeys(["from/sub/-a b", "new/sub/-a b", "sub/-a b", "file"], "text")
+    with pytest.raises((ManorError, FileNotFoundError)):
+        copy(list, f"{tmp_path}/missing", f"{tmp_path}/to/other")
+    assert sorted(path.name for path in (tmp_path / "to").iterdir()) == ["file", "from", "new", "sub"]
