@@ -199,3 +199,13 @@ def test_only_colours_reach_the_terminal(text, plain, coloured):
     line = OutputLine(0, "web", text)
     assert logs.format_line("a", line) == f"a web | {plain}"
     assert logs.format_line("a", line, colour=True).endswith(f" | {coloured}")
+
+
+def test_no_argument_means_the_whole_project_and_several_services_are_merged(node, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {web: {image: a}, db: {image: a}, cron: {image: a}}")
+    for age_s, name in enumerate(["web", "db", "cron", "web"]):
+        node.write(f"{name}{age_s}\n", age_s=100 - age_s, name=f"{name}-a.0")
+    assert run("")[0] == run("shop web")[0] == ["web0", "db1", "cron2", "web3"]
+    assert run("web --tail all db")[0] == ["web0", "db1", "web3"]
+    assert run("--tail 1 db web")[0] == ["db1", "web3"]

@@ -164,6 +164,12 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     (project / "app/page").write_text("second")
     assert "2 of 2 ready" in manor("deploy", "--remove-orphans")
     serves("web/", "second")
+    assert manor("run", "--rm", "extra", "busybox", "wget", "-qO-", "http://web/") == "second"  # not deployed any more
+    assert manor("run", "db", "busybox", "cat", "starts") == PASSWORD
+    assert manor("stop", "web") == "wiki/web: stopped\n"
+    assert "warning: web was stopped" in manor("deploy")
+    assert manor("start") == "wiki/web: 1 of 1 ready\n"
+    assert [one["result"] for one in json.loads(manor("releases", "--json"))] == ["current", "replaced"]
 
     _, *parts = re.split(r"(?m)^--- # (\S+)\n", manor("deploy", "--show"))
     for name, text in zip(parts[::2], parts[1::2], strict=True):

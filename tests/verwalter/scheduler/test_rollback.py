@@ -173,3 +173,17 @@ def test_a_role_that_fails_late_takes_its_partner_back():
 def test_a_cycle_of_with_is_refused():
     with pytest.raises(ManorError, match=r"roles.yaml:\d+:\d+: `with` forms a cycle"):
         simulate(TOGETHER.replace("template:", "with: [worker]\n    template:"))
+
+
+def test_a_rollback_to_a_named_version_skips_those_between_and_runs_no_migration():
+    play = deployed(site(2, update="{steps: [{run: migrate}]}"), "v2", "v3", "v4")
+    assert not answer_to(play, role="site", action="rollback", version="v2")["ok"]
+    assert not answer_to(play, role="site", action="rollback", version="v9", exact=True)["ok"]
+    for minutes in (0.01, 1, 1):
+        assert answer_to(play, role="site", action="rollback", version="v2", exact=True)["ok"]
+        after(play, minutes)
+    assert images(play) == {"site.v2"}
+    assert sum(len(machine.jobs) for machine in play.machines.values()) == 4
+    assert answer_to(play, role="site", action="rollback", version="v4", exact=True)["ok"]
+    settle(play)
+    assert images(play) == {"site.v4"}
