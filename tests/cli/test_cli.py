@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.cli import SUBCOMMANDS, logs, project, status, tunnel
+from manor.cli import logs, project, status, tunnel
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.config.errors import ManorError
 from manor.http.client import Client, NoConnection, Refused
@@ -19,8 +19,8 @@ from manor.provision import clusters
 
 
 def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(["pull"]) == 2
-    assert f"known are {', '.join(SUBCOMMANDS)}" in capsys.readouterr().err
+    assert cli.main(["deplyo"]) == 2
+    assert "did you mean `deploy`?" in capsys.readouterr().err
     assert cli.main([]) == 2
     assert cli.main(["--help"]) == 0
     said = capsys.readouterr().out

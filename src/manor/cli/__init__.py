@@ -12,45 +12,70 @@ _LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
     flag: flag for flag in ("--project-name", "--file", "--env-file", "--profile", "--cluster")
 }
 
-SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {  # name -> entry point, summary
-    "init": ("manor.cli.init:main", "write a compose.yaml for the project in this directory"),
-    "up": ("manor.cli.up:main", "run a Compose project on this machine"),
-    "setup": ("manor.cli.setup:main", "install, upgrade and configure the nodes of a cluster"),
-    "login": ("manor.cli.login:main", "use an existing cluster from this computer"),
-    "token": ("manor.cli.token:main", "create, list and revoke API tokens"),
-    "key": ("manor.cli.key:main", "rotate the cluster key and the keys for secrets"),
-    "deploy": ("manor.cli.deploy:main", "build, deliver and roll out what changed"),
-    "status": ("manor.cli.status:main", "show problems, nodes and roles"),
-    "logs": ("manor.cli.logs:logs", "show a role's logs from all nodes"),
-    "run": ("manor.cli.run:run", "run a command of a role's image"),
-    "exec": ("manor.cli.exec:main", "open a shell in a running instance"),
-    "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),
-    "push": ("manor.cli.push:main", "upload an image to the nodes"),
-    "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
-    "demo": ("manor.demo.main:main", "run a demo cluster on this machine"),
-    "package": ("manor.cli.build_package:main", "build the Debian package for nodes"),
-    "restart": ("manor.cli.lifecycle:restart", "replace the instances of a service, in a rolling update"),
-    "remove": ("manor.cli.lifecycle:remove", "stop a whole project; its volumes are kept"),
-    "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
-    "certificate": ("manor.cli.certificate:main", "list, add or renew TLS certificates"),
-    "sandbox": ("manor.cli.sandbox:main", "show what a project may use on the nodes, or allow it more"),
-    "encrypt": ("manor.cli.encrypt:main", "encrypt a secret for a role in the default sandbox"),
+_GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> name -> entry point, summary
+    "Develop on this machine": {
+        "init": ("manor.cli.init:main", "write a compose.yaml for the project in this directory"),
+        "up": ("manor.cli.up:main", "run a Compose project on this machine"),
+        "config": ("manor.cli.config:main", "print the resolved Compose file"),
+    },
+    "Deploy a project": {
+        "deploy": ("manor.cli.deploy:main", "build, deliver and roll out what changed"),
+        "releases": ("manor.cli.releases:main", "list the releases: time, commit, deployer, result"),
+        "rollback": ("manor.cli.rollback:main", "return to an earlier release"),
+        "scale": ("manor.cli.scale:scale", "set the number of instances of services"),
+        "restart": ("manor.cli.restart:main", "replace the instances of services, in a rolling update"),
+        "stop": ("manor.cli.scale:stop", "stop services"),
+        "start": ("manor.cli.scale:start", "start stopped services"),
+        "down": ("manor.cli.down:down", "stop this whole project; its volumes are kept"),
+        "remove": ("manor.cli.down:remove", "the same for a project by its name, without asking"),
+    },
+    "Inspect and debug": {
+        "ps": ("manor.cli.ps:main", "list the services and their states"),
+        "logs": ("manor.cli.logs:logs", "show the output of services, from all nodes"),
+        "exec": ("manor.cli.exec:main", "run a shell or a command in a running instance"),
+        "run": ("manor.cli.run:run", "run a command in a new container of a service"),
+        "cp": ("manor.cli.cp:main", "copy files to or from a running instance"),
+        "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
+        "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),
+    },
+    "Manage the cluster": {
+        "setup": ("manor.cli.setup:main", "install, upgrade and configure the nodes of a cluster"),
+        "status": ("manor.cli.status:main", "show problems, nodes and projects"),
+        "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
+        "login": ("manor.cli.login:main", "use an existing cluster from this computer"),
+        "token": ("manor.cli.token:main", "create, list and revoke API tokens"),
+        "key": ("manor.cli.key:main", "rotate the cluster key and the keys for secrets"),
+        "certificate": ("manor.cli.certificate:main", "list, add or renew TLS certificates"),
+        "sandbox": ("manor.cli.sandbox:main", "show what a project may use on the nodes, or allow it more"),
+    },
+    "Other": {
+        "push": ("manor.cli.push:main", "upload an image to the nodes"),
+        "encrypt": ("manor.cli.encrypt:main", "encrypt a secret for a role in the default sandbox"),
+        "package": ("manor.cli.build_package:main", "build the Debian package for nodes"),
+        "demo": ("manor.demo.main:main", "run a demo cluster on this machine"),
+        "completion": ("manor.cli.completion:main", "print a completion script for a shell"),
+    },
+}
+SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {
+    name: command for group in _GROUPS.values() for name, command in group.items()
 }
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
+    if words[:1] == ["help"]:
+        words = [*words[1:], "--help"]
     if not words or words[0] in ("-h", "--help"):
         print(_help(), file=sys.stdout if words else sys.stderr)
         return 0 if words else USAGE
-    if words[0] == "--version":
+    if words[0] in ("--version", "version"):
         from manor import VERSION
 
         print(f"manor {VERSION}")
         return 0
     name, *rest = _with_command_first(words)
     if name not in SUBCOMMANDS:
-        print(f"manor: unknown subcommand `{name}`; known are {', '.join(SUBCOMMANDS)}", file=sys.stderr)
+        print(_unknown(name), file=sys.stderr)
         return USAGE
     module, _, function = SUBCOMMANDS[name][0].partition(":")
     status: int = getattr(import_module(module), function)(rest)
@@ -78,10 +103,28 @@ def verwalter_ctl() -> int:
     return main(reach=lambda name: choose_cluster(name).any_agent(), default_cluster=default_cluster)
 
 
+def _unknown(name: str) -> str:
+    from difflib import get_close_matches
+
+    from manor.cli.habits import COMMANDS
+
+    if name in COMMANDS:
+        return f"manor: there is no `{name}`; {COMMANDS[name]}"
+    guess = "".join(f"did you mean `{match}`? Otherwise " for match in get_close_matches(name, SUBCOMMANDS, 1))
+    return f"manor: unknown subcommand `{name}`; {guess}see `manor --help`"
+
+
 def _help() -> str:
-    lines = [f"  {name:<12} {what}" for name, (_module, what) in SUBCOMMANDS.items()]
+    lines = ["usage: manor SUBCOMMAND [OPTIONS]", "", "Run Compose projects on your own servers."]
+    for heading, group in _GROUPS.items():
+        lines += ["", f"{heading}:", *(f"  {name:<12} {summary}" for name, (_entry, summary) in group.items())]
     return "\n".join(
-        ["usage: manor SUBCOMMAND [OPTIONS]", "", *lines, "", "Run `manor SUBCOMMAND --help` for details."]
+        [
+            *lines,
+            "",
+            "Commands act on the project in this directory. Choose another with -p NAME, -f FILE or --env-file FILE,",
+            "and another cluster with --cluster NAME. Run `manor SUBCOMMAND --help` for details.",
+        ]
     )
 
 
