@@ -79,6 +79,16 @@ def test_a_wait_is_shown_when_it_lasts():
     assert shown == [[], [], ["shop: waits for the image on b"], []]
 
 
+def test_a_placement_problem_is_shown_when_it_lasts():
+    rollout, role = Rollout({"shop": "v1"}, 0), {"version": "v1", "wanted": 1}
+    problem = Problem(
+        kind="unplaceable", severity="critical", role="shop", since=0, message="full", remedy="add a node"
+    )
+    events = [observe(rollout, now, role, problems=[problem]) for now in (0, 5, 20, 30)]
+    assert events[1:] == [[], [Trouble("shop", "full", remedy="add a node")], []]
+    assert not any(isinstance(event, Trouble) for event in events[0])
+
+
 def test_a_rolled_back_update_names_the_failed_process_and_what_still_runs():
     role = {"version": "v1", "failed_versions": {"v2": {"reason": "it crashes", "entries": ["web-b"]}}}
     trouble = observe(Rollout({"shop": "v2"}, 0), 1, role)[-1]

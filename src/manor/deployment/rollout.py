@@ -70,6 +70,7 @@ class _Followed:
     earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
     old_processes: set[str] = field(default_factory=set)
     old_counts: dict[str, int] = field(default_factory=dict)
+    troubled_since: dict[tuple[str, str | None], float] = field(default_factory=dict)
     explained: set[tuple[str, str | None]] = field(default_factory=set)
 
 
@@ -130,7 +131,7 @@ class Rollout:
             followed.wait = (waits_for, seen.now)
         elif waits_for and seen.now - followed.wait[1] >= WAIT_SHOWN_AFTER_S:
             yield from self._if_new(Row(name, f"waits for {waits_for}"))
-        yield from _new_troubles(name, role, followed, problems)
+        yield from _new_troubles(name, role, followed, problems, seen.now)
         if state.done:
             self.results[name] = state.text
             del self.left[name]
@@ -261,7 +262,9 @@ def _service_rows(prefix: str, name: str, role: RoleInfo, followed: _Followed, s
             yield Row(prefix + service, f"{ready} of {wanted} ready" if ready else "starting")
 
 
-def _new_troubles(name: str, role: RoleInfo, followed: _Followed, problems: Sequence[Problem]) -> Iterator[Trouble]:
+def _new_troubles(
+    name: str, role: RoleInfo, followed: _Followed, problems: Sequence[Problem], now: float
+) -> Iterator[Trouble]:
     """Explain each obstacle once. A failure during an update is left to the rollback that it causes."""
     found: dict[tuple[str, str | None], Trouble] = {}
     is_retried = role.update is None and role.version == followed.version
@@ -275,5 +278,10 @@ def _new_troubles(name: str, role: RoleInfo, followed: _Followed, problems: Sequ
             found[problem.kind, problem.subject] = Trouble(name, f"{message}; retrying", [problem.subject or ""])
         elif problem.kind in (Kind.ROLE_FROZEN, Kind.UNPLACEABLE):
             found[problem.kind, problem.subject] = Trouble(name, message, remedy=problem.remedy)
-    yield from (trouble for key, trouble in found.items() if key not in followed.explained)
-    followed.explained.update(found)
+    followed.troubled_since = {key: followed.troubled_since.get(key, now) for key in found}
+    for key, trouble in found.items():
+        # A process that fails is news at once. A new volume or image often holds up a placement for a moment.
+        is_due = trouble.processes or now - followed.troubled_since[key] >= WAIT_SHOWN_AFTER_S
+        if is_due and key not in followed.explained:
+            followed.explained.add(key)
+            yield trouble

@@ -102,19 +102,39 @@ def _revert(this: RoleRound, _action: Action) -> str:
 
 
 def _rollback(this: RoleRound, action: Action) -> str:
-    """`version`, if given, is where the caller expects it to lead: a repeated request then does not go further."""
+    """`version`, if given, is where the caller expects it to lead: a repeated request then does not go further.
+
+    With `exact`, it leads to `version` even if that is not the previous one.
+    """
     state, target, expected = this.state, rollback.rollback_target(this), action.get("version")
     if expected == state.version and expected != target and this.incoming_version in (None, expected):
         return f"{expected} is the current version already"
+    if action.get("exact") is True and expected != target:
+        return _rollback_to(this, _usable(this, expected))
     if target is None:
         raise ActionRefused(f"no good version served before {state.version}; start an update to a version by its name")
     if expected not in (None, target):
         raise ActionRefused(f"a rollback would lead to {target} now, not to {expected}")
-    for setup in this.new_slot(target).daemons.values() if state.update is None else ():
-        if not any(not node.reported or node.has_image(this.sandbox, setup.image) for node in this.nodes.values()):
-            raise ActionRefused(f"no node has the image {setup.image} of {target} any more; deploy that code again")
+    if state.update is None:
+        _require_images(this, target)
     rollback.roll_back(this)
     return f"rollback to {target}"
+
+
+def _rollback_to(this: RoleRound, version: str) -> str:
+    if this.state.update is not None:
+        raise ActionRefused("an update is running; wait until it ends")
+    _require_images(this, version)
+    if version not in slots.history(this):  # its migrations may not have run yet
+        return _start_update(this, {"version": version})
+    rollback.roll_back_to(this, version)
+    return f"rollback to {version}"
+
+
+def _require_images(this: RoleRound, version: str) -> None:
+    for setup in this.new_slot(version).daemons.values():
+        if not any(not node.reported or node.has_image(this.sandbox, setup.image) for node in this.nodes.values()):
+            raise ActionRefused(f"no node has the image {setup.image} of {version} any more; deploy that code again")
 
 
 def _proceed(this: RoleRound, _action: Action) -> str:
