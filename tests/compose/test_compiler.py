@@ -17,7 +17,7 @@ from manor.compose.spec import Build, ServiceSpec
 from manor.config.dialect import LITHOS, VAGGA
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig
+from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, is_process_name
 from manor.lithos.validation.resolve import resolve_instance
 from manor.vagga.project.loader import Config
 from manor.verwalter.ingress.routes import declared_routes, grant
@@ -205,6 +205,15 @@ def test_taken_ports_and_domains_are_reported_with_their_lines_and_all_other_err
     expected = ("4:24: port 8080 is taken: blog/", "5:33: domain a.test is taken", "6:25: port 9000", "`privileged`")
     for part, problem in zip(expected, raised.value.problems, strict=True):
         assert part in str(problem)
+
+
+@pytest.mark.parametrize(("options", "limit"), [("", 62), (", x-manor: {before-deploy: migrate}", 48)])
+def test_a_service_name_may_be_as_long_as_lithos_allows(directory, options, limit):
+    role = Compiled(directory, f"services: {{{'s' * limit}: {{image: x{options}}}}}").role
+    assert list(role["daemons"]) == ["s" * limit]
+    assert all(is_process_name(f"{name}-a") for name in (*role["daemons"], *role["commands"]))
+    with pytest.raises(ConfigError, match=f"the name exceeds {limit} characters"):
+        Compiled(directory, f"services: {{{'s' * (limit + 1)}: {{image: x{options}}}}}")
 
 
 def test_arguments_stay_text(directory):

@@ -92,6 +92,24 @@ def test_system_paths_files_and_paths_that_nobody_writes_are_refused(project, mo
         project({"a": [mount]})
 
 
+@pytest.mark.parametrize("home", ["../meet", "/srv/meet"])
+def test_a_read_only_directory_beside_the_projects_data_is_data_too(project, home):
+    compiled = project({"a": [f"{home}/web:/web", f"{home}/transcripts:/transcripts:ro"]})
+    later = project({"a": [f"{home}/transcripts:/transcripts"]}).config("a").volumes["/transcripts"]
+    volume = compiled.config("a").volumes["/transcripts"]
+    assert (volume.name, volume.read_only) == (later.name, True)
+    assert "transcripts is data" in compiled.warnings
+
+
+@pytest.mark.parametrize(
+    ("parent", "name"),
+    [("/srv", "b"), ("/home/a", "b"), ("/var/log", "b"), ("/srv/meet", "b.conf"), ("/srv/meet", ".ssh")],
+)
+def test_other_read_only_neighbours_of_data_are_refused(project, parent, name):
+    with pytest.raises(ConfigError, match="the host path"):
+        project({"a": [f"{parent}/a:/a", f"{parent}/{name}:/b:ro"]})
+
+
 def test_a_host_path_that_the_sandbox_offers_stays_one(project):
     services = {"a": ["/srv/files/a:/a", "/srv/other:/b"]}
     volumes = (

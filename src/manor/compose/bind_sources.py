@@ -33,6 +33,7 @@ _SYSTEM_TREES: Final = (
     "/var/lib/cantal", "/var/lib/containerd", "/var/lib/containers", "/var/lib/dbus", "/var/lib/docker",
     "/var/lib/kubelet", "/var/lib/lithos", "/var/lib/manor", "/var/lib/verwalter",
 )  # fmt: skip
+_COMMON_PLACES: Final = ("..", "/var/cache", "/var/lib", "/var/log", "/var/www")  # besides /srv, /opt and the like
 _SYSTEM_PATH: Final = re.compile(r"(~|/root|/home(/[^/]+)?)|.*/\.(ssh|gnupg|aws|kube|docker)(/.*)?")
 _FILE_NAME: Final = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|json|xml|env|key|pem|crt|sock|sh|sql|txt|log|db)")
 
@@ -127,11 +128,24 @@ class BindSources:
         for _, mount in sorted(self.mounts, key=lambda pair: (pair[1].source, pair[1].written)):
             path, key = Path(mount.source), self._key(mount)
             sources[path] = Source(path, key, self._kind(path, key, is_written=mount.source in written))
+        self._add_unwritten_data(sources)
         for source in list(sources.values()):  # data stays in its volume when the mount of the whole is removed
             for path, outer in zip(source.path.parents, map(str, PurePosixPath(source.key).parents), strict=False):
                 if volume_for(outer) in self._existing:
                     sources.setdefault(path, Source(path, outer, Kind.DATA))
         return sources
+
+    def _add_unwritten_data(self, sources: dict[Path, Source]) -> None:
+        """A read-only directory beside the project's data is data too, such as that of an optional service."""
+        data = [source.path for source in sources.values() if source.kind is Kind.DATA]
+        for path, source in sources.items():
+            parent = os.path.dirname(source.key)
+            is_common_place = len(path.parent.parts) < 3 or _SYSTEM_PATH.fullmatch(parent) or parent in _COMMON_PLACES
+            if source.kind is not Kind.HOST or is_common_place or self._must_be_on_host(path, source.key):
+                continue
+            is_inside_data = any(path.is_relative_to(other) for other in data)
+            if not is_inside_data and any(other.parent == path.parent for other in data):
+                sources[path] = Source(path, source.key, Kind.DATA)
 
     def _key(self, mount: Mount) -> str:
         if mount.written.startswith(("/", "~")) and not Path(mount.source).is_relative_to(self._root):

@@ -31,7 +31,8 @@ from manor.verwalter.scheduler.roles.declaration import Role
 
 RELEASE_FILE: Final = "release.yaml"
 SERVICES_MAX: Final = 200
-NAME_LENGTH_MAX: Final = 48  # leaves room for the suffixes of commands and slots
+NAME_LENGTH_MAX: Final = 48  # of a project; it begins the name of each image
+SERVICE_NAME_LENGTH_MAX: Final = 62  # with the suffix of a slot, the longest name of a lithos process
 
 _SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, where the names differ
     "add-capabilities": "cap_add",
@@ -132,9 +133,19 @@ def _dependency_order(project: Project) -> list[str]:
         return list(graph)
 
 
+def _check_name(service: Service, services: dict[str, Service]) -> None:
+    limit, reason = SERVICE_NAME_LENGTH_MAX, ""
+    if "before-deploy" in service.extension:
+        limit, reason = limit - len("-before-deploy"), ", the limit with `before-deploy`"
+    if len(service.name) > limit:
+        remedy = "shorten it, and keep the old name in `networks.default.aliases`"
+        service.error((), f"the name exceeds {limit} characters{reason}; {remedy}")
+    if service.name.removesuffix("-base") in services.keys() - {service.name}:
+        service.error((), "the name is another service's plus `-base`, which that one's image needs; rename it")
+
+
 def _add_service(native: NativeProject, service: Service, services: dict[str, Service], base: str) -> None:
-    if len(service.name) > NAME_LENGTH_MAX or service.name.removesuffix("-base") in services.keys() - {service.name}:
-        service.error((), f"the name exceeds {NAME_LENGTH_MAX} characters or is another's plus `-base`; rename it")
+    _check_name(service, services)
     mounts = Mounts(service, native.root)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options

@@ -122,6 +122,21 @@ def test_the_override_file_applies_only_locally(load):
     assert str(project.at("services", "a", "dns", 1)) == "compose.override.yaml:1:21"
 
 
+def test_the_warning_names_what_the_override_file_would_add_and_its_remedy_works(load):
+    text = "services: {a: {image: x}, b: {image: x}}"
+    load(text, {"compose.override.yaml": "services: {a: {user: u}, b: {ports: ['80:80'], user: u}}"})
+    (warning,) = load.warnings
+    assert "left out: b (ports, user), a (user);" in warning
+    project = load(text, {".env": warning.split("`")[1]})
+    assert (project.spec.services["b"].ports[0].published, load.warnings) == ("80", [])
+
+
+@pytest.mark.parametrize("override", ["", "services: [", "services: {a: 1}", "[a]"])
+def test_an_invalid_override_file_does_not_stop_a_deployment(load, override):
+    load("services: {a: {image: x}}", {"compose.override.yaml": override})
+    assert len(load.warnings) == 1 and "left out" not in load.warnings[0]
+
+
 def test_the_environment_wins_over_a_dotenv_saved_on_windows(load):
     dotenv = {".env": "\ufeffA=file\r\nB=file\r\nCOMPOSE_PROJECT_NAME=named\r\nCOMPOSE_PROFILES=p,q\r\n"}
     project = load("name: other\r\nservices: {a: {image: $A-$B, profiles: [q]}}", dotenv, {"A": "shell"})

@@ -26,6 +26,7 @@ FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docke
 OVERRIDE_NAMES: Final = tuple(name.replace(".", ".override.") for name in FILE_NAMES)
 DOCUMENTS_MAX: Final = 500  # read for one project, counting each use by `include`
 NESTING_MAX: Final = 32  # of `include`, and of `extends`
+SUMMARY_SERVICES_MAX: Final = 4  # named in the warning about an unused file
 
 _DIALECT: Final = Dialect(tool="Compose", merges=True)
 
@@ -106,9 +107,30 @@ def _default_files(found: list[Path], selection: Selection, diagnostics: Diagnos
     if override and selection.local:
         return [main, override]
     if override:
-        warning = f"not used, because it is meant for development; to use it, pass `-f {main.name} -f {override.name}`"
+        left_out = f", so this is left out: {settings}" if (settings := _summary(override)) else ""
+        remedy = f"to deploy it too, add `COMPOSE_FILE={main.name}:{override.name}` to .env"
+        warning = f"not used, because it is meant for development{left_out}; {remedy}"
         diagnostics.warn(Position(shown_path(override), 1, 1), warning)
     return [main]
+
+
+def _summary(file: Path) -> str:
+    """Name the services of a file with their keys, those with `ports` first. Empty if the file is invalid."""
+
+    def children(node: nodes.Node) -> dict[str, nodes.Node]:
+        return {key.text: value for key, value in node.entries} if isinstance(node, nodes.Mapping) else {}
+
+    try:
+        documents = _Loader(Diagnostics()).parse(file)
+    except ManorError:
+        return ""
+    sections = (section for document in documents if (section := children(document).get("services")))
+    keys = {name: [*children(service)] for section in sections for name, service in children(section).items()}
+    names = sorted(filter(keys.get, keys), key=lambda name: "ports" not in keys[name])
+    shown = [f"{name} ({', '.join(keys[name])})" for name in names[:SUMMARY_SERVICES_MAX]]
+    if len(names) > len(shown):
+        shown.append(f"and {len(names) - len(shown)} more")
+    return ", ".join(shown)
 
 
 def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
