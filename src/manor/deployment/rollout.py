@@ -173,6 +173,9 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) ->
         return Progress(f"{update.step or 'updating'} to {version}{waits}{trouble}", percent)
     if role.version != version:
         return Progress(f"waits for {version} to begin{trouble}")
+    if role.given_up:
+        daemon, error = min(role.given_up.items())
+        return Progress("failed", failure=f"`{daemon}` {error}; deploy a fix, or run it again with `manor restart`")
     missing = "".join(f"; `{daemon}` is declared, but {why}" for daemon, why in role.missing_daemons.items())
     if role.waits_for:
         return Progress(f"waits for {role.waits_for}{trouble}")
@@ -181,7 +184,8 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = ()) ->
     is_crashing = any(one.kind == Kind.CRASH_LOOP for one in problems)  # it may be ready between two crashes
     if role.ready < role.wanted or is_crashing or (not role.wanted and role.rollback_to is UNSET):
         return Progress(f"{role.ready} of {role.wanted} ready{trouble}", 100 * role.ready // max(1, role.wanted))
-    return Progress(f"{version}, {role.ready} of {role.wanted} ready{missing}", 100, done=True)
+    completed = f" ({role.completed} completed)" if role.completed else ""
+    return Progress(f"{version}, {role.ready} of {role.wanted} ready{completed}{missing}", 100, done=True)
 
 
 def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem]) -> str:

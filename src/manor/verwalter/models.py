@@ -236,6 +236,8 @@ class RoleInfo(Struct, kw_only=True):
     rollback_to: str | UnsetType | None = UNSET
     wanted: int = 0
     ready: int = 0
+    completed: int = 0  # of the ready instances, those that have exited with 0 and stay stopped
+    given_up: dict[str, str] = {}  # daemon -> how an instance failed that is not restarted
     title: str | None = None
     error: str | None = None
     waits_for: str | None = None
@@ -271,6 +273,7 @@ class InstanceInfo(Struct, kw_only=True):
     since: int | None = None
     restarts: int = 0
     error: str | None = None
+    exited: bool = False  # it stays stopped: completed if it counts as `ready`, else failed
 
 
 class CertificateInfo(Struct, kw_only=True):

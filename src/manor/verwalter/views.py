@@ -68,12 +68,13 @@ def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> lis
                 one.state = "pending"
             else:
                 one.state, one.since, one.restarts, one.error = _state(seen), seen.since, seen.restarts, seen.error
+                one.exited = seen.state in ("completed", "failed")
     return instances
 
 
 def _state(reported: Instance) -> InstanceState:
     match reported.state:
-        case "ready":
+        case "ready" | "completed":
             return "ready"
         case "stopping":
             return "stopping"
@@ -100,6 +101,10 @@ def describe_roles(
     for instance in instances:
         roles[instance.role].wanted += 1
         roles[instance.role].ready += instance.state == "ready"
+        if instance.exited and instance.state == "ready":
+            roles[instance.role].completed += 1
+        elif instance.exited:
+            roles[instance.role].given_up[instance.daemon] = instance.error or "has failed"
     for host, node in nodes.items():
         if node.report is None:
             continue

@@ -224,6 +224,7 @@ export type Instance = {
   restarts?: number
   image?: string
   address?: string | null
+  overlay_address?: string | null
   error?: string | null
 }
 
@@ -238,6 +239,7 @@ export type InstanceInfo = {
   since: number | null
   restarts: number
   error: string | null
+  exited: boolean
 }
 
 export type Job = {
@@ -393,6 +395,8 @@ export type RoleInfo = {
   rollback_to?: string | null
   wanted: number
   ready: number
+  completed: number
+  given_up: Record<string, string>
   title: string | null
   error: string | null
   waits_for: string | null

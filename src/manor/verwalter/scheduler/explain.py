@@ -95,10 +95,14 @@ def counted(data: Mapping[str, Any], nodes: Mapping[str, Any]) -> dict[str, dict
         sandbox = (data["roles"].get(role) or {}).get("sandbox", role) if role in found else role
         one = found.setdefault(role, {"wanted": 0, "ready": 0})
         one["wanted"] += count_of(entry)
-        one["ready"] += sum(
-            seen(nodes.get(host) or {}, sandbox, f"{name}.{number}")[1] is True for number in range(count_of(entry))
-        )
+        one["ready"] += sum(_is_up(nodes.get(host) or {}, sandbox, f"{name}.{n}") for n in range(count_of(entry)))
     return found
+
+
+def _is_up(node: Mapping[str, Any], sandbox: str | None, name: str) -> bool:
+    """Whether an instance is ready, or has completed."""
+    instances = (node.get("report") or {}).get("instances") or {}
+    return seen(node, sandbox, name)[1] is True or instances.get(f"{sandbox}/{name}", {}).get("state") == "completed"
 
 
 def _reported(node: Mapping[str, Any], name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:

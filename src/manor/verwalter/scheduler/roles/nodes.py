@@ -12,6 +12,7 @@ from manor.verwalter.scheduler.roles.declaration import Declaration, PortRange, 
 from manor.verwalter.scheduler.roles.state import Mode
 
 READY = "ready"
+COMPLETED = "completed"  # it has exited with 0 and stays stopped
 
 
 @dataclass(frozen=True, slots=True)

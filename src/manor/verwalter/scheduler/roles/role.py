@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from manor.verwalter.scheduler.roles.declaration import OF_THE_ROLE, Daemon, Role
-from manor.verwalter.scheduler.roles.nodes import READY, Node
+from manor.verwalter.scheduler.roles.nodes import COMPLETED, READY, Node
 from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot, VolumePin
 from manor.verwalter.scheduler.versions import Process, Versions
@@ -164,7 +164,7 @@ class RoleRound:
                 continue
             for name in self.instance_names(daemon, slot, host, count):
                 one = node.instances.get(f"{self.sandbox}/{name}")
-                if one is not None and one["state"] == READY and one["image"] in ("", setup.image):
+                if one is not None and one["state"] in (READY, COMPLETED) and one["image"] in ("", setup.image):
                     total += self._is_old(one["since"], min_age)
                     of_any_age += 1
         return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
@@ -215,7 +215,7 @@ class RoleRound:
                     continue
                 for name in self.instance_names(daemon, slot, host, count):
                     one = node.instances.get(f"{self.sandbox}/{name}")
-                    if one is None or one["state"] != READY:
+                    if one is None or one["state"] not in (READY, COMPLETED):
                         yield f"{host}: {name} is {one['state'] if one else 'not reported'}"
 
     def _is_old(self, since: int, min_age: int) -> bool:

@@ -1,0 +1,74 @@
+"""Updates with instances that complete, that fail for good, or that fill a new volume."""
+
+import pytest
+
+from manor.verwalter.scheduler.simulation import NewVersion
+from manor.verwalter.views import describe_nodes, describe_roles, list_instances
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, images, role, settle, simulate
+
+
+@pytest.fixture
+def states():
+    """Image -> the state that its instances report, if it is not the simulated one."""
+    return {}
+
+
+@pytest.fixture
+def play(states):
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
+    play._versions["slow"] = NewVersion(role="site", name="", like="", broken=True)
+
+    def report(document):
+        for node in document["nodes"].values():
+            for sandbox in node["report"]["sandboxes"].values():
+                sandbox.update(volumes=["data"] if node["id"] == "n1" else [], free_gib=10)
+            for instance in node["report"]["instances"].values():
+                instance["state"] = states.get(instance["image"], instance["state"])
+
+    edit_input(play, report)
+    play.runtime["site"] = {"v1": release()}
+    settle(play)
+    return play
+
+
+def release(**daemons):
+    return {"daemons": {"web": {"image": "web"}, **daemons}, "role": {"update": {"up-timeout": "60s"}}}
+
+
+def update(play, version, **daemons):
+    play.runtime["site"][version] = release(**daemons)
+    answer_to(play, role="site", action="start_update", version=version)
+
+
+def summary(play):
+    schedule = play.round().outcome.data
+    nodes = describe_nodes(play._input()["nodes"], schedule)
+    return describe_roles(schedule, nodes, list_instances(schedule, nodes))["site"]
+
+
+def test_a_completed_job_completes_the_update(play, states):
+    states["seed"] = "completed"
+    update(play, "v2", seed={"image": "seed"})
+    assert role(settle(play))["version"] == "v2"
+    found = summary(play)
+    assert (found.wanted, found.ready, found.completed, found.given_up) == (2, 2, 1, {})
+    states["seed"] = "failed"
+    assert (summary(play).ready, summary(play).given_up) == (1, {"seed": "has failed"})
+
+
+def test_a_job_that_fails_for_good_rolls_back_without_waiting(play, states):
+    states["seed"] = "failed"
+    update(play, "v2", seed={"image": "seed"})
+    assert role(after(play, 0.5))["failed_versions"]["v2"]["reason"].startswith("seed on n")
+
+
+def test_a_first_start_on_a_new_volume_is_never_rolled_back(play, states):
+    database = {"image": "slow", "named_volumes": ["data"], "patient": True}
+    update(play, "v2", db=database)
+    assert role(after(play, 20))["update"]["direction"] == "forward" and "slow" in images(play)
+    states["slow"] = "ready"
+    assert role(after(play, 1))["version"] == "v2"
+
+    states["broken"] = "starting"
+    update(play, "v3", db=database | {"image": "broken"})
+    assert "no progress" in role(after(play, 3))["failed_versions"]["v3"]["reason"], "its volume is not new"
