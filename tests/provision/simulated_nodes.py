@@ -56,6 +56,7 @@ class Machines:
         record = absorb(incoming, state)
         files = replace(
             state,
+            node_key="ab",
             cluster_keys=live_keys(record.cluster_keys),
             tokens=live_tokens(record),
             secret_keys={path: live_keys(keyring) for path, keyring in record.secret_keys.items()},

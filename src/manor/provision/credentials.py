@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from manor.provision.errors import SetupFailed
 from manor.provision.keyring import activate_key, add_key, live_keys, retire_others
-from manor.provision.record import Record, live_tokens, without_tokens
+from manor.provision.record import Record, live_tokens, with_member, without_tokens
 from manor.provision.survey import Nodes, Survey, publish
 from manor.trust.tokens import Tokens
 
@@ -79,6 +79,8 @@ def rotate_keys(
             raise SetupFailed(f"{reason}\n{name} is running and would be cut off; restore SSH access to it first")
         if not record.members[name].node_key:
             raise SetupFailed(f"{reason}\n{name} has an older release and could not fetch the keys; start or remove it")
+    for name, state in survey.configured.items():  # a compromised node may have recorded a key of its own for another
+        record = with_member(record, name, replace(record.members[name], node_key=state.node_key))
     for title, step in rotation_steps(record, cluster_key, identities):
         say(title)
         failures = [reason for name, reason in publish(nodes, survey, step).items() if name in survey.reached]

@@ -1,0 +1,113 @@
+"""The record and the files derived from it on real disks, and its way to a node that was down."""
+
+import pytest
+from msgspec.structs import replace
+
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
+from manor.provision import credentials, local_copy, planning
+from manor.provision.clusters import Cluster, ClusterFile, Host
+from manor.provision.errors import TwoClusters
+from manor.provision.key_files import generate_identity, parse_identities, public_key_of
+from manor.provision.keyring import live_keys, with_file
+from manor.provision.node_state import CLUSTER_KEY, RECORD, TOKENS
+from manor.provision.node_store import SEALED, NodeStore
+from manor.provision.record import parse_tokens, with_tokens, without_member
+from manor.provision.sealed_record import open_record, public_node_key, seal_record
+from manor.provision.sync import catch_up
+from manor.trust.keys import generate_key
+from manor.trust.tokens import Tokens, make_token
+
+TOKEN, ENTRY = make_token("ci", "deployer", 3600, roles_allowed=("shop-*",), limit_reads=True)
+
+
+@pytest.fixture
+def reloads():
+    return []
+
+
+@pytest.fixture
+def stores(tmp_path, reloads):
+    stores = {name: NodeStore(tmp_path / name, reloads.append) for name in "abc"}
+    record = planning.new_record("shop", ClusterFile(), generate_key(), default_sandbox=True)
+    record = replace(record, secret_keys={DEFAULT_SANDBOX_KEY: with_file({}, [generate_identity()])})
+    hosts = [Host(login=name, name=name, address=name) for name in stores]
+    record = planning.with_hosts(record, hosts, {name: public_node_key(stores[name].node_key()) for name in stores})
+    for store in stores.values():
+        store.path("/etc/lithos").mkdir()
+        store.path("/etc/lithos/default-sandbox.yaml").write_text(DEFAULT_SANDBOX_TEXT)
+        store.path(DEFAULT_SANDBOX_PUBLIC_KEY).touch()
+        store.install(with_tokens(record, parse_tokens(ENTRY.encode(), "entry")))
+    return stores
+
+
+def rotated(record):
+    *_, (_, last) = credentials.rotation_steps(record, generate_key(), {DEFAULT_SANDBOX_KEY: generate_identity()})
+    return last
+
+
+def test_the_daemons_can_read_the_files_and_a_repetition_changes_nothing(stores, reloads):
+    store = stores["a"]
+    identity = Tokens.read(store.path(TOKENS)).authenticate(TOKEN)
+    assert (identity.role, identity.roles_allowed, identity.limit_reads) == ("deployer", ("shop-*",), True)
+    assert {store.path(path).stat().st_mode & 0o777 for path in (RECORD, CLUSTER_KEY, DEFAULT_SANDBOX_KEY)} == {0o600}
+    assert (store.install(store.read_record()), reloads) == ([], [])
+
+
+def test_a_node_that_was_down_fetches_a_revocation_and_new_keys(stores):
+    up, down = stores["a"], stores["b"]
+    before = parse_identities(down.path(DEFAULT_SANDBOX_KEY).read_text())
+    up.install(rotated(credentials.revoke_tokens(up.read_record(), "ci")))
+    assert catch_up(down, "b", {"a": up.path(SEALED).read_bytes()}.get)
+    assert Tokens.read(down.path(TOKENS)).authenticate(TOKEN) is None
+    assert down.path(CLUSTER_KEY).read_text() == up.path(CLUSTER_KEY).read_text()
+    new, *kept = parse_identities(down.path(DEFAULT_SANDBOX_KEY).read_text())
+    assert (tuple(kept), down.path(DEFAULT_SANDBOX_PUBLIC_KEY).read_text()) == (before, f"{public_key_of(new)}\n")
+
+
+def test_a_removed_node_can_neither_read_nor_send_a_record(stores):
+    member, removed = stores["a"], stores["c"]
+    member.install(without_member(member.read_record(), "c"))
+    assert open_record(member.path(SEALED).read_bytes(), removed.read_record(), removed.node_key()) is None
+    forged = seal_record(rotated(removed.read_record()), removed.node_key())
+    for response in (forged, b"<html>", None):
+        assert catch_up(member, "a", lambda _, response=response: response) == []
+
+
+def test_the_daemons_are_reloaded_after_a_crash_that_left_only_the_files(stores, tmp_path, reloads):
+    def crash(_keys):
+        raise KeyboardInterrupt
+
+    record = rotated(stores["a"].read_record())
+    with pytest.raises(KeyboardInterrupt):
+        NodeStore(tmp_path / "a", crash).install(record)
+    assert stores["a"].install(record) == [RECORD]
+    assert (len(reloads), stores["a"].read_record()) == (1, record)
+
+
+def test_a_record_writes_no_key_where_no_sandbox_wants_one(stores):
+    store = stores["a"]
+    store.install(replace(store.read_record(), secret_keys={"/etc/elsewhere": with_file({}, [generate_identity()])}))
+    assert not store.path("/etc/elsewhere").exists()
+
+
+def test_the_record_of_another_cluster_is_refused(stores):
+    with pytest.raises(TwoClusters):
+        stores["a"].install(planning.new_record("other", ClusterFile(), generate_key(), default_sandbox=False))
+
+
+def test_a_computer_keeps_all_keys_for_secrets_for_a_rebuilt_cluster(stores, tmp_path):
+    cluster, sandboxes = Cluster("shop", tmp_path / "saved", ClusterFile()), {"default-sandbox": DEFAULT_SANDBOX_KEY}
+    record = rotated(stores["a"].read_record())
+    identities = live_keys(record.secret_keys[DEFAULT_SANDBOX_KEY])
+    local_copy.save_credentials(cluster, record, sandboxes)
+    assert parse_identities((cluster.directory / "keys/default-sandbox.key").read_text()) == identities[:1]
+    rebuilt = local_copy.with_secret_keys(cluster, replace(record, secret_keys={}), sandboxes)
+    assert live_keys(rebuilt.secret_keys[DEFAULT_SANDBOX_KEY]) == identities
+
+
+def test_only_entries_added_by_hand_are_taken_from_the_saved_tokens(stores, tmp_path):
+    cluster = Cluster("shop", tmp_path / "saved", ClusterFile())
+    local_copy.save_credentials(cluster, stores["a"].read_record(), {})
+    with open(cluster.directory / "tokens.yaml", "a") as file:
+        file.write(make_token("extra", "viewer")[1])
+    assert [entry.name for entry in local_copy.saved_tokens(cluster)] == ["extra"]
