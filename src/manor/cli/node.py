@@ -7,6 +7,7 @@ from msgspec import Struct, to_builtins
 from manor.cli.node_removal import NodeRemoval, find_host, node_action, require_host, wait_until_drained
 from manor.cli.runner import Command, Context, Parser
 from manor.provision.forgetting import read_view
+from manor.provision.members import refresh_members
 from manor.verwalter.models import Status
 
 
@@ -79,11 +80,13 @@ def _activate(context: Context) -> None:
 
 def _remove(context: Context) -> None:
     options = context.options
+    refresh_members(context.cluster)
     removal = NodeRemoval(context.cluster, context.display, options.yes, options.abandon_volumes)
     removal.remove(require_host(context.cluster, options.node))
 
 
 def _forget(context: Context) -> None:
+    refresh_members(context.cluster)
     names = list(dict.fromkeys(_node_name(context, name) for name in context.options.nodes))
     NodeRemoval(context.cluster, context.display, context.options.yes).forget(names)
 

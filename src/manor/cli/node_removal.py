@@ -16,15 +16,16 @@ from typing import Final
 
 import msgspec
 
-from manor.cli import wireguard
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import Client, ClientError
+from manor.provision import wireguard
 from manor.provision.clusters import Cluster, Host, RemoteFailed, act
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view
 from manor.provision.joining import POLL_S, wait_for
+from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
 
 DRAINED_WITHIN_S: Final = 600.0
@@ -219,8 +220,7 @@ class NodeRemoval:
         if survivors.file.hosts:
             forget_in_gossip(survivors, name)
         if (host := find_host(self.cluster, name)) is not None:
-            self.cluster.file.hosts = self._without([name]).file.hosts
-            self.cluster.save()
+            record_removal(self.cluster, host.name)
             wireguard.leave_mesh(self.cluster, host, self.display)
 
 

@@ -35,7 +35,7 @@ def _arguments(parser: Parser) -> None:
         help=f"like --encrypt, with these WireGuard addresses (default: {wireguard.DEFAULT_NETWORK})",
     )  # fmt: skip
     add("--allow-downgrade", action="store_true", help="install even on nodes that have a newer version")
-    add("--remove", metavar="HOST", action="append", default=[], help="drain a node and remove it from the cluster")
+    add("--remove", metavar="HOST", action="append", default=[], help="remove a node, like `manor node remove`")
     add("--dry-run", action="store_true", help="check the machines and show what would be done")
     add("--cluster", metavar="NAME", default=DEFAULT, help="cluster to create or update (default: %(default)s)")
 
@@ -49,11 +49,7 @@ def _run(context: Context) -> int:
     if not options.dry_run:
         refresh_members(cluster)
     for login in options.remove:
-        before = cluster.file.hosts
         remove_node(cluster, login, context.display, dry_run=options.dry_run)
-        for host in before:
-            if host not in cluster.file.hosts:
-                wireguard.leave_mesh(cluster, host, context.display)
     return 0
 
 

@@ -73,7 +73,7 @@ def forget_in_gossip(survivors: Cluster, name: str) -> None:
         cantal = survivors.any_agent(CANTAL_PORT)
 
         def attempt() -> bool:
-            peers: list[dict[str, Any]] = cantal.get("/v1/peers")["peers"]
+            peers: list[dict[str, Any]] = cantal.get("/v1/peers").get("peers", [])
             for peer in (peer for peer in peers if peer["hostname"] == name):
                 cantal.send("DELETE", f"/v1/peers/{peer['id']}")  # refused until its failure is detected
             return True

@@ -20,6 +20,7 @@ from manor.provision import local_copy, node_config, planning, wireguard
 from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
 from manor.provision.errors import SetupFailed, refuse_if
+from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.joining import has_leader, in_parallel, wait_until_joined
 from manor.provision.packages import (
     Package,
@@ -32,6 +33,7 @@ from manor.provision.packages import (
 )
 from manor.provision.planning import EtcFiles, SetupOptions
 from manor.provision.preflight import Facts, gather_facts, problems_of
+from manor.provision.readmission import readmit
 from manor.provision.record import Record, Settings, with_settings, with_tokens
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, survey_cluster
@@ -90,7 +92,8 @@ class _Setup:
         configured = self._configure(hosts)
         has_scheduler = any(path.startswith("verwalter/scheduler/") for path in self.etc or ())
         wait_until_joined(self.cluster, hosts, self.display, leader=self.cluster.file.default_sandbox or has_scheduler)
-        self._report(hosts, changed=installed or mesh_changed or configured)
+        readmitted = readmit(self.cluster, hosts, self.display)
+        self._report(hosts, changed=installed or mesh_changed or configured or readmitted)
 
     def _check(self) -> None:
         file, options = self.cluster.file, self.options
@@ -245,6 +248,8 @@ class _Setup:
             display.node(host.login, "ready")
         if not changed:
             display.say("nothing had to be changed")
+        if limits := fault_tolerance(len(hosts)):
+            display.say(f"note: {limits}")
         option = "" if self.cluster.name == DEFAULT else f" --cluster {self.cluster.name}"
         display.say(f"next: `manor deploy{option}` in a project, or `manor pages{option}` for the web UI")
         display.done({"hosts": [host.name for host in hosts], "changed": changed})

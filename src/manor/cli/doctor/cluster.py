@@ -14,6 +14,7 @@ from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
+from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
 
 
@@ -34,6 +35,12 @@ def check_hosts(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding
         for found in pool.map(lambda remote: list(check_connectivity(remote, facts)), remotes):
             yield from found
     yield from compare_hosts(facts)
+
+
+def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:
+    """A small cluster is a choice, not a defect, so its limits are only stated."""
+    if limits := fault_tolerance(sum(bool(host.address) for host in cluster.file.hosts)):
+        yield Finding("cluster size", Verdict.GOOD, limits)
 
 
 def _remote_findings(remote: Remote) -> Iterator[Finding]:
@@ -97,5 +104,6 @@ def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Find
 
 CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (
     check_hosts,
+    check_size,
     check_problems,
 )

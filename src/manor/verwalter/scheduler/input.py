@@ -8,7 +8,7 @@ from typing import Any, Final
 from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
 from manor.verwalter.metadata import Tree
-from manor.verwalter.schedule import Envelope
+from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.scheduler.reports import Reports
 from manor.verwalter.storage import Member
 
@@ -69,9 +69,16 @@ def scheduler_input(
         "metrics": dict(metrics),
         "metrics_errors": dict(metrics_errors),
         "partition": partition(node),
+        **({"volume_state": _volume_state(node.transport.last_known)} if restored else {}),
         **({"outsiders": outsiders} if outsiders else {}),
         **({"given_up": sorted(node.given_up)} if node.given_up else {}),
     }
+
+
+def _volume_state(in_force: Envelope | None) -> dict[str, Any]:
+    """Where the volumes are now. Restoring an earlier schedule does not move their data back."""
+    data = None if in_force is None else in_force.data
+    return {key: found_at(data, "state", "_cluster", key) or {} for key in ("volumes", "deleted_volumes")}
 
 
 def partition(node: Node) -> dict[str, Any]:

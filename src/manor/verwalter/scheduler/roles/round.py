@@ -47,6 +47,7 @@ from manor.verwalter.scheduler.roles.releases import declaring_versions, takeove
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.state import (
     InvalidState,
+    Parent,
     RoleState,
     merge_cluster,
     merge_role,
@@ -83,6 +84,12 @@ def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain:
     return this.finish()
 
 
+def _volumes_in_force(document: Mapping[str, Any]) -> list[Parent]:
+    """When a schedule is restored: a parent with nothing but the current pins, which are newer than its own."""
+    state = document.get("volume_state")
+    return [] if state is None else [Parent("", 0, {"state": {CLUSTER: state}})]
+
+
 class _Round:
     """The working table of one round; discarded at its end."""
 
@@ -91,7 +98,7 @@ class _Round:
         self.now = int(document["now"])
         self.parents = read_parents(document)
         self.newest: Mapping[str, Any] = self.parents[0].data if self.parents else {}
-        self.cluster = merge_cluster(self.parents)
+        self.cluster = merge_cluster([*_volumes_in_force(document), *self.parents])
         given_up = [name for name in document.get("given_up", ()) if name not in self.cluster.forgotten]
         self.cluster.forget(given_up, self.now)
         self.majority = bool(document["partition"]["majority"])

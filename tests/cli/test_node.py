@@ -1,0 +1,92 @@
+"""What `manor node` and `manor setup --remove` refuse, ask and say, before they change anything."""
+
+import msgspec
+import pytest
+
+from manor.cli.doctor.cluster import check_size
+from manor.cli.node_removal import NodeRemoval
+from manor.delivery.progress import LinesDisplay
+from manor.provision.clusters import Cluster, ClusterFile, Host
+from manor.provision.errors import SetupFailed
+from manor.provision.forgetting import view_of
+from manor.verwalter.models import NodeInfo
+
+
+def view(pins=None, copies="", **states):
+    """`copies`: the nodes that have `shop/data`. A later node has more free disk."""
+    nodes = {}
+    for free_gib, (name, state) in enumerate(states.items()):
+        sandbox = {"volumes": ["data"] * (name in copies), "free_gib": free_gib}
+        report = {"id": name, "hostname": name, "at": 0, "sandboxes": {"shop": sandbox}}
+        nodes[name] = msgspec.convert({"state": state, "report": report}, NodeInfo)
+    return view_of(nodes, {"state": {"_cluster": {"volumes": pins or {}}}})
+
+
+def pinned(host, **more):
+    return {"shop/data": {"host": host, "ts": 1, **more}}
+
+
+@pytest.fixture
+def removal(tmp_path):
+    return NodeRemoval(Cluster("c", tmp_path, ClusterFile()), LinesDisplay())
+
+
+def test_a_volume_moves_to_the_most_free_disk_but_never_onto_a_stale_copy():
+    cluster = view(pinned("a"), "ad", a="alive", b="alive", c="alive", d="alive", e="dead")
+    assert cluster.move_targets("a", ["shop/data"]) == ["c", "b"]
+
+
+def test_a_dead_node_with_a_volume_is_not_removed(removal):
+    with pytest.raises(SetupFailed, match=r"only current copy of volume shop/data.*`manor node forget a`"):
+        removal._plan_moves(view(pinned("a"), a="dead", b="alive", c="alive"), "a", None)
+
+
+def test_the_only_backup_of_a_lost_volume_is_not_wiped():
+    pins = pinned("a", backups=[{"ts": 1, "file": "1.tar.gz", "hosts": ["a", "b"]}])
+    view(pins, "a", a="alive", b="alive", c="alive").require_no_last_backup("b")
+    with pytest.raises(SetupFailed, match="b has the only backup of volume shop/data"):
+        view(pins, "a", a="dead", b="alive", c="alive").require_no_last_backup("b")
+
+
+def test_a_removal_does_not_cost_the_majority():
+    view(a="alive", b="alive").require_majority_without(["b"])
+    with pytest.raises(SetupFailed, match="`manor node forget c`"):
+        view(a="alive", b="alive", c="dead").require_majority_without(["b"])
+
+
+@pytest.mark.parametrize(
+    ("cluster", "names", "error"),
+    [
+        (view(a="alive", b="unmanaged", c="alive"), ["b"], "b is running"),
+        (view(a="alive", b="dead", c="dead"), ["b"], "`manor node forget b c`"),
+    ],
+)
+def test_forget_refuses(cluster, names, error):
+    with pytest.raises(SetupFailed, match=error):
+        cluster.risks_of_forgetting(names)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "names", "warning", "needs_yes"),
+    [
+        (view(a="alive", b="alive", c="dead"), ["c"], "", False),
+        (view(a="alive", b="dead"), ["b"], "a will go on without b", False),
+        (view(a="alive", b="dead", c="dead"), ["b", "c"], "that only the lost nodes stored are undone", True),
+        (view(pinned("c"), a="alive", b="alive", c="dead"), ["c"], "volume shop/data is on c", True),
+    ],
+)
+def test_a_script_needs_yes_only_where_data_may_be_lost(removal, capsys, cluster, names, warning, needs_yes):
+    risks = cluster.risks_of_forgetting(names)
+    if needs_yes:
+        with pytest.raises(SetupFailed, match="--yes"):
+            removal._confirm(risks)
+    NodeRemoval(removal.cluster, removal.display, confirmed=needs_yes)._confirm(risks)
+    errors = capsys.readouterr().err
+    assert warning in errors and bool(errors) == bool(warning)
+
+
+@pytest.mark.parametrize(("count", "text"), [(1, "not the loss of its disk"), (2, "do not fail over"), (3, None)])
+def test_doctor_states_the_limits_of_a_small_cluster(tmp_path, count, text):
+    hosts = tuple(Host(login=f"n{number}", name=f"n{number}", address=f"10.0.0.{number}") for number in range(count))
+    findings = list(check_size(Cluster("c", tmp_path, ClusterFile(hosts=hosts)), []))
+    assert [text in finding.text for finding in findings] == ([True] if text else [])

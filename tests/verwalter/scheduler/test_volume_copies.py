@@ -1,0 +1,61 @@
+"""A stale copy of a volume becomes live only by an operator's action; and membership survives a merge."""
+
+import pytest
+
+from manor.verwalter.scheduler.roles.state import Parent, merge_cluster
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, role, running, settle
+from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
+
+__all__ = ["disks", "play"]  # fixtures
+
+
+def lose(play, host):
+    play.machines[host].off_since = play.now
+    play.machines[host].instances.clear()
+    after(play, 1)
+    return answer_to(play, role="_cluster", action="forget_node", node=host)["message"]
+
+
+def test_the_last_copy_is_neither_served_nor_backed_up_until_it_is_promoted(play, disks):
+    deploy(play, "v1", DECLARATION | {"backups": {"data": {"schedule": "* * * * *", "command": ["dump"]}}})
+    settle(play)
+    disks["n1"].add("data")
+    assert "the live copy of site/data is on n2" in volume_action(play, "promote_volume", node="n1")["error"]
+    assert "the users of site/data wait" in lose(play, "n2")
+    backups = pin(play).get("backups")
+    wait = {"cause": "gone", "volume": "site/data", "node": "n2", "stale": ["n1"]}
+    assert role(after(play, 3))["volume_waits"] == {"db": wait}
+    assert not database(play) and pin(play).get("backups") == backups
+    assert "has no copy" in volume_action(play, "promote_volume", node="n3")["error"]
+    assert volume_action(play, "promote_volume", node="n1")["ok"]
+    settle(play)
+    assert [host for host, _ in database(play)] == ["n1"]
+
+
+def test_a_copy_that_is_left_of_a_deleted_volume_is_not_used(play, disks):
+    settle(play)
+    answer_to(play, role="site", action="remove")
+    after(play, 1)
+    assert volume_action(play, "forget_volume")["ok"] and not running(play)
+    deploy(play, "v2")
+    assert "it was deleted, but a copy is left on n2" in role(after(play, 1))["unplaced_reasons"]["db"]
+    disks["n2"].clear()
+    assert settle(play).ready["site/db"] == 1
+
+
+def test_restoring_a_schedule_does_not_return_to_a_stale_copy(play, disks):
+    earlier = settle(play).outcome.data
+    volume_action(play, "lock_volume")
+    after(play, 0.5)
+    disks["n1"].add("data")
+    volume_action(play, "unlock_volume", node="n1")
+    current = settle(play).outcome.data["state"]["_cluster"]
+    restoring = play._input() | {"parents": [earlier], "volume_state": {"volumes": current["volumes"]}}
+    assert play._run(restoring, False).schedule["roles"]["site"]["volumes"] == {"data": "n1"}
+
+
+@pytest.mark.parametrize(("admitted_at", "forgotten"), [(3, {}), (1, {"n2": 2})])
+def test_the_later_of_forgetting_and_admitting_wins_a_merge(admitted_at, forgotten):
+    states = [{"forgotten": {"n2": 2}}, {"admitted": {"n2": admitted_at}}]
+    parents = [Parent(str(at), at, {"state": {"_cluster": state}}) for at, state in enumerate(states)]
+    assert merge_cluster(parents).forgotten == forgotten
