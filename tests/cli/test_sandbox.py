@@ -35,6 +35,7 @@ def test_the_commands_in_the_refusals_make_the_project_compile(tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     texts = [DEFAULT_SANDBOX_TEXT]
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda name: None)
+    monkeypatch.setattr(sandbox, "refresh_members", lambda cluster: None)
     monkeypatch.setattr(sandbox, "allow", lambda _, role, needed, say: texts.append(widen(texts[-1], role, needed)))
     for left in range(6, 0, -1):  # a sandbox of its own does not hide the other refusals
         with pytest.raises(ConfigError) as caught:

@@ -14,6 +14,7 @@ from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
 from manor.deployment.release import ENABLE, fetch_default_sandbox
 from manor.lithos.process_config import is_plain_name
+from manor.provision.members import refresh_members
 from manor.provision.sandboxes import allow
 from manor.verwalter.allowances import Allowances
 
@@ -81,6 +82,7 @@ def _allow(context: Context) -> None:
     )
     if needed == Allowances():
         context.usage_error("name what to allow, for example `--port 25`")
+    refresh_members(context.cluster)
     allow(context.cluster, options.name, needed, print)
 
 
