@@ -16,7 +16,7 @@ import msgspec
 from manor.delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.targets import MACHINES, Target
-from manor.provision import local_copy, node_config, planning, wireguard
+from manor.provision import local_copy, node_config, planning, ufw, wireguard
 from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
 from manor.provision.errors import SetupFailed, refuse_if
@@ -88,12 +88,13 @@ class _Setup:
         self._check()
         self._choose_tokens()
         installed = self._install()
+        allowed = ufw.allow_cluster_traffic(self.cluster, self.facts, self.display)
         hosts, mesh_changed = self._connect()
         configured = self._configure(hosts)
         has_scheduler = any(path.startswith("verwalter/scheduler/") for path in self.etc or ())
         wait_until_joined(self.cluster, hosts, self.display, leader=self.cluster.file.default_sandbox or has_scheduler)
         readmitted = readmit(self.cluster, hosts, self.display)
-        self._report(hosts, changed=installed or mesh_changed or configured or readmitted)
+        self._report(hosts, changed=installed or allowed or mesh_changed or configured or readmitted)
 
     def _check(self) -> None:
         file, options = self.cluster.file, self.options

@@ -10,7 +10,7 @@ import pytest
 
 from manor.kernel import cgroups, netlink
 from manor.lithos.formats.state import RecordStore
-from tests.lithos.machine import wait_until
+from tests.lithos.machine import shell, wait_until
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
 
 pytestmark = pytest.mark.system
@@ -21,6 +21,9 @@ MEMBERS = {
     "front": {**SERVER, "networks": ["front"]},
     "both": {**SERVER, "networks": ["back", "front"]},
     "back": {**SERVER, "networks": ["back"], "internal": True, "hostname": "store"},
+    "late": shell(
+        "until test -e /data/up; do /bin/busybox sleep 0.1; done; exec /bin/guest listen 80", networks=["front"]
+    ),
     "slow": {**SERVER, "networks": ["front"], "readiness": CONFIGS["gated"]["readiness"]},
 }
 
@@ -185,8 +188,13 @@ def test_starting_instances_are_a_last_resort_and_updates_lose_nothing(lan):
         lan.place(b, "shop", db_slow="slow")
         b.machine.signal(signal.SIGHUP)
         settle(lan, b, "shop/db_old.0", "stopping")
-        lan.place(a, "shop", web="front", db_new="front")
+        lan.place(a, "shop", web="front", db_new="late")
+        lan.publish()
         a.machine.signal(signal.SIGHUP)
+        settle(lan, a, "shop/db_new.0", "starting")  # it has no probe, but its predecessor listens
+        sent = len(results)
+        wait_until(lambda: len(results) > sent + 30)
+        (a.machine.images / "first/data/up").touch()
         settle(lan, a, "shop/db_new.0")
         wait_until(lambda: results[-30:] == ["shop/db_new.0"] * 30)
     assert set(results) == {"shop/db_old.0", "shop/db_new.0"}

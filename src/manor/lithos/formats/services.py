@@ -82,6 +82,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         ports: `5432/tcp` -> the node port on which every node accepts that traffic from other nodes.
         backends: by node name.
         networks: if there are any, all its ports are reachable, from the containers in these networks.
+        listens: an instance has a listening TCP port, so new ones are expected to open one too.
     """
 
     sandbox: _SandboxName
@@ -90,6 +91,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     aliases: tuple[_HostName, ...] = ()
     backends: dict[str, Backend] = {}
     networks: tuple[_HostName, ...] = ()
+    listens: bool = False
 
     def __post_init__(self) -> None:
         for port in self.ports:

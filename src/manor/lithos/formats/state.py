@@ -239,6 +239,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         ports: host port -> descriptor in the process.
         address: the address that all those ports are bound to, unless it is a wildcard.
         overlay_address: the address of a container with `networks`.
+        listening: that container has opened a TCP port.
         output: its log file; None with `output-to: journal`.
         error: the last reason for `waiting`, `broken` or a restart.
         next_start: when `restart-timeout` ends, while `waiting`.
@@ -257,6 +258,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     ports: dict[str, int] = {}
     address: str | None = None
     overlay_address: str | None = None
+    listening: bool = False
     output: str | None = None
     error: str | None = None
     next_start: int | None = None

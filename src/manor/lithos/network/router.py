@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import conntrack, netlink
+from manor.kernel import conntrack, netlink, process
 from manor.kernel.files import write_whole
 from manor.lithos import process_config
 from manor.lithos.errors import StartRefused
@@ -33,6 +33,7 @@ from manor.lithos.network import host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
+from manor.lithos.network.listeners import Listeners, find_listeners
 from manor.lithos.network.name_service import NameService, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
@@ -49,6 +50,7 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
     groups: dict[str, int] = {}  # by `Access.key`
     names: dict[str, dict[str, str]] = {}  # by `Access.key`
     tasks: dict[str, list[str]] = {}  # by virtual IP
+    listening: set[str] = set()  # container ids
     dead: list[str] = []
     udp: set[str] = set()  # every UDP frontend with each of its endpoints, and every pool with each target
     overlay: Overlay | None = None
@@ -186,7 +188,12 @@ class Router:
         return new, routes
 
     def _plan(self, services: ServiceMap, stamp: str, records: list[Record], old: _Applied) -> tuple[_Applied, Routes]:
-        routes, joined = plan_routes(self._config, services, records), self._joined_networks(services)
+        joined = self._joined_networks(services)
+        listeners = find_listeners(services, records, old.listening, process.boottime())
+        routes = plan_routes(self._config, services, [_unless_held_back(record, listeners) for record in records])
+        routes.listening = {record.name for record in records if record.id in listeners.listening}
+        routes.held_back = {record.name for record in records if record.id in listeners.held_back}
+        routes.expected = listeners.expected
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         names = {
             access.key: visible_names(self._config, services, access.sandbox, joined, access.networks)
@@ -202,6 +209,7 @@ class Router:
             groups={access.key: group for access, group in groups.items()},
             names=names,
             tasks={address: pool.targets for address, pool in routes.pools.items()},
+            listening=listeners.listening,
             dead=routes.dead,
             udp=udp,
             overlay=plan_overlay(self._config, services),
@@ -294,6 +302,10 @@ class Router:
 
 def _sandbox_of(record: Record) -> str:
     return InstanceName.parse(record.name).sandbox
+
+
+def _unless_held_back(record: Record, listeners: Listeners) -> Record:
+    return msgspec.structs.replace(record, ready_at=None) if record.id in listeners.held_back else record
 
 
 def _tunnel_port(applied: _Applied) -> int | None:

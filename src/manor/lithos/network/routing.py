@@ -55,6 +55,8 @@ class Routes:
         instances: the names of the local instances that belong to a service.
         pools: by virtual IP.
         overlay_addresses: of the local instances, by name.
+        listening, held_back: the names of local instances; see `listeners.py`.
+        expected: the containers that may still open a port.
         subnets: those of the overlay network.
     """
 
@@ -65,6 +67,9 @@ class Routes:
     instances: set[str] = field(default_factory=set)
     pools: dict[str, Pool] = field(default_factory=dict)
     overlay_addresses: dict[str, str] = field(default_factory=dict)
+    listening: set[str] = field(default_factory=set)
+    held_back: set[str] = field(default_factory=set)
+    expected: list[Record] = field(default_factory=list)
     subnets: list[str] = field(default_factory=list)
     dead_subnets: list[ipaddress.IPv4Network] = field(default_factory=list)
     tunnel_port: int | None = None

@@ -11,13 +11,15 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import inotify
+from manor.kernel import inotify, process
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.services import standby_path
 from manor.lithos.formats.state import InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
+from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.router import Router
+from manor.lithos.network.routing import Routes
 
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
 BATCH_S: Final = 0.02  # between two updates
@@ -34,8 +36,7 @@ class NetworkWatcher:
     def __init__(self, config: MasterConfig, places: Places) -> None:
         self._config, self._router = config, Router(config, places)
         self._wake = asyncio.Event()
-        self._backends: set[str] = set()
-        self._addresses: dict[str, str] = {}  # by name: on the overlay network
+        self._routes = Routes(None, [], [])  # as last applied
         self._unrouted: dict[str, Record] = {}  # by name: ready, but not yet in the table
         self._stamp = ""
         self._verify = False
@@ -52,12 +53,15 @@ class NetworkWatcher:
 
     def drain_delay(self, record: Record) -> float:
         """How long a container keeps serving before it gets its stop signal."""
-        return self._config.drain_delay if record.name in self._backends and record.stop_reason is None else 0.0
+        return self._config.drain_delay if record.name in self._routes.instances and record.stop_reason is None else 0.0
 
     def hold_back(self, status: InstanceStatus) -> InstanceStatus:
         """Report a ready instance as starting until it is reachable, and add its address on the overlay network."""
-        if address := self._addresses.get(status.name):
-            status = msgspec.structs.replace(status, overlay_address=address)
+        routes = self._routes
+        if address := routes.overlay_addresses.get(status.name):
+            status = msgspec.structs.replace(status, overlay_address=address, listening=status.name in routes.listening)
+        if status.state == "ready" and status.name in routes.held_back:
+            return msgspec.structs.replace(status, state="starting")
         record = self._unrouted.get(status.name)
         if record is None or status.state != "ready" or (self._error and record.link_group is None):
             return status
@@ -86,17 +90,24 @@ class NetworkWatcher:
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL_S if poll or self._addresses else None):
+                async with asyncio.timeout(POLL_INTERVAL_S if poll or self._routes.overlay_addresses else None):
                     await self._wake.wait()
-            if self._error is not None or (self._addresses and not self._router.has_name_server()):
+            if self._error is not None or (self._routes.overlay_addresses and await self._has_unannounced_change()):
                 break
         self._wake.clear()
+
+    async def _has_unannounced_change(self) -> bool:
+        """No event tells that the name server has died, or that a container has opened a port."""
+        if self._wake.is_set() or not self._router.has_name_server():
+            return True
+        expected, now = self._routes.expected, process.boottime()
+        changes = (is_overdue(record, now) or is_listening(record) for record in expected)
+        return bool(expected) and await asyncio.to_thread(any, changes)
 
     def _reconcile(self, *, verify: bool) -> None:
         self._stamp = self._router.map_stamp()
         try:
-            routes = self._router.reconcile(verify=verify or self._error is not None)
-            self._backends, self._addresses = routes.instances, routes.overlay_addresses
+            self._routes = self._router.reconcile(verify=verify or self._error is not None)
             self._error = None
         except Exception as error:  # supervision must go on, and this is retried
             text = f"cannot set up the service network: {getattr(error, 'strerror', None) or error}"

@@ -278,6 +278,7 @@ class Reporter:
                     image=one.image,
                     address=one.address,
                     overlay_address=one.overlay_address,
+                    listening=one.listening,
                     error=one.error or one.pending,
                 )
                 for one in (status.instances if status is not None else ())

@@ -41,6 +41,7 @@ class Instance(msgspec.Struct, kw_only=True):
     image: str = ""
     address: str | None = None
     overlay_address: str | None = None
+    listening: bool = False
     error: str | None = None
 
 

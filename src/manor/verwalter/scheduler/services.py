@@ -118,6 +118,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 aliases=one.aliases,
                 backends=backends,
                 networks=one.networks,
+                listens=bool(one.networks) and _listens(one.sandbox, backends, hosts, previous.get(name)),
             )
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
@@ -301,6 +302,21 @@ def _with_addresses(
     return msgspec.structs.replace(
         backend, ready_addresses=ready, draining_addresses=draining, starting_addresses=starting
     )
+
+
+def _listens(
+    sandbox: str, backends: Mapping[str, lithos.Backend], hosts: Mapping[str, _Host], previous: lithos.Service | None
+) -> bool:
+    """Whether an instance has a listening port. The first of each entry stands for all."""
+    for name, backend in backends.items():
+        if (instances := hosts[name].instances if name in hosts else None) is None:
+            if previous is not None and previous.listens:
+                return True
+            continue
+        entries = (*backend.entries, *backend.draining)
+        if any(instances.get(f"{sandbox}/{entry}.0", {}).get("listening") for entry in entries):
+            return True
+    return False
 
 
 def _addresses(instances: Mapping[str, Any], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:
