@@ -42,3 +42,16 @@ def test_doctor_names_the_missing_rule(guest):
             assert check().verdict is Verdict.GOOD and web.fetch(web.resolve("db")) == "shop/db.0"
         b.run("iptables", "-A", "INPUT", "-j", "REJECT", "--reject-with", "icmp-host-prohibited")
         assert "services on b; allow TCP and UDP ports 61001-65535" in check().text
+
+
+def test_doctor_finds_a_closed_tunnel_port(guest):
+    with Lan(guest) as lan:
+        a, b = lan.node("a"), lan.node("b")
+        lan.schedule["roles"] = {"shop": {"services": {"db": {"listen": [], "networks": ["back"]}}}}
+        for node in (a, b):
+            node.call(node.machine.start)
+        lan.publish()
+        assert [one.verdict for one in a.call(list, firewall.firewall(a.machine.config))] == [Verdict.GOOD]
+        b.run("iptables", "-A", "INPUT", "-p", "udp", "-j", "DROP")
+        (finding,) = a.call(list, firewall.firewall(a.machine.config))
+        assert f"reach b; allow UDP port {lan.schedule['network']['tunnel_port']}" in finding.text

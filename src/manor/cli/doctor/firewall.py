@@ -1,6 +1,6 @@
 """Firewall checks for routed containers: Docker, ufw, firewalld, plain iptables or nftables, and cloud firewalls.
 
-A packet must be accepted by every table, so no rule of lithos can override another firewall's drop. These checks only
+A packet must be accepted by every table, and lithos adds its rules only to iptables. These checks only
 read; each finding names the rule to add.
 """
 
@@ -18,8 +18,10 @@ from typing import Final
 
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.lithos import process_config as lithos
+from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.services import read_service_map
 from manor.lithos.network.links import FORWARDING
+from manor.lithos.network.routing import node_subnet
 from manor.lithos.network.ruleset import LINK_PREFIX, TABLE
 
 COMMAND_TIMEOUT_S: Final = 30.0
@@ -40,12 +42,14 @@ def firewall(master: Path = lithos.DEFAULT_MASTER_CONFIG) -> Iterator[Finding]:
     if os.geteuid() != 0:
         yield Finding("firewall", Verdict.WARNING, "only root can read it; run `sudo manor doctor`")
         return
-    problems = [*_iptables_problems(), *_nftables_problems(tables)]
+    opens_later = config.open_firewall and TABLE not in tables  # lithos adds its rules with the first service
+    problems = [*(() if opens_later else _iptables_problems()), *_nftables_problems(tables)]
     if TABLE in tables:
         if FORWARDING.read_text().strip() != "1":
             problems.append("IP forwarding is off; run `sysctl net.ipv4.ip_forward=1`, and check /etc/sysctl.d")
         with contextlib.suppress(OSError, ValueError):  # lithos logs an invalid map
-            problems += _blocked_nodes(read_service_map(Path(config.services_file)))
+            services = read_service_map(Path(config.services_file))
+            problems += [*_blocked_nodes(services), *_blocked_tunnels(config, services)]
     for text in dict.fromkeys(problems):
         yield Finding("firewall", Verdict.LACKING if TABLE in tables else Verdict.WARNING, text)
     if not problems:
@@ -115,14 +119,35 @@ def _blocked_nodes(services: lithos.ServiceMap) -> Iterator[str]:
 
     def is_blocked(name: str) -> bool:
         port = min(ports, key=lambda pair: name in pair[0].backends)[1]  # if possible, disturb no instance
-        try:
-            socket.create_connection((nodes[name], port), CONNECT_TIMEOUT_S, (own_address, 0)).close()
-        except OSError as error:
-            return not isinstance(error, ConnectionRefusedError)
-        return False
+        return _is_blocked(own_address, nodes[name], port)
 
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
         blocked = [name for name, result in zip(nodes, pool.map(is_blocked, nodes), strict=True) if result]
     if blocked:
         span = f"{lithos.NODE_PORTS[0]}-{lithos.NODE_PORTS[-1]}"
         yield f"cannot reach services on {', '.join(blocked)}; allow TCP and UDP ports {span} between the nodes"
+
+
+def _blocked_tunnels(config: MasterConfig, services: lithos.ServiceMap) -> Iterator[str]:
+    """Connect to the other members' addresses on the overlay network, where every node port is refused."""
+    port, nodes = services.tunnel_port, services.nodes
+    inner = {
+        name: str(node_subnet(config, node.subnet)[1])
+        for name, node in nodes.items()
+        if node.subnet is not None and node.address and not node.dead
+    }
+    if port is None or (own_address := inner.pop(services.node, None)) is None:
+        return
+    with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
+        results = pool.map(lambda address: _is_blocked(own_address, address, port), inner.values())
+        blocked = [name for name, result in zip(inner, results, strict=True) if result]
+    if blocked:
+        yield f"the overlay network does not reach {', '.join(blocked)}; allow UDP port {port} between the nodes"
+
+
+def _is_blocked(source: str, address: str, port: int) -> bool:
+    try:
+        socket.create_connection((address, port), CONNECT_TIMEOUT_S, (source, 0)).close()
+    except OSError as error:
+        return not isinstance(error, ConnectionRefusedError)
+    return False
