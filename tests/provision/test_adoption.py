@@ -62,6 +62,14 @@ def test_a_manual_rotation_stays_even_if_the_old_key_is_put_back(machines):
     assert [machines.states[name].cluster_keys for name in "ab"] == [(new,), (new,)]
 
 
+def test_a_wrong_key_on_one_node_is_repaired_and_does_not_spread(machines):
+    computer = founder(machines, "a", "b", "c")
+    keys = machines.states["a"].cluster_keys
+    edit(machines, "b", cluster_keys=(new_secret(),))
+    computer.setup()
+    assert {machines.states[name].cluster_keys for name in "abc"} == {keys}
+
+
 def test_a_restored_key_file_does_not_make_an_old_key_for_secrets_current(machines):
     computer = founder(machines, "a", "b")
     old = machines.states["a"].secret_keys

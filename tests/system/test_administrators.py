@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -21,7 +22,13 @@ from manor.provision.survey import survey_cluster
 from tests.demo.machines import machines
 
 MANOR = Path(sys.executable).with_name("manor")
+ROOT = Path(__file__).parents[2]
 CLUSTER_KEY = "/etc/manor/cluster.key"
+
+
+def documented_commands(heading):
+    section = (ROOT / "docs/operations.md").read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    return [line.split() for line in re.findall(r"(?m)^\$ manor (.*)", section)]
 
 
 class Computer:
@@ -64,7 +71,7 @@ def test_two_computers_share_a_cluster(tmp_path):
             nodes = cluster.agent("node1", VERWALTER_PORT, ann.token).get("/v1/nodes")
             return {name for name, node in nodes.items() if node["state"] == "alive"}
 
-        ann("setup", "node1", "node2")
+        ann("setup", "node1", "node2", "--etc", str(ROOT / "examples/django/nodes"))
         first_key, started = contents(CLUSTER_KEY, "node1"), daemons()
         ci = ann("token", "create", "ci", "--role", "deployer").stdout.strip()
 
@@ -74,6 +81,7 @@ def test_two_computers_share_a_cluster(tmp_path):
         assert "run `manor setup node2` first" in bob("login", "node2", status=1).stderr
         assert "found node2, node1 in the existing cluster" in bob("setup", "node2", "node3").stdout
         assert contents(CLUSTER_KEY) == first_key and len(contents(DEFAULT_SANDBOX_KEY)) == 1
+        assert len(contents("/etc/lithos/sandboxes/site.yaml")) == len(contents("/etc/lithos/keys/site.key")) == 1
         assert [statuses(token, *cluster.names) for token in (ann.token, bob.token, ci)] == [{200}] * 3
         assert "nothing had to be changed" in ann("setup").stdout
 
@@ -82,7 +90,7 @@ def test_two_computers_share_a_cluster(tmp_path):
             assert "node1: is being changed by " in ann("setup", status=1).stderr
 
         shutil.rmtree(bob.directory)
-        assert "(node1, node2, node3) as bob" in bob("login", "node3", "--name", "bob").stdout
+        assert "(node1, node2, node3) as bob@laptop" in bob("login", "node3", "--name", "bob@laptop").stdout
         (tmp_path / "ci-token").write_text(ci)
         runner = Computer(cluster, tmp_path / "runner")
         assert runner("login", "node1", "--token-file", str(tmp_path / "ci-token")).stdout.endswith(" as ci\n")
@@ -90,14 +98,14 @@ def test_two_computers_share_a_cluster(tmp_path):
         # Bob leaves while a node is down.
         (old_identity,) = parse_identities(*contents(DEFAULT_SANDBOX_KEY))
         cluster.kill_node("node3")
-        assert "node3 fetches the change" in ann("token", "revoke", "bob").stderr
         peers = [cluster.agent(node, CANTAL_PORT, None) for node in ("node1", "node2")]
         wait_until(
             "node3 is down for both",
             lambda: all(sum(not peer["available"] for peer in agent.get("/v1/peers")["peers"]) for agent in peers),
             within_s=120,
         )
-        ann("key", "rotate")
+        warnings = [ann(*words).stderr for words in documented_commands("Removing a colleague")]
+        assert ["node3 fetches the change" in text for text in warnings] == [False, True, True]
         assert is_rejected(bob.token, "node1", "node2")
         cluster.start_node("node3")
         wait_until("node3 is back with the new key", lambda: alive() == set(cluster.names), within_s=300)
@@ -115,5 +123,5 @@ def test_two_computers_share_a_cluster(tmp_path):
         assert contents(CLUSTER_KEY, "node1", "node2") == {new_key}
         assert statuses(ci, "node1", "node2") == {200}
         names = {token["name"] for token in json.loads(ann("token", "list", "--json").stdout)}
-        assert "ci" in names and "bob" not in names
+        assert "ci" in names and "bob@laptop" not in names
         assert daemons() == started

@@ -33,7 +33,7 @@ def log_in(cluster: Cluster, login: str, name: str | None, warn: Say) -> None:
         raise SetupFailed(f"{login}: {reason}")
     record = credentials.require_current_release(survey, f"manor setup {login}")
     record, _ = local_copy.with_personal_token(cluster, record, name)
-    _warn_about(publish(nodes, survey, record), warn)
+    _warn_about(survey, publish(nodes, survey, record), warn)
     local_copy.save_members(cluster, survey)
     local_copy.save_credentials(cluster, record, local_copy.sandboxes_of(survey))
     _wait_for_token(cluster, next(host for host in cluster.file.hosts if host.name in survey.configured))
@@ -78,14 +78,14 @@ def rotate(cluster: Cluster, say: Say, warn: Say) -> None:
         survey = survey_cluster(nodes, cluster.file)  # again: the last holder of the lock may have changed things
         identities = {path: generate_identity() for path in survey.require_record().secret_keys}
         credentials.rotate_keys(nodes, survey, generate_key(), identities, say)
-    _warn_about(survey.unreachable, warn)
+    _warn_about(survey, survey.unreachable, warn)
     _save(cluster, survey)
 
 
 def _change(cluster: Cluster, change: Callable[[Record], Record], warn: Say) -> None:
     nodes = SshNodes(cluster)
     survey = survey_cluster(nodes, cluster.file)
-    _warn_about(publish(nodes, survey, change(credentials.require_current_release(survey))), warn)
+    _warn_about(survey, publish(nodes, survey, change(credentials.require_current_release(survey))), warn)
     _save(cluster, survey)
 
 
@@ -95,9 +95,13 @@ def _save(cluster: Cluster, survey: Survey) -> None:
         local_copy.save_credentials(cluster, survey.require_record(), local_copy.sandboxes_of(survey))
 
 
-def _warn_about(missed: Mapping[str, str], warn: Say) -> None:
+def _warn_about(survey: Survey, missed: Mapping[str, str], warn: Say) -> None:
+    members = survey.require_record().members
     for name, reason in missed.items():
-        warn(f"{reason}; {name} fetches the change from the other nodes when it is back")
+        if name in members and members[name].node_key:
+            warn(f"{reason}; {name} fetches the change from the other nodes when it is back")
+        else:
+            warn(f"{reason}; {name} keeps its old tokens until `manor setup` reaches it")
 
 
 def _wait_for_token(cluster: Cluster, host: Host) -> None:

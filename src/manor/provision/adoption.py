@@ -7,9 +7,11 @@ import re
 from collections.abc import Mapping, Sequence
 from functools import reduce
 
+from msgspec.structs import replace
+
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.provision.clusters import DEFAULT, ClusterFile
-from manor.provision.keyring import fingerprint, with_file
+from manor.provision.keyring import Key, KeyState, fingerprint, with_file
 from manor.provision.node_state import NodeState, absorb
 from manor.provision.record import Member, Record, Settings, WireguardPeer, merge_records, with_member
 
@@ -30,7 +32,7 @@ def adopt(nodes: Mapping[str, NodeState], saved: ClusterFile) -> Record:
     record = reduce(merge_records, records) if records else _infer_record(list(nodes.values()), saved)
     # A machine that was removed while it was down has no say in keys and tokens.
     members = {login: state for login, state in nodes.items() if not record.has_removed(state.name)}
-    record = reduce(absorb, members.values(), record)
+    record = reduce(absorb, members.values(), _without_stray_keys(record, list(members.values())))
     if not records:
         for host in saved.hosts:
             member = Member(login=host.login, address=host.address, wireguard=host.wireguard)
@@ -39,6 +41,18 @@ def adopt(nodes: Mapping[str, NodeState], saved: ClusterFile) -> Record:
         if state.name not in record.members:
             record = with_member(record, state.name, _infer_member(login, state, list(members.values())))
     return record
+
+
+def _without_stray_keys(record: Record, states: Sequence[NodeState]) -> Record:
+    """A key that has replaced the cluster's on a minority of the nodes is a mistake, not a rotation."""
+    known = set(record.cluster_keys)
+    astray = [state for state in states if known.isdisjoint(map(fingerprint, state.cluster_keys))]
+    others = {secret for state in states if state not in astray for secret in state.cluster_keys}
+    if 2 * len(astray) >= len(states):
+        return record
+    stray = {secret for state in astray for secret in state.cluster_keys} - others
+    retired = dict.fromkeys(map(fingerprint, stray), Key(KeyState.RETIRED, 0, ""))
+    return replace(record, cluster_keys=record.cluster_keys | retired)
 
 
 def _infer_record(states: Sequence[NodeState], saved: ClusterFile) -> Record:

@@ -12,7 +12,16 @@ from msgspec.structs import replace
 
 from manor.provision.errors import SetupFailed
 from manor.provision.key_files import parse_cluster_keys, parse_identities, sandbox_key_paths
-from manor.provision.keyring import KeyState, activate_key, add_key, fingerprint, is_retired, retire_others, with_file
+from manor.provision.keyring import (
+    Keyring,
+    KeyState,
+    activate_key,
+    add_key,
+    fingerprint,
+    is_retired,
+    retire_others,
+    with_file,
+)
 from manor.provision.record import Record, merge_records, parse_tokens, with_tokens, without_tokens
 from manor.trust.tokens import TokenEntry
 
@@ -101,7 +110,7 @@ def _parse_options(content: bytes) -> dict[str, str]:
 def absorb(record: Record, state: NodeState) -> Record:
     """Merge in what a node knows: its own record, and its files wherever they differ from that."""
     if state.record is not None:
-        return merge_records(record, _with_manual_edits(state.record, state))
+        return merge_records(record, _with_manual_edits(state.record, state, record.cluster_keys))
     secret_keys = dict(record.secret_keys)
     for path, identities in state.secret_keys.items():
         secret_keys[path] = reduce(add_key, identities, secret_keys.get(path) or with_file({}, identities))
@@ -109,12 +118,14 @@ def absorb(record: Record, state: NodeState) -> Record:
     return with_tokens(replace(record, secret_keys=secret_keys), unknown)
 
 
-def _with_manual_edits(record: Record, state: NodeState) -> Record:
+def _with_manual_edits(record: Record, state: NodeState, known: Keyring) -> Record:
     if state.tokens is not None:
         deleted = record.tokens.keys() - {entry.hash for entry in state.tokens}
         record = with_tokens(without_tokens(record, deleted), state.tokens)
     # A retired key in the file was put back by an older release's setup, or from a backup.
-    if not any(is_retired(record.cluster_keys, secret) for secret in state.cluster_keys):
+    if not any(
+        is_retired(keyring, secret) for keyring in (record.cluster_keys, known) for secret in state.cluster_keys
+    ):
         keyring = retire_others(with_file(record.cluster_keys, state.cluster_keys), state.cluster_keys)
         record = replace(record, cluster_keys=keyring)
     # Keys for secrets are never retired: a release that is running, or is rolled back to, may need them.

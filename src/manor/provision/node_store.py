@@ -55,13 +55,19 @@ RELOADED_WITHIN_S: Final = 60.0
 def reload_agents(keys: Sequence[str]) -> None:
     """Make cantal and verwalter read their keys and tokens, and wait until they accept all of `keys`."""
     for unit, port, purpose in (("cantal", CANTAL_PORT, "peer"), ("verwalter", VERWALTER_PORT, "node-report")):
-        if subprocess.run(["systemctl", "reload", unit], capture_output=True).returncode != 0:
+        if _systemctl("is-active", unit).stdout == "activating\n":
+            _systemctl("reload", unit)  # systemd merges this into the start, which may have read the old files
+        if _systemctl("reload", unit).returncode != 0:
             continue  # it is not running, and reads them when it starts
         deadline = time.monotonic() + RELOADED_WITHIN_S
         while any(_rejects(port, purpose, key) for key in keys):
             if time.monotonic() > deadline:
                 raise SetupFailed(f"{unit} does not accept the keys in {CLUSTER_KEY}; see `journalctl -u {unit}`")
             time.sleep(0.1)
+
+
+def _systemctl(verb: str, unit: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["systemctl", verb, unit], capture_output=True, text=True)
 
 
 def _rejects(port: int, purpose: str, secret: str) -> bool:

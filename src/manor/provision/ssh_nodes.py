@@ -90,7 +90,7 @@ class SshNodes:
         except RemoteFailed as error:
             return str(error)
         except ManorError as error:
-            return f"{login}: {error}"
+            return f"{login}: {error} (`manor setup` restores the file if you delete it)"
 
     def write(self, logins: Sequence[str], record: Record) -> Mapping[str, str]:
         data = msgspec.json.encode(record)
