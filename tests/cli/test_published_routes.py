@@ -1,8 +1,11 @@
 """The URLs that `manor deploy` prints."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
-from manor.deployment.published_routes import site_urls
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.published_routes import describe_ports, site_urls
+from manor.deployment.release import Release
 from manor.verwalter.models import CertificateInfo
 
 
@@ -10,3 +13,9 @@ def test_a_domain_that_gets_no_certificate_is_shown_with_http():
     certificates = [CertificateInfo(domain="a.test"), CertificateInfo(domain="b.test", source="own")]
     agent = SimpleNamespace(get=lambda *_: certificates)
     assert site_urls(agent, ["a.test", "b.test"]) == ["http://a.test", "https://b.test"]
+
+
+def test_published_ports_are_listed_by_service():
+    daemons = {"web": {"publish": ["8000:80", "5353:53/udp"]}, "db": {}}
+    release = Release("shop", ProjectRole(image=""), Path(), "", {"role": {"daemons": daemons}})
+    assert describe_ports(release) == ["shop/web is published on port 8000, port 5353/udp"]

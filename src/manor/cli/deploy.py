@@ -21,7 +21,7 @@ from manor.delivery.progress import Display, QuietDisplay, show_step
 from manor.deployment.build_images import build_roles
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.follow import follow_all
-from manor.deployment.published_routes import check_routes, site_urls
+from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
 from manor.deployment.release import Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes
 from manor.deployment.rollback import start_rollbacks
@@ -174,6 +174,9 @@ def _roll_out(
     status = follow_all(
         cluster, agent, {one.name: one.version for one in changed}, display, follow=not options.no_follow
     )
+    for one in (one for one in changed if not is_in_roles_file(present.get(one.name) or {})):
+        for line in describe_ports(one):
+            display.say(line)
     for url in site_urls(agent, domains) if status == 0 else ():
         display.say(url)
     return status

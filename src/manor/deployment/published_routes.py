@@ -46,6 +46,15 @@ def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
     return [f"{'http' if domain in plain else 'https'}://{domain}" for domain in domains]
 
 
+def describe_ports(release: Release) -> list[str]:
+    """A line for each service that publishes ports."""
+    ports: dict[str, list[str]] = {}
+    for route in _routes(release):
+        if route.domain is None:
+            ports.setdefault(route.service, []).append(f"{route}{' (loopback only)' * route.loopback}")
+    return [f"{service} is published on {', '.join(texts)}" for service, texts in ports.items()]
+
+
 def is_in_roles_file(role: Mapping[str, Any]) -> bool:
     return bool(role.get("version")) and role.get("declared_by") != "release"
 
