@@ -13,7 +13,7 @@ from manor.delivery.source import find_source
 from manor.deployment.release import Release
 from manor.http.client import Client, Refused
 from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.scheduler.roles.role import _setup as daemon_setup
+from manor.verwalter.scheduler.roles.role import daemon_setup
 from manor.verwalter.scheduler.versions import Version, read_versions
 
 

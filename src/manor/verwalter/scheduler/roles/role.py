@@ -80,7 +80,7 @@ class RoleRound:
         release = self.versions.usable[version]
         role = declared_role(release.role, release.daemons, release.commands) if self.from_release else self.role
         daemons = {
-            key: _setup(release.daemons[key], one) for key, one in role.daemons.items() if key in release.daemons
+            key: daemon_setup(release.daemons[key], one) for key, one in role.daemons.items() if key in release.daemons
         }
         commands = {
             key: Setup(
@@ -236,7 +236,8 @@ def other_slot(slot: str) -> str:
     return "b" if slot == "a" else "a"
 
 
-def _setup(process: Process, daemon: Daemon) -> Setup:
+def daemon_setup(process: Process, daemon: Daemon) -> Setup:
+    """What a daemon's instances start with. An update replaces them if this or the placement changes."""
     needs = daemon.resources or process.resources
     return Setup(
         image=process.image,
