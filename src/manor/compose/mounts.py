@@ -22,6 +22,7 @@ from manor.vagga.steps.image_config import image_volume_name
 SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 TMPFS_BYTES: Final = 2**30
+TMPFS_MODE: Final = 0o1777
 
 KEEP_IMAGE_VOLUMES: Final = "keep-image-volumes"  # in `x-manor`
 GENERATED_FILES: Final = tuple(
@@ -65,7 +66,7 @@ class Mounts:
                     self._add(target, volume)
         self.steps = binds.steps
         for index, text in enumerate(service.spec.tmpfs):
-            self._add(text.partition(":")[0], self._short_tmpfs(("tmpfs", index), text.partition(":")[2]))
+            self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index)))
         for key, target, use, declared in file_uses(service):
             self._add(target, self._file(key, use, declared))
 
@@ -139,16 +140,6 @@ class Mounts:
     def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> Tagged | None:
         return self._encrypted(path, name, self._read(path, file), FileUse(source=name))
 
-    def _short_tmpfs(self, path: KeyPath, text: str) -> Tagged | None:
-        options = dict(option.partition("=")[::2] for option in text.split(",") if option)
-        if ignored := sorted(options.keys() - {"size", "mode", "rw", "nosuid", "nodev"}):
-            self._service.warn(path, f"`{','.join(ignored)}` is ignored; a tmpfs takes `size` and `mode`")
-        try:
-            return _tmpfs(parse_bytes(options.get("size", "0")), int(options.get("mode", "0"), 8))
-        except ValueError:
-            self._service.error(path, "invalid tmpfs options; write for example `size=64m,mode=1777`")
-            return None
-
     def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> Tagged | None:
         service, name, variable = self._service, use.source, declared.environment
         content = None
@@ -180,5 +171,18 @@ class Mounts:
         return Tagged("SecretFile", given(options | {"content": self._service.target.encrypt(name, content)}))
 
 
+def tmpfs_options(service: Service, index: int) -> tuple[int, int]:
+    """Return the size and mode of an entry of the service's `tmpfs`."""
+    text = service.spec.tmpfs[index].partition(":")[2]
+    options = dict(option.partition("=")[::2] for option in text.split(",") if option)
+    if ignored := sorted(options.keys() - {"size", "mode", "rw", "nosuid", "nodev"}):
+        service.warn(("tmpfs", index), f"`{','.join(ignored)}` is ignored; a tmpfs takes `size` and `mode`")
+    try:
+        return parse_bytes(options.get("size", "0")) or TMPFS_BYTES, int(options.get("mode", "0"), 8) or TMPFS_MODE
+    except ValueError:
+        service.error(("tmpfs", index), "invalid tmpfs options; write for example `size=64m,mode=1777`")
+        return TMPFS_BYTES, TMPFS_MODE
+
+
 def _tmpfs(size: int | None, mode: int | None = None) -> Tagged:
-    return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode or 0o1777:o}"})
+    return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode or TMPFS_MODE:o}"})

@@ -32,6 +32,7 @@ from manor.compose.yaml_output import Tagged, dump
 from manor.config.dialect import VAGGA
 from manor.config.errors import ManorError
 from manor.config.loader import load
+from manor.container.plan import capability_mask
 from manor.kernel.files import remove_tree
 from manor.kernel.sysctls import sysctl_path
 from manor.vagga.build.build_order import BuildOptions, build
@@ -171,6 +172,8 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         planned = Planner(images, service.name, command, image_config=config).plan()
         planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": _hostname(service)})
         planned["container"].update({"pid_1": True, "sysctls": parameters})
+        if planned["container"]["capabilities"]:
+            planned["container"]["capabilities"] |= capability_mask(["NET_RAW"])  # its network is its own
         for path in planned["in_use"]:
             lock_in_use(path)
         return planned

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from manor.compose import spec
 from manor.compose.binds import TIME_ZONE_FILES
-from manor.compose.mounts import SHM_BYTES, TMPFS_BYTES, file_uses
+from manor.compose.mounts import GENERATED_FILES, SHM_BYTES, TMPFS_BYTES, TMPFS_MODE, file_uses, tmpfs_options
 from manor.compose.service import KeyPath, Service
 from manor.config.errors import ManorError
 from manor.container.plan import Mount
@@ -56,11 +56,12 @@ class LocalMounts:
         self._stored: dict[str, spec.Mount] = {}
         self._missing: list[Path] = []
         for target, text in files.items():
-            self._add_file(target, text.encode(), 0o644)
+            self._add_file(target, text.encode(), 0o644, read_only=False)
         for index, mount in enumerate(service.spec.volumes):
             self._add_mount(("volumes", index), _absolute(mount.target), mount)
-        for text in service.spec.tmpfs:
-            self._volumes[_absolute(text.partition(":")[0])] = Tmpfs(size=TMPFS_BYTES)
+        for index, text in enumerate(service.spec.tmpfs):
+            size, mode = tmpfs_options(service, index)
+            self._volumes[_absolute(text.partition(":")[0])] = Tmpfs(size=size, mode=mode)
         for key, target, use, declared in file_uses(service):
             self._add_file(target, self._content(key, declared), use.mode)
 
@@ -71,17 +72,15 @@ class LocalMounts:
         volumes = {_resolve(image, target): volume for target, volume in self._volumes.items()}
         stored = {_resolve(image, _absolute(target)): spec.Mount(type="volume", target=target) for target in declared}
         stored |= {_resolve(image, target): mount for target, mount in self._stored.items()}
-        seeds: dict[Path, str | None] = {}
+        seeds: list[tuple[Path, str | None]] = []
         parts: list[tuple[Path, str]] = []
         for target, mount in stored.items():
             if target not in volumes:
                 anonymous = f"{self._service.name}+{hashlib.sha256(os.fsencode(target)).hexdigest()[:12]}"
                 place = volume_directory(self._service.project.name) / (mount.source or anonymous)
                 if mount.volume.subpath:
-                    seeds.setdefault(place, None)
                     parts.append((place, mount.volume.subpath))
-                else:
-                    seeds[place] = None if mount.volume.nocopy else target
+                seeds.append((place, None if mount.volume.nocopy or mount.volume.subpath else target))
                 volumes[target] = _OwnPath(path=place, subpath=mount.volume.subpath or "", read_only=mount.read_only)
         if seeds:
             run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, parts))
@@ -89,7 +88,7 @@ class LocalMounts:
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
         if mount.type == "tmpfs":
-            self._volumes[target] = Tmpfs(size=mount.tmpfs.size or TMPFS_BYTES)
+            self._volumes[target] = Tmpfs(size=mount.tmpfs.size or TMPFS_BYTES, mode=mount.tmpfs.mode or TMPFS_MODE)
         elif mount.type == "bind":
             if mount.source not in TIME_ZONE_FILES and (path := self._allowed(key, mount.source)):
                 self._volumes[target] = (BindRO if mount.read_only else BindRW)(path=path)
@@ -125,27 +124,27 @@ class LocalMounts:
             self._service.error(key, "this has no local value; give it a `file`, or set its variable in .env")
         return os.fsencode(text or "")
 
-    def _add_file(self, target: str, content: bytes, mode: int) -> None:
+    def _add_file(self, target: str, content: bytes, mode: int, *, read_only: bool = True) -> None:
         with tempfile.NamedTemporaryFile(dir=self._scratch, delete=False) as file:
             file.write(content)
-            os.fchmod(file.fileno(), 0o555 if mode & 0o100 else 0o444)
-        self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=True)
+            os.fchmod(file.fileno(), (0o555 if mode & 0o100 else 0o444) | (0 if read_only else 0o200))
+        self._volumes[_absolute(target)] = _OwnPath(path=Path(file.name), read_only=read_only)
 
 
 def _is_inside(subpath: str) -> bool:
     return not subpath.startswith("/") and ".." not in subpath.split("/")
 
 
-def _create_volumes(image: Path, seeds: dict[Path, str | None], parts: list[tuple[Path, str]]) -> None:
+def _create_volumes(image: Path, seeds: list[tuple[Path, str | None]], parts: list[tuple[Path, str]]) -> None:
     _seed_volumes(image, seeds)
     for place, subpath in parts:
         if not os.path.lexists(place / subpath):
             os.close(rooted_paths.make_directories_inside(place, subpath))
 
 
-def _seed_volumes(image: Path, seeds: dict[Path, str | None]) -> None:
+def _seed_volumes(image: Path, seeds: list[tuple[Path, str | None]]) -> None:
     """Fill each new or empty volume with the image's directory, including its owner and mode, atomically."""
-    for place, target in seeds.items():
+    for place, target in seeds:
         if place.exists() and any(place.iterdir()):
             continue
         source = target and image.resolve() / _resolve(image, target).lstrip("/")
@@ -158,6 +157,8 @@ def _seed_volumes(image: Path, seeds: dict[Path, str | None]) -> None:
             )
             if result.returncode != 0:
                 raise ManorError(f"cannot create the volume {place}: {result.stderr.partition(chr(10))[0]}")
+            for generated in (Path(file) for file in GENERATED_FILES if os.path.dirname(file) == target):
+                (temporary / "new" / generated.name).unlink(missing_ok=True)
             os.rename(temporary / "new", place)
 
 
