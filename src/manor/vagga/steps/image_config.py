@@ -13,10 +13,13 @@ import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from manor.container.accounts import DATABASE_BYTES_MAX as DATABASE_BYTES_MAX
+from manor.container.accounts import GROUPS_MAX as GROUPS_MAX
+from manor.container.accounts import Account, UnknownAccount, find_account
 from manor.kernel import rooted_paths
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.runtime_config import RuntimeConfig
@@ -27,17 +30,6 @@ from manor.vagga.steps.image_probes import StartRules, command_probes, port_prob
 IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-GROUPS_MAX: Final = 62
-DATABASE_BYTES_MAX: Final = 16 << 20
-
-
-class Account(NamedTuple):
-    """The numeric identity and home directory of an image's user."""
-
-    uid: int
-    gid: int
-    groups: list[int]
-    home: str
 
 
 @dataclass(frozen=True)
@@ -73,20 +65,11 @@ def image_volume_name(prefix: str, path: str) -> str:
 
 
 def resolve_user(root: Path, text: str | None) -> Account:
-    """Resolve `USER[:GROUP]`, names or numbers. With an explicit group there are no supplementary ones."""
-    user, _, group = (text or "").partition(":")
-    user = "0" if user in ("", "root") else user
-    entry = next((row for row in _database(root, "passwd", 6) if user in (row[0], row[2])), None)
-    if entry is None and not user.isdecimal():
-        raise PreparationError(f"the image's user `{user}` is not in its /etc/passwd; add it, or use a numeric USER")
-    name, _, uid, gid, _, home, *_ = entry or ["", "", user, "0", "", "/"]
-    groups = _database(root, "group", 4)
-    if group:
-        gid = next((row[2] for row in groups if row[0] == group), "0" if group == "root" else group)
-    if not gid.isdecimal():
-        raise PreparationError(f"the image's group `{gid}` is not in its /etc/group; add it, or use a number")
-    more = {int(row[2]) for row in groups if name and not group and name in row[3].split(",")} - {int(gid)}
-    return Account(int(uid), int(gid), sorted(more)[:GROUPS_MAX], home or "/")
+    """Resolve an image's `USER[:GROUP]`. Raises PreparationError."""
+    try:
+        return find_account(root, text)
+    except UnknownAccount as error:
+        raise PreparationError(str(error)) from error
 
 
 def lithos_config(
@@ -188,14 +171,6 @@ def _exists(root: Path, path: str) -> bool:
     with contextlib.suppress(OSError):
         return bool(rooted_paths.stat_inside(root, path))
     return False
-
-
-def _database(root: Path, name: str, columns: int) -> list[list[str]]:
-    try:
-        text = rooted_paths.read_inside(root, f"/etc/{name}", DATABASE_BYTES_MAX).decode(errors="replace")
-    except OSError:
-        return []
-    return [row for line in text.splitlines() if len(row := line.split(":")) >= columns and row[2].isdecimal()]
 
 
 def has_own_image_config(root: Path) -> bool:
