@@ -68,6 +68,13 @@ def manor(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.parametrize(("reported", "shown"), [("completed", "completed"), ("failed", "failing")])
+def test_a_service_that_stays_stopped(reported, shown):
+    known = nodes("shop/web-a.0")
+    known["a"].state, known["a"].report.instances["shop/web-a.0"].state = "alive", reported
+    assert ClusterView(schedule(), known).services("shop")["web"].state == shown
+
+
 def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
     assert [line.split()[:3] for line in manor("ps")[1].splitlines()[1:]] == [
         ["db", "stopped", "0/0"],

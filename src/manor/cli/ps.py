@@ -7,7 +7,7 @@ import time
 from manor.cli.runner import Command, Context, Parser
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.verwalter.ctl.tables import ago, span_ms
-from manor.verwalter.models import JobInfo
+from manor.verwalter.models import InstanceInfo, JobInfo
 
 
 def _arguments(parser: Parser) -> None:
@@ -33,7 +33,7 @@ def _run(context: Context) -> None:
         print("".join(f"{label(service)}\n" for service in services), end="")
     elif options.instances:
         rows = [
-            (label(service), one.name, one.node, one.state, ago(one.since), str(one.restarts), one.version)
+            (label(service), one.name, one.node, _state(one), ago(one.since), str(one.restarts), one.version)
             for service in services
             for one in service.instances
         ]
@@ -42,6 +42,12 @@ def _run(context: Context) -> None:
     else:
         header = ("SERVICE", "STATE", "READY", "RESTARTS", "NODES", "PUBLISHED", "NOTE")
         context.print_listing(services, header, [(label(service), *_cells(service)) for service in services])
+
+
+def _state(instance: InstanceInfo) -> str:
+    if instance.exited:
+        return "completed" if instance.state == "ready" else "failed"
+    return instance.state
 
 
 def _cells(service: ServiceStatus) -> tuple[str, ...]:

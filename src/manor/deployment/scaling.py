@@ -30,7 +30,7 @@ def set_counts(
         services = view.services(project)
         for name, count in list(left.items()):
             service = services[name]
-            if service.manual_count == count and service.state in ("running", "stopped"):
+            if service.manual_count == count and service.state in ("running", "stopped", "completed"):
                 report(service)
                 del left[name]
             elif is_stuck(service, waited_s) and (service.manual_count == count or waited_s > SETTLES_WITHIN_S):
@@ -45,7 +45,9 @@ def set_counts(
 
 
 def is_stuck(service: ServiceStatus, waited_s: float) -> bool:
-    is_crashing = any(one.state == "failing" and one.restarts >= RESTARTS_MAX for one in service.instances)
+    is_crashing = any(
+        one.state == "failing" and (one.exited or one.restarts >= RESTARTS_MAX) for one in service.instances
+    )
     return is_crashing or waited_s > (PLACED_WITHIN_S if service.state == "unplaced" else SETTLES_WITHIN_S)
 
 

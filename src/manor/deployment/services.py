@@ -19,7 +19,9 @@ from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Override, RoleState, VolumePin
 from manor.verwalter.views import describe_roles, list_instances
 
-ServiceState = Literal["running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "job"]
+ServiceState = Literal[
+    "running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "completed", "job"
+]
 
 
 class NotDeployed(ManorError):
@@ -121,6 +123,8 @@ class ClusterView:
             state = "unknown"
         elif states - {"ready"}:
             state = "starting"
+        elif instances and all(instance.exited for instance in instances):
+            state = "completed"
         elif self._has_surplus(role, name, instances):
             state = "stopping"
         elif not instances and role.waits_for and not (manual and manual.count == 0):
