@@ -5,11 +5,13 @@ import os
 import signal
 import socket
 import threading
+from pathlib import Path
 
 import pytest
 
 from manor.kernel import cgroups, netlink
 from manor.lithos.formats.state import RecordStore
+from manor.lithos.network.name_service import NameService
 from tests.lithos.machine import shell, wait_until
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
 
@@ -163,6 +165,16 @@ def test_dns_knows_services_and_outlives_the_supervisor(lan):
     lan.publish()
     a.machine.kill()
     assert app_1.lookup("example.test") == [OUTSIDE] and app_1.lookup("db") == [app_1.resolve("db")]
+
+    (server,) = cgroups.processes(f"/{a.machine.cgroup}/lithos-dns")
+    NameService(a.machine.run_dir / "network", a.machine.cgroup).upgrade("newer")
+
+    def is_upgraded():
+        is_newer = b"\0newer\0" in Path(f"/proc/{server}/cmdline").read_bytes()
+        assert app_1.lookup("example.test") == [OUTSIDE]
+        return is_newer
+
+    wait_until(is_upgraded)
 
 
 def test_starting_instances_are_a_last_resort_and_updates_lose_nothing(lan):

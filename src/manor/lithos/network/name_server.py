@@ -2,6 +2,9 @@
 
 It is separate from the supervisor, so that names resolve while that restarts, and a flood of queries cannot stall it.
 It reads each container's zone from a file, and lets go of the container when that file is gone.
+
+After an upgrade it re-executes itself and keeps the sockets, in which queries wait meanwhile. Its arguments and
+messages therefore pass between releases, and must stay compatible.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import os
 import signal
 import socket
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -21,9 +25,11 @@ from manor.kernel import cgroups
 from manor.lithos.network import dns
 from manor.lithos.network.resolver import Resolver
 
+MODULE: Final = "manor.lithos.network.name_server"
 ZONE_FILE: Final = "zone.json"
 UPSTREAMS_FILE: Final = "name-servers"
 STOP: Final = b"stop"
+VERSION: Final = b"version "
 SWEEP_INTERVAL_S: Final = 1.0
 _PATH_BYTES_MAX: Final = 4_096
 
@@ -32,14 +38,14 @@ class _Container:
     """`fds`: its network namespace, its UDP and TCP sockets, and the lock that says that it is being served."""
 
     def __init__(self, directory: Path, fds: list[int]) -> None:
-        namespace, udp, tcp, self._lock = fds
+        namespace, udp, tcp, self._lock = self.fds = fds
         self.zone_file = directory / ZONE_FILE
         self._stamp, self._records = (0, 0), dns.Records(dns.Zone())
         upstreams = []
         with contextlib.suppress(FileNotFoundError):  # it has been removed already
             upstreams = (directory / UPSTREAMS_FILE).read_text().split()
         sockets = socket.socket(fileno=udp), socket.socket(fileno=tcp)
-        self._resolver = Resolver(namespace, sockets, self._current_records, upstreams)
+        self.resolver = Resolver(namespace, sockets, self._current_records, upstreams)
 
     def _current_records(self) -> dns.Records:
         found = self.zone_file.stat()
@@ -49,18 +55,29 @@ class _Container:
         return self._records
 
     def close(self) -> None:
-        self._resolver.close()
+        self.resolver.close()
         os.close(self._lock)
 
 
-async def serve(control: socket.socket, path: Path) -> None:
+def command(control: socket.socket, path: Path, cgroup: str, version: str) -> list[str]:
+    """Each further argument is a container to take over: its four descriptors and its directory."""
+    return [sys.executable, "-P", "-m", MODULE, str(control.fileno()), str(path), cgroup, version]
+
+
+async def serve(control: socket.socket, path: Path, cgroup: str, version: str, inherited: Iterable[str]) -> None:
     """Serve the containers that arrive on `control`, until its `path` is removed."""
-    containers: list[_Container] = []
+    containers, wanted = [], version
+    for text in inherited:
+        *fds, directory = text.split(",", 4)
+        containers.append(_Container(Path(directory), [int(fd) for fd in fds]))
 
     def receive() -> None:
+        nonlocal wanted
         message, fds, *_ = socket.recv_fds(control, _PATH_BYTES_MAX, 4)
         if message == STOP:
             os.write(fds[0], str(os.getpid()).encode())
+        elif message.startswith(VERSION):
+            wanted = message.removeprefix(VERSION).decode()
         else:
             containers.append(_Container(Path(os.fsdecode(message)), fds))
 
@@ -70,13 +87,24 @@ async def serve(control: socket.socket, path: Path) -> None:
         for container in [one for one in containers if not os.path.exists(one.zone_file)]:
             containers.remove(container)
             container.close()
+        if wanted != version:
+            await _execute(command(control, path, cgroup, wanted), containers)
 
 
-def main(control_fd: str, path: str, cgroup: str) -> None:
+async def _execute(words: list[str], containers: list[_Container]) -> None:
+    await asyncio.gather(*(container.resolver.pause() for container in containers))
+    for container in containers:
+        words.append(",".join([*map(str, container.fds), str(container.zone_file.parent)]))
+        for fd in container.fds:
+            os.set_inheritable(fd, True)
+    os.execv(words[0], words)
+
+
+def main(control_fd: str, path: str, cgroup: str, version: str, *inherited: str) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     with contextlib.suppress(OSError):
         cgroups.join(cgroup)  # it must outlive the service or the login session that started it
-    asyncio.run(serve(socket.socket(fileno=int(control_fd)), Path(path)))
+    asyncio.run(serve(socket.socket(fileno=int(control_fd)), Path(path), cgroup, version, inherited))
 
 
 if __name__ == "__main__":

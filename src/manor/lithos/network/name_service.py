@@ -14,7 +14,6 @@ import select
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -28,6 +27,11 @@ from manor.lithos.network import dns, name_server, resolver
 
 TIMEOUT_S: Final = 30.0
 SOCKET_NAME: Final = "name-server"
+
+
+def installed_version() -> str:
+    """A text that changes whenever a package replaces the server's code."""
+    return str(os.stat(name_server.__file__).st_ctime_ns)
 
 
 def write_zone(files: Path, zone: dns.Zone) -> bool:
@@ -87,6 +91,11 @@ class NameService:
             return True
         return False
 
+    def upgrade(self, version: str) -> None:
+        """Have a running server re-execute itself, unless it runs this version."""
+        with contextlib.suppress(OSError), self._connect() as control:
+            control.send(name_server.VERSION + version.encode())
+
     def stop(self) -> None:
         """Wait until the process has exited, so that the supervisor's cgroup can be removed."""
         ours, theirs = socket.socketpair()
@@ -116,9 +125,9 @@ class NameService:
         path.unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as control, self._short_path() as address:
             control.bind(address)
-            words = [sys.executable, "-P", "-m", name_server.__name__, str(control.fileno()), str(path)]
+            words = name_server.command(control, path, self._cgroup, installed_version())
             subprocess.run(
-                ["setsid", "--fork", *words, self._cgroup],
+                ["setsid", "--fork", *words],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

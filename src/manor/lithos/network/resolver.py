@@ -63,6 +63,13 @@ class Resolver:
             listener.setblocking(False)
             self._loop.add_reader(listener, callback)
 
+    async def pause(self) -> None:
+        """Leave new queries in the sockets, and give those in progress a moment to finish."""
+        for listener in (self._udp, self._tcp):
+            self._loop.remove_reader(listener)
+        if self._pending:
+            await asyncio.wait(self._pending, timeout=UPSTREAM_TIMEOUT_S)
+
     def close(self) -> None:
         for task in self._pending:
             task.cancel()

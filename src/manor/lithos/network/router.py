@@ -34,7 +34,7 @@ from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
 from manor.lithos.network.listeners import Listeners, find_listeners
-from manor.lithos.network.name_service import NameService, write_zone
+from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import TABLE, Ruleset, build_ruleset, update_commands
@@ -182,6 +182,8 @@ class Router:
             if is_first or old.udp - new.udp or set(new.dead) - set(old.dead):
                 _delete_stale_flows(routes)
             write_whole(self._applied_file, msgspec.json.encode(new))
+        if verify:
+            self._name_service.upgrade(installed_version())
         for record in records:
             if record.networks:
                 self._restore_name_service(record)
