@@ -65,15 +65,16 @@ def files_layer(tree, *patterns, into=""):
     return bytes(content)
 
 
-def write_postgres(place):
+def write_postgres(place, *more_layers):
     tree = unpacked_packages()
     home = next(tree.glob("usr/lib/postgresql/*")).relative_to(tree)
     names = ("bin/postgres", "bin/initdb", "bin/pg_isready", "bin/psql", "lib/plpgsql.so", "lib/dict_snowball.so")
     data = ("usr/share/postgresql", "usr/share/zoneinfo/UTC")
     files = files_layer(tree, *(f"{home}/{name}" for name in names), *data, "usr/sbin/gosu")
+    entrypoint = layer(("usr/local/bin/docker-entrypoint.sh", POSTGRES_ENTRYPOINT, 0o755, 0))
     write_layout(
         place,
-        [busybox_layer(), files, layer(("usr/local/bin/docker-entrypoint.sh", POSTGRES_ENTRYPOINT, 0o755, 0))],
+        [busybox_layer(), files, entrypoint, *more_layers],
         Env=[f"{PATH}:/{home}/bin", "PGDATA=/var/lib/postgresql/data"],
         Entrypoint=["docker-entrypoint.sh"],
         Cmd=["postgres"],
@@ -83,16 +84,16 @@ def write_postgres(place):
     )
 
 
-def write_python(place, *more_layers):
-    """This machine's Python, with Django, gunicorn and psycopg already installed."""
+def write_python(place, *more_layers, requirements=REQUIREMENTS):
+    """This machine's Python, with the requirements already installed: by default Django, gunicorn and psycopg."""
     python = Path("/usr/bin/python3").resolve()
-    packages = CACHE / f"{python.name}-{hashlib.sha256(REQUIREMENTS.read_bytes()).hexdigest()[:12]}"
+    packages = CACHE / f"{python.name}-{hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]}"
     CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked_directory(CACHE):
         if not packages.exists():
             remove_tree(partial := CACHE / "partial")
             install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps"]
-            subprocess.run([*install, "--target", partial / "packages", "-r", REQUIREMENTS], check=True)
+            subprocess.run([*install, "--target", partial / "packages", "-r", requirements], check=True)
             partial.rename(packages)
     library = f"usr/lib/{python.name}"
     for_wheels = (f"usr/lib/*-linux-gnu/lib{name}.so.?" for name in ("pthread", "dl", "rt", "resolv"))

@@ -20,6 +20,7 @@ RELEASE = platform.freedesktop_os_release().get("VERSION_CODENAME", "bookworm")
 PACKAGES = (
     "base-files", "bash", "busybox", "coreutils", "dash", "findutils", "gosu", "grep", "hostname", "libc-bin", "sed",
     "apache2-bin", "libapache2-mod-php", "mariadb-server", "nginx", "postgresql", "rabbitmq-server", "redis-server",
+    "php-mysql", "wordpress", "wordpress-theme-twentytwentythree",
 )  # fmt: skip
 RECEIVER = 997  # like verwalter on a node, this user owns every delivered file
 
