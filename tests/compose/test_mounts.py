@@ -156,3 +156,19 @@ def test_a_subpath_stays_inside_its_volume(tmp_path):
     assert Compiled(tmp_path, text % "./a/b/").config("a").volumes["/d"].subpath == "a/b"
     with pytest.raises(ConfigError, match="not a path inside the volume"):
         Compiled(tmp_path, text % "../other")
+
+
+@pytest.mark.parametrize(
+    ("options", "owner"),
+    [("size=1m", (0, 0)), ("mode=1750,exec", (None, None)), ("mode=755,uid=7,gid=8", (7, 8)), ("gid=8", (0, 8))],
+)
+def test_a_tmpfs_has_an_owner_who_can_write_to_it(tmp_path, options, owner):
+    compiled = Compiled(tmp_path, f"services: {{a: {{image: x, tmpfs: ['/run:{options}']}}}}")
+    volume = compiled.config("a").volumes["/run"]
+    assert (volume.user, volume.group, compiled.warnings) == (*owner, "")
+
+
+@pytest.mark.parametrize("option", ["uid=app", "uid=-1", "gid=65536", "gid"])
+def test_an_invalid_owner_of_a_tmpfs_is_refused(tmp_path, option):
+    with pytest.raises(ConfigError, match=r"compose.yaml:1:\d+: invalid `.id`"):
+        Compiled(tmp_path, f"services: {{a: {{image: x, tmpfs: ['/run:{option}']}}}}")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -17,6 +19,7 @@ from manor.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.compose.spec import FileSpec, FileUse, Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.config.files import read_at_most
+from manor.lithos.process_config import OWN_IDS_COUNT
 from manor.vagga.steps.image_config import image_volume_name
 
 SECRET_BYTES_MAX: Final = 256 * 1024
@@ -66,7 +69,7 @@ class Mounts:
                     self._add(target, volume)
         self.steps = binds.steps
         for index, text in enumerate(service.spec.tmpfs):
-            self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index)))
+            self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index), _tmpfs_owner(service, index)))
         for key, target, use, declared in file_uses(service):
             self._add(target, self._file(key, use, declared))
 
@@ -173,10 +176,9 @@ class Mounts:
 
 def tmpfs_options(service: Service, index: int) -> tuple[int, int]:
     """Return the size and mode of an entry of the service's `tmpfs`."""
-    text = service.spec.tmpfs[index].partition(":")[2]
-    options = dict(option.partition("=")[::2] for option in text.split(",") if option)
-    if ignored := sorted(options.keys() - {"size", "mode", "rw", "nosuid", "nodev"}):
-        service.warn(("tmpfs", index), f"`{','.join(ignored)}` is ignored; a tmpfs takes `size` and `mode`")
+    options = _written_options(service, index)
+    if ignored := sorted(options.keys() - {"size", "mode", "uid", "gid", "rw", "exec", "nosuid", "nodev"}):
+        service.warn(("tmpfs", index), f"`{','.join(ignored)}` is ignored; a tmpfs takes size, mode, uid and gid")
     try:
         return parse_bytes(options.get("size", "0")) or TMPFS_BYTES, int(options.get("mode", "0"), 8) or TMPFS_MODE
     except ValueError:
@@ -184,5 +186,24 @@ def tmpfs_options(service: Service, index: int) -> tuple[int, int]:
         return TMPFS_BYTES, TMPFS_MODE
 
 
-def _tmpfs(size: int | None, mode: int | None = None) -> Tagged:
-    return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode or TMPFS_MODE:o}"})
+def _written_options(service: Service, index: int) -> dict[str, str]:
+    text = service.spec.tmpfs[index].partition(":")[2]
+    return dict(option.partition("=")[::2] for option in text.split(",") if option)
+
+
+def _tmpfs_owner(service: Service, index: int) -> dict[str, int]:
+    written, owner = _written_options(service, index), {}
+    for option, native in (("uid", "user"), ("gid", "group")):
+        text = written.get(option)
+        if text is not None and re.fullmatch("[0-9]{1,5}", text) and int(text) < OWN_IDS_COUNT:
+            owner[native] = int(text)
+        elif text is not None:
+            service.error(("tmpfs", index), f"invalid `{option}`; write a number below {OWN_IDS_COUNT}")
+    return owner
+
+
+def _tmpfs(size: int | None, mode: int | None = None, owner: dict[str, int] | None = None) -> Tagged:
+    """A tmpfs that is closed to others and names no owner is the process's: no setuid helper could hand it over."""
+    mode = mode or TMPFS_MODE
+    default_owner = {} if mode & stat.S_IWOTH else {"user": None, "group": None}
+    return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode:o}", **(owner or default_owner)})

@@ -71,6 +71,12 @@ supplementary-groups: [7]\nvolumes: {/scratch: !Tmpfs {}}"""
     ]  # fmt: skip
 
 
+def test_a_tmpfs_belongs_to_root_or_to_the_user_that_it_names(machine, image):
+    options = """user-id: 1000\ngroup-id: 50
+volumes: {/a: !Tmpfs {}, /b: !Tmpfs {user: 7, group: 8}, /c: !Tmpfs {mode: 0o700, user: null, group: null}}"""
+    assert run(machine, "stat -c %u:%g /a /b /c; touch /c/x", options) == ["0:0", "7:8", "1000:50"]
+
+
 def test_delivered_owners_are_restored_and_seed_volumes_once(machine, image):
     (image / "data/file").write_text("seed\n")
     os.link(image / "data/file", image / "etc/same")  # delivery hard-links equal files

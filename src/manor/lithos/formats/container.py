@@ -25,6 +25,7 @@ from manor.lithos.formats.field_types import (
     normal,
     span_up_to,
 )
+from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 
 
 def _nul_problem(text: str) -> str | None:
@@ -83,10 +84,16 @@ class Persistent(msgspec.Struct, frozen=True, kw_only=True, tag="Persistent"):
 
 
 class Tmpfs(msgspec.Struct, frozen=True, kw_only=True, tag="Tmpfs"):
-    """`!Tmpfs {size: 100Mi}`: new and empty for each container."""
+    """`!Tmpfs {size: 100Mi}`: new and empty for each container.
+
+    Attributes:
+        user, group: its owner, with `own-ids`; null is the process's own.
+    """
 
     size: Annotated[Size, Range(1, NO_LIMIT)] = 100 * 2**20
     mode: VolumeMode = 0o777
+    user: Annotated[int, Range(0, OWN_IDS_COUNT - 1)] | None = 0
+    group: Annotated[int, Range(0, OWN_IDS_COUNT - 1)] | None = 0
 
 
 class Statedir(msgspec.Struct, frozen=True, kw_only=True, tag="Statedir"):

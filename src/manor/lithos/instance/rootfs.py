@@ -27,6 +27,7 @@ from manor.lithos.formats.container import (
     ImagePath,
     Readonly,
     RootDir,
+    Tmpfs,
     reserved_mount_point,
 )
 from manor.lithos.instance.data_volumes import prepare_volume
@@ -83,7 +84,7 @@ def assemble_rootfs(
             elif volume.mount_point == SHM:
                 shm = mount
             else:
-                root.mount_volume(volume, mount)
+                root.mount_volume(volume, mount, instance)
         if instance.container.workdir != "/" and not reserved_mount_point(instance.container.workdir):
             os.close(root.open_directory(instance.container.workdir))
     if not instance.container.writable_root:
@@ -174,12 +175,13 @@ class _Root:
                     seed = opened.enter_context(closing_fd(open_inside(self._fd, planned.mount_point, os.O_DIRECTORY)))
             prepare_volume(instance, planned, seed, self._first_id)
 
-    def mount_volume(self, planned: PlannedVolume, mount: Mount) -> None:
+    def mount_volume(self, planned: PlannedVolume, mount: Mount, instance: Instance) -> None:
         kind, source, place, mode, size = mount
         is_file = isinstance(source, tuple) and os.path.isfile(os.path.join(*filter(None, source)))
         with self.mount_point(place, is_file=is_file) as target:
             if not isinstance(source, tuple):
-                options = f"size={size},mode={mode:o},uid={self._first_id},gid={self._first_id}"
+                user, group = _tmpfs_owner(planned, instance)
+                options = f"size={size},mode={mode:o},uid={self._first_id + user},gid={self._first_id + group}"
                 mounts.mount("tmpfs", f"/proc/self/fd/{target}", "tmpfs", MOUNT_FLAGS, options)
                 return
             id_map = None if planned.host is None else user_namespace(self._first_id)
@@ -189,6 +191,13 @@ class _Root:
                 if not isinstance(planned.volume, Readonly):
                     raise
                 bind_source(source, target, read_only=True)  # world-readable files still serve
+
+
+def _tmpfs_owner(planned: PlannedVolume, instance: Instance) -> tuple[int, int]:
+    volume, process = planned.volume, instance.identity
+    if not isinstance(volume, Tmpfs):
+        return 0, 0
+    return process.uid if volume.user is None else volume.user, process.gid if volume.group is None else volume.group
 
 
 def _cgroup_view(stage: Path, cgroup: str, layout: cgroups.Layout) -> Source:
