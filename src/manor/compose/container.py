@@ -40,7 +40,7 @@ def image_overrides(service: Service) -> Data:
         "stop-signal": spec.stop_signal,
         "expose": ports,
         "health-check": _health_check(service),
-        "start-rules": start_rules(service),
+        "start-rules": start_rules(service, ports),
         "ready-port": ready_port or ("exposed" if is_unchanged_server else None),
     }
     program = {"entrypoint": spec.entrypoint, "command": spec.command}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -14,6 +15,7 @@ from manor.kernel.sysctls import sysctl_problem
 HOSTNAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 SERVER_PORT_WAIT_S: Final = 90  # below an update's `up-timeout`
 WORKER_PORT_WAIT_S: Final = 30
+OTHER_PORTS_MAX: Final = 8
 UNAWAITED_INTERVAL_MAX_S: Final = 10  # Docker sends traffic before the first check; manor must not wait long for it
 
 _CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}
@@ -103,13 +105,15 @@ def process_options(service: Service) -> Data:
     return given(options)
 
 
-def start_rules(service: Service) -> Data:
-    """Return `start-rules` of `!ImageConfig`."""
+def start_rules(service: Service, ports: Sequence[str]) -> Data:
+    """Return `start-rules` of `!ImageConfig`. `ports` are those that the file names, such as `80/tcp`."""
+    tcp_ports = [int(number) for port in ports if (number := port.removesuffix("/tcp")).isdecimal()]
     has_volume = any(mount.type != "tmpfs" and not mount.read_only for mount in service.spec.volumes)
     port_wait = WORKER_PORT_WAIT_S if _may_be_worker(service) else SERVER_PORT_WAIT_S
     rules = {
         "patient": has_volume or _policy_on_cluster(service).condition == "no",
         "port-wait": None if _takes_outside_traffic(service) else port_wait,
+        "other-ports": None if service.extension.get("domains") else tcp_ports[1 : 1 + OTHER_PORTS_MAX],
         "interval-max": None if "service_healthy" in service.awaited_as else UNAWAITED_INTERVAL_MAX_S,
     }
     return given(rules)

@@ -7,6 +7,7 @@ services:
       DATABASE_URL: postgres://shop:${DB_PASSWORD}@db/shop
     healthcheck:
       test: busybox wget -qO- http://127.0.0.1:8000/health
+      start_interval: 1s
       start_period: 2m
     depends_on:
       db: { condition: service_healthy }
@@ -27,6 +28,7 @@ services:
       POSTGRES_PASSWORD: ${DB_PASSWORD}
     healthcheck:
       test: pg_isready -U shop
+      start_interval: 1s
       start_period: 2m
     volumes: [data:/var/lib/postgresql/data]
 

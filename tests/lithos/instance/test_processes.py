@@ -13,6 +13,7 @@ from tests.lithos.desired_state import instance, limits
 from tests.lithos.instance.test_own_ids import WEB, config, run
 from tests.lithos.machine import SLEEPER, shell, wait_until
 from tests.lithos.master.test_crash_recovery import changed
+from tests.ports import free_port
 
 
 @pytest.fixture
@@ -140,3 +141,13 @@ asyncio.SelectorEventLoop._close_self_pipe = close
     assert master.returncode == 0
     assert "Traceback" not in machine.describe()
     assert machine.leftovers() == []
+
+
+def test_another_port_stands_in_for_one_that_never_opens(machine):
+    closed, opened = free_port(), free_port()
+    readiness = {"tcp": closed, "other-ports": [opened], "deadline": 1000}
+    machine.image("first", {"web": shell(f"exec /bin/busybox httpd -f -p 127.0.0.1:{opened}", readiness=readiness)})
+    machine.processes(WEB)
+    sooner = "from manor.lithos.instance import health_checks\nhealth_checks.OTHER_PORTS_AFTER_S = 0"
+    machine.start(program=changed(machine, sooner))
+    assert machine.wait_states(web_0="ready")["shop/web.0"].restarts == 0

@@ -205,6 +205,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     """A readiness or liveness check: exactly one probe type, and its timing."""
 
     tcp: PortText | None = None
+    other_ports: tuple[Annotated[int, Range(1, 65535)], ...] = ()  # that may stand in for `tcp`
     http: HttpProbe | None = None
     exec: tuple[str, ...] | None = None
     with_secrets: bool = False

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.process import boottime
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
@@ -24,6 +25,7 @@ LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_V6: Final = "::1"
 TCP_TABLES: Final = ("tcp", "tcp6")
 TCP_ESTABLISHED: Final = "01"
+OTHER_PORTS_AFTER_S: Final = 20.0  # until then, only the main port counts: a metrics port may open before it
 ACCEPTED_POLL_S: Final = 0.02
 OUTPUT_BYTES_MAX: Final = 4096  # of a probe's command, for the message
 
@@ -44,7 +46,7 @@ class Prober:
         try:
             if probe.exec is not None or probe.file is not None:
                 return await self._run_in_slot(asked)
-            failure = await _check_port(asked, self._in_thread)
+            failure = await _check_ports(asked, self._in_thread)
         except TimeoutError:
             failure = f"no response within {probe.timeout:g} s"
         except (OSError, ValueError) as error:
@@ -133,9 +135,19 @@ def _file_failure(record: Record, path: str, modified_within_s: float | None) ->
 # --- ports ------------------------------------------------------------------------------------------------------------
 
 
-async def _check_port(asked: RunProbe, in_thread: InThread) -> str | None:
-    port, http = asked.probe.port, asked.probe.probe.http
-    assert port is not None
+async def _check_ports(asked: RunProbe, in_thread: InThread) -> str | None:
+    """Check the probe's port, unless one of its `other-ports` is open."""
+    assert asked.probe.port is not None
+    if boottime() - asked.record.process_started_at >= OTHER_PORTS_AFTER_S:
+        for port in asked.probe.probe.other_ports:
+            with contextlib.suppress(OSError):  # including TimeoutError
+                if await _check_port(asked, port, in_thread) is None:
+                    return None
+    return await _check_port(asked, asked.probe.port, in_thread)
+
+
+async def _check_port(asked: RunProbe, port: int, in_thread: InThread) -> str | None:
+    http = asked.probe.probe.http
     deadline = asyncio.get_running_loop().time() + asked.probe.probe.timeout
     async with asyncio.timeout_at(deadline):
         host, reader, writer = await _connect(_hosts_to_try(asked, port), port)

@@ -20,16 +20,20 @@ class StartRules(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         patient: it is never restarted for that. This also holds if the image has a VOLUME.
         port_wait: it counts as ready after this time, even if its port is closed.
+        other_ports: they can stand in for a port that stays closed.
         interval_max: until then, a longer interval is shortened to this.
     """
 
     patient: bool = False
     port_wait: Annotated[Duration, Range(0.01, PROBE_SECONDS_MAX)] | None = None
+    other_ports: tuple[int, ...] = ()
     interval_max: Annotated[Duration, Range(0.01, PROBE_SECONDS_MAX)] | None = None
 
 
 def port_probes(port: int, rules: StartRules | None) -> dict[str, Any]:
-    readiness = {"tcp": port, "deadline": STARTS_WITHIN_S}
+    readiness: dict[str, Any] = {"tcp": port, "deadline": STARTS_WITHIN_S}
+    if rules is not None and rules.other_ports:
+        readiness["other-ports"] = list(rules.other_ports)
     if rules is not None and rules.port_wait is not None:
         return {"readiness": readiness | {"deadline": rules.port_wait, "on-deadline": "ready"}}
     return {"readiness": readiness | _patience(rules)}
