@@ -39,13 +39,15 @@ def measure(node):
     found["the node", "rules"] = sum(
         "rule" in one for one in json.loads(node.run("nft", "-j", "list", "ruleset"))["nftables"]
     )
-    held = set()
+    held, served = set(), set()
     for one in processes:
         with contextlib.suppress(OSError):  # it has exited
-            if ":" not in one.unit:  # outside containers
+            if ":" in one.unit:  # the name server holds the network namespaces of running containers
+                served.add(os.readlink(f"/proc/{one.pid}/ns/net"))
+            else:
                 links = [*Path(f"/proc/{one.pid}/ns").iterdir(), *Path(f"/proc/{one.pid}/fd").iterdir()]
                 held.update(name for name in map(os.readlink, links) if name.startswith(("pid:", "net:", "mnt:")))
-    found["the node", "namespaces"] = len(held)
+    found["the node", "namespaces"] = len(held - served)
     return found
 
 
