@@ -26,11 +26,11 @@ services:
     user: app
     command: |
       sh -c 'trap "echo stopped > /dev/stderr; exit 0" QUIT
-      echo run >> /data/rows; sleep 0.5; busybox httpd -h /data; touch /dev/shm/ready
+      touch /new/file && echo run >> /data/rows; sleep 0.5; busybox httpd -h /data; touch /dev/shm/ready
       while :; do sleep 0.1; done'
     stop_signal: SIGQUIT
     stop_grace_period: 2m
-    volumes: ["data:/data"]
+    volumes: ["data:/data", "/new"]
     healthcheck: { test: "test -e /dev/shm/ready", start_interval: 100ms, start_period: 2m }
   web:
     image: oci:image

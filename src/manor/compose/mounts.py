@@ -39,6 +39,13 @@ def volume_name(project: Project, key: str) -> str:
     return key if name == f"{project.name}_{key}" else name
 
 
+def keeps_image_volumes(service: Service) -> bool:
+    value = str(service.extension.get(KEEP_IMAGE_VOLUMES, True)).lower()
+    if value not in ("true", "false"):
+        service.error(("x-manor", KEEP_IMAGE_VOLUMES), "not a boolean; write `true` or `false`")
+    return value != "false"
+
+
 def file_uses(service: Service) -> Iterator[tuple[KeyPath, str, FileUse, FileSpec]]:
     """Yield each secret and config of a service: its key, its path in the container, its use and its declaration."""
     project = service.project.spec
@@ -88,17 +95,10 @@ class Mounts:
     @property
     def image_options(self) -> Data:
         """The options of `!ImageConfig` that say what becomes of the VOLUMEs of the service's own process."""
-        if not self._keeps_image_volumes:
+        if not keeps_image_volumes(self._service):
             return {"volumes": self._anonymous, "temporary-volumes": True}
         prefix = self._service.name if self._is_single_daemon else None
         return given({"volumes": self._anonymous, "volume-prefix": prefix})
-
-    @property
-    def _keeps_image_volumes(self) -> bool:
-        value = self._service.extension.get(KEEP_IMAGE_VOLUMES, True)
-        if str(value).lower() not in ("true", "false"):
-            self._service.error(("x-manor", KEEP_IMAGE_VOLUMES), "not a boolean; write `true` or `false`")
-        return str(value).lower() != "false"
 
     @property
     def _is_single_daemon(self) -> bool:
@@ -131,7 +131,7 @@ class Mounts:
         if not given(options):
             self._anonymous.append(posixpath.normpath(mount.target))
             return None
-        if self._is_single_daemon and self._keeps_image_volumes:
+        if self._is_single_daemon and keeps_image_volumes(service):
             options |= {"name": image_volume_name(service.name, posixpath.normpath(mount.target)), "adopts": True}
         return Tagged("Volume", given(options | {"owned": True}))
 

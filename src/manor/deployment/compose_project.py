@@ -143,7 +143,10 @@ class ComposeDeployment:
             raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
         processes = release.metadata["daemons"] | release.metadata["commands"]
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
-        for notice in review_volumes(self.project, release, self._facts.current, self._facts.volumes or ()):
+        facts = self._facts
+        for notice in review_volumes(
+            self.project, release, facts.current, facts.volumes or (), own_sandbox=facts.own_sandbox
+        ):
             display.say(notice)
         for notice in describe_kept_hostnames(release.metadata, self._facts.current):
             display.say(f"{self.name}: {notice}")

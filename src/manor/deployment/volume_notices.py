@@ -19,16 +19,33 @@ SEEDS: Final = "seeds"  # of a daemon in a release: volume -> digest of the imag
 
 
 def review_volumes(
-    project: Project, release: Release, current: Mapping[str, Any], existing: Collection[str]
+    project: Project,
+    release: Release,
+    current: Mapping[str, Any],
+    existing: Collection[str],
+    *,
+    own_sandbox: bool = False,
 ) -> Iterator[str]:
-    """Yield notices, and record in the release what the next deployment compares. `current` is the running release."""
+    """Yield notices, and record in the release what the next deployment compares. `current` is the running release.
+
+    In the default sandbox, lithos' own checks report the anonymous volumes.
+    """
+    known = _mounted(current)
     for name, daemon in release.metadata["daemons"].items():
         root = release.root_of(daemon["image"])
-        if root is None or not daemon.get("named_volumes"):
+        if root is None:
             continue
         config, at = read_container(root, daemon["config"]).value, project.at("services", name)
         before = ((current.get("daemons") or {}).get(name) or {}).get(SEEDS) or {}
         for path, volume in config.volumes.items():
+            if own_sandbox and isinstance(volume, DataVolume) and volume.name is None:
+                remedy = "to keep it, mount a named volume there"
+                yield f"{at}: warning: {name}: {path} is lost when an instance is replaced or moved; {remedy}"
+            if isinstance(volume, DataVolume) and volume.ship and not volume.read_only and volume.name not in known:
+                yield (
+                    f"{at}: {name}: {path} is writable. Its first write creates the volume `{volume.name}`,"
+                    " which ties the service to one node; `:ro` prevents that"
+                )
             if not isinstance(volume, DataVolume) or volume.name is None or volume.ship:
                 continue
             if volume.adopts and volume.name not in existing:
@@ -44,7 +61,7 @@ def review_volumes(
                     f"{at}: warning: the volume `{volume.name}` hides files in {path} that the new image of `{name}`"
                     " has changed; copy them there when the service starts, or mount no volume over them"
                 )
-    for unused in sorted((_mounted(current) - _mounted(release.metadata)).intersection(existing)):
+    for unused in sorted((known - _mounted(release.metadata)).intersection(existing)):
         yield f"{project.name}: warning: no service mounts the volume `{unused}` any more; its data is kept"
 
 

@@ -63,6 +63,8 @@ def test_a_new_volume_belongs_to_its_user_but_data_keeps_its_owner(machine):
 
 def test_a_subpath_is_a_part_of_the_volume_and_follows_no_symlink(machine):
     options = "volumes: {/all: !Volume {name: data}, /part: !Volume {name: data, subpath: a/b}}"
+    run(machine, "true", options)
+    run(machine, "touch /all/a/b/file", "user-id: 7\nvolumes: {/all: !Volume {name: data, owned: true}}")
     assert run(machine, "echo shared > /part/file; cat /all/a/b/file; ln -s /tmp /all/link", options) == ["shared"]
     with pytest.raises(AssertionError, match="link"):
         run(machine, "true", "volumes: {/part: !Volume {name: data, subpath: link/x}}")

@@ -158,14 +158,15 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         service.error((), f"the image of `{service.name}` has no default command; set `command`")
         return
     parameters = [(sysctl_path(name), value) for name, value in sysctls(service).items()]
-    groups = [*resolve_user(image.root, config.user).groups]
+    account = resolve_user(image.root, config.user)
+    groups = [*account.groups]
     groups += [resolve_user(image.root, f":{name}").gid for name in overrides.groups]
     command = Command(
         container=image.name,
         run=(IMAGE_COMMAND,),
         environ={"HOSTNAME": _hostname(service), **service.spec.variables},
         supplementary_gids=tuple(groups),
-        volumes=mounts.prepare(image.root, config.volumes or (), images.maps(image.name)),
+        volumes=mounts.prepare(image.root, config.volumes or (), images.maps(image.name), (account.uid, account.gid)),
     )
 
     def plan(config: RuntimeConfig) -> CommandPlan:

@@ -15,11 +15,21 @@ from pathlib import Path
 
 from manor.compose import spec
 from manor.compose.binds import TIME_ZONE_FILES
-from manor.compose.mounts import GENERATED_FILES, SHM_BYTES, TMPFS_BYTES, TMPFS_MODE, file_uses, tmpfs_options
+from manor.compose.mounts import (
+    GENERATED_FILES,
+    SHM_BYTES,
+    TMPFS_BYTES,
+    TMPFS_MODE,
+    file_uses,
+    keeps_image_volumes,
+    tmpfs_options,
+)
 from manor.compose.service import KeyPath, Service
 from manor.config.errors import ManorError
 from manor.container.plan import Mount
 from manor.kernel import rooted_paths
+from manor.lithos.instance.data_volumes import give_unused_volume
+from manor.lithos.instance.own_ids import closing_fd
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Store
@@ -65,8 +75,14 @@ class LocalMounts:
         for key, target, use, declared in file_uses(service):
             self._add_file(target, self._content(key, declared), use.mode)
 
-    def prepare(self, image: Path, declared: Iterable[str], maps: Maps) -> dict[str, Volume]:
-        """Create what is missing, with a volume for each path that the image declares, and return all mounts."""
+    def prepare(
+        self, image: Path, declared: Iterable[str], maps: Maps, owner: tuple[int, int] = (0, 0)
+    ) -> dict[str, Volume]:
+        """Create what is missing, with a volume for each path that the image declares, and return all mounts.
+
+        `owner` is the user and group that must be able to write to a new volume.
+        """
+        declared = declared if keeps_image_volumes(self._service) else ()
         for path in self._missing:
             os.close(rooted_paths.make_directories_inside(self._project.root, path))
         volumes = {_resolve(image, target): volume for target, volume in self._volumes.items()}
@@ -83,7 +99,7 @@ class LocalMounts:
                 seeds.append((place, None if mount.volume.nocopy or mount.volume.subpath else target))
                 volumes[target] = _OwnPath(path=place, subpath=mount.volume.subpath or "", read_only=mount.read_only)
         if seeds:
-            run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, parts))
+            run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, parts, owner))
         return volumes
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
@@ -135,11 +151,17 @@ def _is_inside(subpath: str) -> bool:
     return not subpath.startswith("/") and ".." not in subpath.split("/")
 
 
-def _create_volumes(image: Path, seeds: list[tuple[Path, str | None]], parts: list[tuple[Path, str]]) -> None:
+def _create_volumes(
+    image: Path, seeds: list[tuple[Path, str | None]], parts: list[tuple[Path, str]], owner: tuple[int, int]
+) -> None:
+    new = {place for place, _ in seeds if not place.exists()}
     _seed_volumes(image, seeds)
     for place, subpath in parts:
         if not os.path.lexists(place / subpath):
             os.close(rooted_paths.make_directories_inside(place, subpath))
+    for place, _ in seeds:
+        with closing_fd(os.open(place, os.O_PATH)) as top:
+            give_unused_volume(top, *owner, is_new=place in new)
 
 
 def _seed_volumes(image: Path, seeds: list[tuple[Path, str | None]]) -> None:

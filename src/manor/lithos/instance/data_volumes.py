@@ -40,10 +40,23 @@ def prepare_volume(instance: Instance, planned: PlannedVolume, seed: int | None,
     if not (options.subpath or options.owned):
         return
     with closing_fd(os.open(place.path, os.O_PATH)) as top, closing_fd(_open_subpath(top, options.subpath)) as mounted:
-        path, user = f"/proc/self/fd/{mounted}", instance.identity
-        may_be_given = options.owned and not options.read_only and user.uid != 0 and os.fstat(mounted).st_uid == 0
-        if may_be_given and os.path.isdir(path) and (is_new or not any(files for _, _, files in os.walk(path))):
-            os.chown(path, user.uid, user.gid)
+        if options.owned and not options.read_only and os.path.isdir(mounted):
+            give_unused_volume(mounted, instance.identity.uid, instance.identity.gid, is_new=is_new)
+
+
+def give_unused_volume(top: int, uid: int, gid: int, *, is_new: bool) -> None:
+    """Let a user write to a volume of root's: to all its directories if it has no files, else to its top if it is new.
+
+    Another service may have started first and created them.
+    """
+    if uid == 0:
+        return
+    has_files = any(files for _, _, files, _ in os.fwalk(dir_fd=top))
+    for _, _, _, directory in os.fwalk(dir_fd=top) if is_new or not has_files else ():
+        if os.fstat(directory).st_uid == 0:
+            os.fchown(directory, uid, gid)
+        if has_files:
+            return
 
 
 def _open_subpath(top: int, subpath: str | None) -> int:
