@@ -154,8 +154,7 @@ class Supervisor:
                     line=line, joins=self._namespaces.user, network=self._namespaces.networks[process.service],
                     control=self._listen(name, passed), adopts=False,
                 )  # fmt: skip
-                null = passed.enter_context(open(os.devnull, "rb"))
-                started = launch(container, (null.fileno(), writer, writer), around)
+                started = launch(container, (None, writer, writer), around)
             self._pidfds[name] = started.pidfd
             held.callback(lambda: os.close(self._pidfds.pop(name)))
             held.callback(os.close, exited := os.pidfd_open(started.pid))
