@@ -80,14 +80,12 @@ def test_remove_add_again_and_recover(tmp_path):
         operator = Operator(cluster, tmp_path)
         operator.manor("setup", *cluster.names)
         operator.manor("deploy")
-        for step in (drain, remove, add_again, recover, return_and_rejoin):
+        for step in (drain, remove, add_again, recover, return_and_rejoin, reinstall):
             step(operator)
 
 
 def drain(operator):
     operator.manor("volumes", "move", "shop/data", "node3")
-    operator.database("echo january > /data/row")
-    operator.manor("volumes", "save", "shop/data", "backup.tar.gz")
     assert "node2 is drained" in operator.follow("Maintenance")
 
 
@@ -123,6 +121,8 @@ def recover(operator):
     assert "volume shop/data is on node2" in refusal and "lost its majority" in refusal
     operator.follow("Recovering a lost majority", "--yes")
     operator.wait_for_nodes(node1="alive")
+    (operator.project / "row").write_text("january\n")
+    subprocess.run(["tar", "-czf", "backup.tar.gz", "row"], cwd=operator.project, check=True)
     operator.manor("volumes", "load", "shop/data", "backup.tar.gz", "--node", "node1")
     assert operator.database("cat /data/row") == "january\n"
     operator.database("echo july > /data/row")
@@ -139,4 +139,19 @@ def return_and_rejoin(operator):
     operator.manor("setup", "node2")
     operator.wait_for_nodes(node1="alive", node2="alive")
     wait_until("a stale copy", lambda: "node2 (stale)" in operator.manor("volumes").stdout, within_s=WITHIN_S)
+    assert operator.database("cat /data/row") == "july\n"
+
+
+def reinstall(operator):
+    """The new machine id must replace the old one, or two nodes would count as three."""
+    cluster = operator.cluster
+    script = """
+        systemctl disable --now --quiet verwalter cantal
+        rm -rf /etc/manor/* /var/lib/verwalter/* /var/lib/cantal/*
+        tr -d - < /proc/sys/kernel/random/uuid > /etc/machine-id
+    """
+    cluster.run("node2", "sh", "-ec", script)
+    assert "node2: rejoining" in operator.manor("setup", "node2").stdout
+    assert json.loads(cluster.run("node1", "verwalter-ctl", "--json", "election"))["counted"] == 2
+    assert "share a host name" not in operator.manor("status", status=None).stdout
     assert operator.database("cat /data/row") == "july\n"

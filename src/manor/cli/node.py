@@ -86,8 +86,8 @@ def _remove(context: Context) -> None:
 
 
 def _forget(context: Context) -> None:
-    refresh_members(context.cluster)
     names = list(dict.fromkeys(_node_name(context, name) for name in context.options.nodes))
+    refresh_members(context.cluster, leaving=names)
     NodeRemoval(context.cluster, context.display, context.options.yes).forget(names)
 
 

@@ -103,7 +103,7 @@ class NodeRemoval:
             self._confirm(view.risks_of_forgetting(members))
             forget_nodes(survivors, agent, members, recover=not view.has_majority)
         for name in names:
-            self._drop_member(name, survivors)
+            self._drop_member(name, survivors, leaving=names)
             self.display.node(name, "forgotten")
 
     def _leave_cluster(self, host: Host, survivors: Cluster, *, is_reachable: bool) -> None:
@@ -216,11 +216,11 @@ class NodeRemoval:
         hosts = tuple(host for host in self.cluster.file.hosts if host.name not in names)
         return replace(self.cluster, file=msgspec.structs.replace(self.cluster.file, hosts=hosts))
 
-    def _drop_member(self, name: str, survivors: Cluster) -> None:
+    def _drop_member(self, name: str, survivors: Cluster, leaving: Collection[str] = ()) -> None:
         if survivors.file.hosts:
             forget_in_gossip(survivors, name)
         if (host := find_host(self.cluster, name)) is not None:
-            record_removal(self.cluster, host.name)
+            record_removal(self.cluster, host.name, leaving)
             wireguard.leave_mesh(self.cluster, host, self.display)
 
 

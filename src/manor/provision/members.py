@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-from manor.provision.clusters import Cluster
+from collections.abc import Collection, Iterable
+
+from manor.provision.clusters import Cluster, Host
 from manor.provision.local_copy import save_members
 from manor.provision.record import without_member
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import publish, survey_cluster
 
 
-def refresh_members(cluster: Cluster) -> None:
-    """Update the saved hosts from the nodes. They stay as they are if no node with a record can be read."""
-    survey = survey_cluster(SshNodes(cluster), cluster.file)
+def refresh_members(cluster: Cluster, leaving: Collection[str] = ()) -> None:
+    """Update the saved hosts from the nodes. They stay as they are if no node with a record can be read.
+
+    The nodes named in `leaving` are not contacted.
+    """
+    survey = survey_cluster(SshNodes(cluster, _named(cluster.file.hosts, leaving)), cluster.file)
     if cluster.directory.is_dir() and any(state.record is not None for state in survey.configured.values()):
         save_members(cluster, survey)
 
 
-def record_removal(cluster: Cluster, name: str) -> None:
+def record_removal(cluster: Cluster, name: str, leaving: Collection[str] = ()) -> None:
     """Remove a member from the record and from the saved hosts. Only `manor setup HOST` adds it again."""
     hosts = cluster.file.hosts
     cluster.file.hosts = tuple(host for host in hosts if host.name != name)
     try:
-        nodes = SshNodes(cluster)
+        nodes = SshNodes(cluster, _named(hosts, {name, *leaving}))
         survey = survey_cluster(nodes, cluster.file)
         survey.reached = {other: state for other, state in survey.reached.items() if other != name and state.record}
         if cluster.file.hosts and (cluster.file.id is not None or survey.reached):
@@ -33,3 +38,7 @@ def record_removal(cluster: Cluster, name: str) -> None:
         cluster.file.id = None
     if cluster.directory.is_dir():
         cluster.save()
+
+
+def _named(hosts: Iterable[Host], names: Collection[str]) -> list[Host]:
+    return [host for host in hosts if host.name in names]

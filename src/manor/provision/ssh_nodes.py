@@ -9,14 +9,14 @@ import shlex
 import socket
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.provision.clusters import CANTAL_PORT, Cluster
+from manor.provision.clusters import CANTAL_PORT, Cluster, Host
 from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files
@@ -73,11 +73,16 @@ class _Peers(msgspec.Struct):
 class SshNodes:
     """The `Nodes` of a saved cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, leaving: Iterable[Host] = ()) -> None:
+        """`leaving` count as unreachable without an attempt, which takes long if they are down."""
         self._cluster = cluster
+        self._leaving = {name for host in leaving for name in (host.login.rpartition("@")[2], host.name, host.address)}
         self._connections: dict[str, str | None] = {}  # by login: why it failed
 
     def read(self, logins: Sequence[str]) -> Mapping[str, NodeState | str]:
+        for login in logins:
+            if login.rpartition("@")[2] in self._leaving:
+                self._connections[login] = f"{login}: is leaving the cluster"
         new = [login for login in logins if login not in self._connections]
         self._connections.update(zip(new, connection_errors(list(map(self._cluster.remote, new))), strict=True))
         return dict(zip(logins, in_parallel(self._read, logins), strict=True))
