@@ -153,7 +153,7 @@ def test_dns_knows_services_and_outlives_the_supervisor(lan):
     for tcp in (False, True):
         assert db.lookup("App", tcp) == [db.resolve("app")]
         assert db.lookup("tasks.app", tcp) == sorted([app_1.address, app_2.address])
-    assert db.resolve("store") == db.address
+    assert [db.resolve("store")] == db.lookup("store") == [db.address]
     assert db.lookup("db") == [db.address] and db.lookup("app", record_type=28) == []
     assert db.lookup("example.test") == 2, "an internal network forwards nothing"
     with db.socket(socket.SOCK_DGRAM) as own_server:

@@ -37,9 +37,10 @@ def container_zone(
     The names of its own service lead to its own address, so that it can bind to them.
     """
     own = _own_virtual_ip(config, services, InstanceName.parse(record.name))
+    itself = {record.hostname: [record.address]} if record.hostname and record.address else {}
     return Zone(
         hosts={name: (record.address or address) if address == own else address for name, address in names.items()},
-        tasks={f"tasks.{name}": tasks[address] for name, address in names.items() if address in tasks},
+        tasks=itself | {f"tasks.{name}": tasks[address] for name, address in names.items() if address in tasks},
     )
 
 

@@ -97,7 +97,7 @@ class Router:
         with self._locked():
             applied = self._read_applied()
             group = applied.groups.get(key) or self._choose_group(key)
-            record = msgspec.structs.replace(record, link_group=group)
+            record = msgspec.structs.replace(record, link_group=group, hostname=hostname)
             self._records.write(record)
             unsupervised = record.owner == "cmd"  # there may be no supervisor to restore deleted rules
             if unsupervised or key not in applied.groups or applied.map_stamp != self.map_stamp():
