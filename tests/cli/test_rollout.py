@@ -2,8 +2,10 @@
 
 import msgspec
 
+from manor.deployment.last_lines import without_repeated_runs
 from manor.deployment.release_diff import describe_differences
 from manor.deployment.rollout import Observation, Rollout, Row, Trouble
+from manor.verwalter.api.output_page import OutputLine
 from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
 from manor.verwalter.scheduler.versions import read_versions
 
@@ -124,3 +126,13 @@ def test_a_dry_run_replaces_only_what_the_scheduler_would():
         "would add the job migrate",
         "would run migrate",
     ]
+
+
+def test_a_failure_is_explained_with_one_run_of_the_service():
+    start, end = (f'2027-01-31T14:00:00Z: ----- {word} "shop/web-b.0" -----' for word in ("Starting", "Process"))
+
+    def kept(*texts):
+        return [line.text for line in without_repeated_runs([OutputLine(0, "shop/web-b.0", text) for text in texts])]
+
+    assert kept(start, "first", end, start, "second", end) == ["second", end]
+    assert kept(start, "first", end, start, "second", end, start, "again") == ["second", end, "again"]

@@ -19,7 +19,7 @@ from manor.verwalter.scheduler.versions import version_key
 
 SUBJECT_MAX: Final = 40
 
-Result = Literal["current", "deploying", "replaced", "rolled back", "failed", "refused", "unused"]
+Result = Literal["current", "deploying", "replaced", "rolled back", "failed", "refused", "inactive"]
 
 
 class ReleaseInfo(msgspec.Struct, kw_only=True):
@@ -36,7 +36,7 @@ def list_releases(role: RoleInfo, state: RoleState | None, origins: Mapping[str,
     releases = []
     for version in {*role.versions, *role.failed_versions, *role.bad_versions, *origins}:
         release = ReleaseInfo(
-            version=version, result="unused", origin=origins.get(version), kept=version in role.versions
+            version=version, result="inactive", origin=origins.get(version), kept=version in role.versions
         )
         if failure := role.failed_versions.get(version):
             release.result, release.reason = ("rolled back", None) if failure.manual else ("failed", failure.reason)

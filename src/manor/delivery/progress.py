@@ -152,8 +152,12 @@ def show_step(display: Display, name: str, state: str) -> None:
         display.inner.node(name, state)
 
 
-def show_result(display: Display, text: str) -> None:
-    """End a quiet display's rows, and show a result below them. Other displays have it in their rows."""
-    if isinstance(display, QuietDisplay):
-        display.close()
-        display.say(text)
+def show_results(display: Display, results: Mapping[str, str]) -> None:
+    """End a quiet display's rows, and show results below them. Other displays have them in their rows."""
+    if not isinstance(display, QuietDisplay):
+        return
+    for name in results if isinstance(display.inner, TerminalDisplay) else ():
+        display.inner.node(name, "done")
+    display.close()
+    for name, text in results.items():
+        display.say(f"{name}: {text}")

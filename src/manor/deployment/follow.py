@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import visible
-from manor.delivery.progress import Display, JsonDisplay, show_result, show_row
+from manor.delivery.progress import Display, JsonDisplay, show_results, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.last_lines import process_log_lines
 from manor.deployment.release import DeployFailed
@@ -56,8 +56,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
             time.sleep(POLL_S)
         if leader_problem(seen.problems):
             agent = cluster.another_agent()
-    for name in targets:
-        show_result(display, f"{name}: {rollout.results[name]}")
+    show_results(display, {name: rollout.results[name] for name in targets})
     display.done({"roles": dict(targets)})
     return 0
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -14,6 +15,8 @@ from manor.verwalter.api.output_page import OutputLine, OutputPage
 
 NODES_AT_ONCE: Final = 16
 LAST_LINES: Final = 10
+_START_MARKER: Final = re.compile(r'(\S+ )?----- Starting ".* -----')  # as lithos writes them to a log
+_END_MARKER: Final = re.compile(r'(\S+ )?----- Process ".* -----')
 
 
 def read_output(agent: Client, role: str, node: str, **question: object) -> OutputPage:
@@ -29,16 +32,32 @@ def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: s
     return process_log_lines(agent, name, role.get("nodes") or (), entries)
 
 
+def without_repeated_runs(lines: Sequence[OutputLine]) -> list[OutputLine]:
+    """Keep each instance's last run; and the one before it, while the last has not ended."""
+    runs: dict[str, list[list[OutputLine]]] = {}
+    for line in lines:
+        own = runs.setdefault(line.instance, [[]])
+        if _START_MARKER.fullmatch(line.text):
+            own.append([])
+        else:
+            own[-1].append(line)
+    kept = []
+    for own in runs.values():
+        has_ended = any(_END_MARKER.fullmatch(line.text) for line in own[-1])
+        kept += own[-1] if has_ended else itertools.chain(*own[-2:])
+    return kept
+
+
 def process_log_lines(agent: Client, name: str, nodes: Iterable[str], processes: Iterable[str]) -> str:
     """The last output of some of a role's processes, as indented lines. `""` stands for all processes."""
 
     def ask(place: tuple[str, str]) -> list[tuple[str, OutputLine]]:
         node, entry = place
         try:
-            part = read_output(agent, name, node, last=LAST_LINES, **({"process": entry} if entry else {}))
+            part = read_output(agent, name, node, last=3 * LAST_LINES, **({"process": entry} if entry else {}))
         except ClientError:
             return []
-        return [(node, line) for line in part.lines]
+        return [(node, line) for line in without_repeated_runs(part.lines)]
 
     preload_msgspec_types()
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
