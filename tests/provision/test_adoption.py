@@ -194,6 +194,20 @@ def test_a_remembered_etc_does_not_undo_a_colleagues(cluster, installed, now, ex
     assert planning.is_etc_outdated(Settings(etc=cluster), ClusterFile(etc_digest=installed), now) is expected
 
 
+@pytest.mark.parametrize(
+    ("etc", "own", "delete", "expected"),
+    [
+        (None, None, False, ["lithos/sandboxes/shop.yaml"]),
+        ("digest", None, False, ["lithos/sandboxes/shop.yaml", "cantal/alerts.yaml"]),
+        ("digest", {"cantal/own.yaml": (b"", False)}, False, ["lithos/sandboxes/shop.yaml", "cantal/own.yaml"]),
+        ("digest", {"lithos/own.yaml": (b"", False)}, True, ["lithos/own.yaml"]),
+    ],
+)
+def test_a_new_node_gets_the_files_that_only_the_members_have(etc, own, delete, expected):
+    member = dict.fromkeys(["lithos/sandboxes/shop.yaml", "cantal/alerts.yaml"], (b"", False))
+    assert list(planning.etc_for_new_node(Settings(etc=etc), own, member, delete=delete)) == expected
+
+
 def test_a_record_cannot_add_lines_to_configuration_files():
     with pytest.raises(SetupFailed, match=r"cluster\.json:1:1: Expected `str` matching"):
         parse_record(b'{"id": "1", "name": "shop", "members": {"a": {"login": "a", "address": "1\\nPostUp = x"}}}')

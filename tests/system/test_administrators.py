@@ -83,7 +83,8 @@ def test_two_computers_share_a_cluster(tmp_path):
         assert contents(CLUSTER_KEY) == first_key and len(contents(DEFAULT_SANDBOX_KEY)) == 1
         assert len(contents("/etc/lithos/sandboxes/site.yaml")) == len(contents("/etc/lithos/keys/site.key")) == 1
         assert [statuses(token, *cluster.names) for token in (ann.token, bob.token, ci)] == [{200}] * 3
-        assert "nothing had to be changed" in ann("setup").stdout
+        assert "found node3 in the existing cluster" in ann("setup").stdout
+        assert "nothing had to be changed" in bob("setup").stdout
 
         nodes = SshNodes(SavedCluster("rival", tmp_path, ClusterFile(ssh=" ".join(cluster.ssh))))
         with nodes.locked(survey_cluster(nodes, ClusterFile(), ["node3"])):

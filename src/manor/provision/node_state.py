@@ -61,6 +61,11 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
         """A machine without a cluster key belongs to no cluster, whatever else is left on it."""
         return not self.cluster_keys
 
+    @property
+    def is_new(self) -> bool:
+        """Blank, or its first setup was interrupted after writing the keys."""
+        return self.is_blank or (self.record is not None and not self.options and not self.daemon_option("--host"))
+
     def daemon_option(self, flag: str) -> str | None:
         found = re.search(rf"(?m)^OPTIONS=.*{flag}[ =]([\w.:-]+)", self.daemon_options)
         return found[1] if found else None

@@ -85,6 +85,18 @@ def with_hosts(record: Record, hosts: Sequence[Host], node_keys: Mapping[str, st
     return record
 
 
+def etc_for_new_node(settings: Settings, own: EtcFiles | None, member: EtcFiles, *, delete: bool) -> EtcFiles | None:
+    """Add a member's sandboxes to this computer's `--etc`, or take all its files if that directory is elsewhere."""
+    if own is None and settings.etc is not None:
+        return member
+    if own is not None and delete:
+        return own
+    prefixes = (
+        ("lithos/sandboxes/", "lithos/default-sandbox.yaml") if settings.default_sandbox else ("lithos/sandboxes/",)
+    )
+    return {path: file for path, file in member.items() if path.startswith(prefixes)} | (own or {}) or None
+
+
 def etc_digest(files: EtcFiles) -> str:
     return hashlib.blake2b(msgspec.json.encode(files, order="sorted"), digest_size=16).hexdigest()
 

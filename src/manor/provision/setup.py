@@ -200,7 +200,7 @@ class _Setup:
 
     def _configure(self, hosts: Sequence[Host]) -> bool:
         cluster, file = self.cluster, self.cluster.file
-        for_new_nodes = self._copy_etc()
+        for_new_nodes = self._etc_for_new_nodes()
         sandboxes = local_copy.sandboxes_of(self.survey) | node_config.key_paths(self.etc or {})
         sandboxes |= {"default-sandbox": DEFAULT_SANDBOX_KEY} if file.default_sandbox else {}
         self.record = local_copy.with_secret_keys(cluster, self.record, sandboxes)
@@ -212,7 +212,7 @@ class _Setup:
         source = cluster if self.etc is not None else replace(cluster, file=msgspec.structs.replace(file, etc=None))
         requests = {host.login: node_config.request_for(source, host, delete=self.options.delete) for host in hosts}
         if for_new_nodes is not None:
-            for login in filter(self._lacks_etc, self.logins):
+            for login in [login for login, state in self.states.items() if state.is_new]:
                 requests[login] |= {"etc": for_new_nodes, "keys": node_config.sandbox_keys(cluster, for_new_nodes)}
         node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
 
@@ -227,21 +227,13 @@ class _Setup:
         cluster.save()
         return any(changed)
 
-    def _copy_etc(self) -> EtcFiles | None:
-        """Without the cluster's `--etc` on this computer, new nodes get a member's files."""
-        configured = self.survey.configured
-        members = [
-            self.survey.logins[name] for name in sorted(configured, key=lambda name: not configured[name].has_etc)
-        ]
-        is_needed = self.etc is None and self.record.settings.etc is not None
-        if is_needed and members and any(map(self._lacks_etc, self.logins)):
-            return node_config.copy_etc(self.cluster, members[0])
-        return None
-
-    def _lacks_etc(self, login: str) -> bool:
-        """Also true for a node whose first setup was interrupted."""
-        state = self.states[login]
-        return state.is_blank or (not state.has_etc and any(other.has_etc for other in self.states.values()))
+    def _etc_for_new_nodes(self) -> EtcFiles | None:
+        members = [self.survey.logins[name] for name in self.survey.configured]
+        source = next((login for login in members if not self.states[login].is_new), None)
+        if source is None or not any(state.is_new for state in self.states.values()):
+            return None
+        copied = node_config.copy_etc(self.cluster, source)
+        return planning.etc_for_new_node(self.record.settings, self.etc, copied, delete=self.options.delete)
 
     def _report(self, hosts: Sequence[Host], *, changed: bool) -> None:
         display = self.display
