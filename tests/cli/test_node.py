@@ -36,6 +36,11 @@ def test_a_volume_moves_to_the_most_free_disk_but_never_onto_a_stale_copy():
     assert cluster.move_targets("a", ["shop/data"]) == ["c", "b"]
 
 
+def test_a_volume_without_a_pin_is_named_as_left_behind():
+    assert view(None, "a", a="alive").unpinned_on("a") == ["shop/data"]
+    assert view(pinned("a"), "a", a="alive").unpinned_on("a") == []
+
+
 def test_a_dead_node_with_a_volume_is_not_removed(removal):
     with pytest.raises(SetupFailed, match=r"only current copy of volume shop/data.*`manor node forget a`"):
         removal._plan_moves(view(pinned("a"), a="dead", b="alive", c="alive"), "a", None)

@@ -119,6 +119,8 @@ class NodeRemoval:
         is_alive = view.nodes[name].state == "alive"
         transfer = Transfer(self.cluster, agent, self.display.say)
         moves = self._plan_moves(view, name, transfer if is_reachable and is_alive else None)
+        if staying := [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]:
+            self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
             self._evacuate(host, transfer, moves)
             if self._leave_while_running(agent, name):

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.http.client import Client, Refused
+from manor.http.client import Client, ClientError, NoConnection, Refused
 from manor.provision.clusters import CANTAL_PORT, Cluster
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_for
@@ -59,12 +59,14 @@ def _give_up(survivors: Cluster, names: Collection[str]) -> None:
     for host in survivors.file.hosts:
         try:
             survivors.agent(host).send("POST", "/v1/recover", {"nodes": list(names)})
-        except Refused as error:
-            if error.status in (404, 405):
-                raise SetupFailed(f"{host.login}: its manor is too old to recover; run `manor setup`") from error
-            raise SetupFailed(f"{host.login}: {error}") from error
-        except ManorError:
+        except NoConnection:
             continue  # it is down too, and learns of the change from the new leader
+        except ClientError as error:
+            status = error.status if isinstance(error, Refused) else None
+            if status == 409:  # it has not noticed the failure yet, so this is repeated
+                raise
+            reason = "its manor is too old to recover; run `manor setup`" if status in (404, 405) else error
+            raise SetupFailed(f"{host.login}: {reason}") from error
 
 
 def forget_in_gossip(survivors: Cluster, name: str) -> None:

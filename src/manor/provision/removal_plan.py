@@ -36,6 +36,13 @@ class ClusterView:
     def volumes_on(self, name: str) -> list[str]:
         return sorted(key for key, pin in self.pins.items() if pin.host == name)
 
+    def unpinned_on(self, name: str) -> list[str]:
+        """The node's volumes that no other node can take over, such as those of `per-node` daemons."""
+        report = self.nodes[name].report
+        sandboxes = {} if report is None else report.sandboxes
+        keys = {f"{sandbox}/{volume}" for sandbox, facts in sandboxes.items() for volume in facts.volumes or ()}
+        return sorted(keys - self.pins.keys())
+
     def require_majority_without(self, names: Collection[str]) -> None:
         rest = self.nodes.keys() - set(names)
         if 2 * len(rest & self.running) <= len(rest):
