@@ -220,7 +220,7 @@ export class World {
       const n = counters.get(key) ?? 0
       counters.set(key, n + 1)
       const state = this.off.has(one.node) ? "unknown" : Date.now() - one.since < STARTS_MS ? "starting" : "ready"
-      return { ...one, name: `${one.role}/${process}.${n}`, process, state }
+      return { ...one, name: `${one.role}/${process}.${n}`, process, state, exited: false }
     })
   }
 
@@ -266,6 +266,8 @@ export class World {
         orphaned: [],
         unplaced_reasons: {},
         volume_waits: {},
+        completed: 0,
+        given_up: {},
         missing_daemons: {},
         declared_by: null,
         with: [],

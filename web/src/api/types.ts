@@ -225,6 +225,7 @@ export type Instance = {
   image?: string
   address?: string | null
   overlay_address?: string | null
+  listening?: boolean
   error?: string | null
 }
 
