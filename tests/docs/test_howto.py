@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -15,9 +14,9 @@ from manor.demo.example_site import build_package
 from manor.demo.wait import wait_until
 from manor.provision.packages import fetch_dependencies
 from tests.demo.machines import machines
+from tests.docs.pages import write_files
 
 ROOT = Path(__file__).parents[2]
-FILE = re.compile(r"^```\{code-block\} \w+\n:caption: (\S+)\n\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 CONTROL = """Package: needs
 Version: 1
 Architecture: all
@@ -60,10 +59,7 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 @pytest.mark.case("manor-16")
 def test_podman_instead_of_lithos(tmp_path: Path) -> None:
     build_package()
-    text = (ROOT / "docs/howto/podman.md").read_text()
-    for path, content in FILE.findall(text):
-        (tmp_path / "nodes" / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / "nodes" / path).write_text(content)
+    write_files((ROOT / "docs/howto/podman.md").read_text(), tmp_path / "nodes")
     with machines(3) as cluster:
         install_podman(cluster, tmp_path)
 

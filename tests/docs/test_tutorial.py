@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -18,10 +17,10 @@ from manor.demo.cluster import Cluster
 from manor.demo.example_site import EXAMPLE, GuestBook, build_environment, build_package
 from manor.demo.wait import wait_until
 from tests.demo.machines import machines
+from tests.docs.pages import commands, is_shown
 
 ROOT = Path(__file__).parents[2]
 UNITS = ("cantal", "lithos", "verwalter")
-BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND_TIMEOUT_S = 1200
 
 
@@ -51,20 +50,6 @@ def cluster() -> Iterator[Cluster]:
         aliases = [f"Host 10.0.0.{n}\n    HostName {cluster.address(f'node{n}')}\n" for n in range(1, 5)]
         config.write_text("".join(aliases) + config.read_text())
         yield cluster
-
-
-def commands(text: str) -> Iterator[tuple[str, list[str]]]:
-    """What is typed, and the lines shown below it."""
-    for block in BLOCK.findall(text):
-        for part in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
-            typed, *shown = part.splitlines()
-            yield typed, shown
-
-
-def is_shown(line: str, said: str) -> bool:
-    """The same words; figures differ from day to day, and `…` stands for anything."""
-    pattern = re.escape(" ".join(line.split())).replace("…", ".*").replace(r"\ ", r"\s+")
-    return re.search(re.sub(r"\d+", r"\\d+", pattern), said) is not None
 
 
 @pytest.mark.system

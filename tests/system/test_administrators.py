@@ -27,7 +27,7 @@ CLUSTER_KEY = "/etc/manor/cluster.key"
 
 
 def documented_commands(heading):
-    section = (ROOT / "docs/operations.md").read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    section = (ROOT / "docs/howto/teams.md").read_text().partition(f"## {heading}\n")[2].partition("\n#")[0]
     return [line.split() for line in re.findall(r"(?m)^\$ manor (.*)", section)]
 
 
