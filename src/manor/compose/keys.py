@@ -40,7 +40,8 @@ _SUPPORTED: Final = {
     "profiles": "the service is deployed only with `--profile`",
     "command entrypoint working_dir user group_add stop_signal stop_grace_period": "override the image",
     "environment env_file secrets configs": (
-        "encrypted for the nodes. Values in `command`, `healthcheck`, build arguments and `PATH` are not."
+        "[encrypted for the nodes](../howto/environment-and-secrets.md#what-is-encrypted); "
+        "build arguments and `PATH` are not"
     ),
     "restart deploy.restart_policy": "see [Processes](#processes); `delay` and `window` are ignored",
     "init": "the command is PID 1, or with `true` the child of a minimal init",
