@@ -41,7 +41,7 @@ def without_repeated_runs(lines: Sequence[OutputLine]) -> list[OutputLine]:
             own.append([])
         else:
             own[-1].append(line)
-    kept = []
+    kept: list[OutputLine] = []
     for own in runs.values():
         has_ended = any(_END_MARKER.fullmatch(line.text) for line in own[-1])
         kept += own[-1] if has_ended else itertools.chain(*own[-2:])
