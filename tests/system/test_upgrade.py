@@ -1,46 +1,22 @@
 """A cluster that the first release set up is upgraded node by node under load, without a failed request."""
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from manor.demo import main
 from manor.demo.example_site import NAME, GuestBook, build_package
 from manor.demo.load_generator import SteadyLoad, read_book, sign_book
 from manor.demo.wait import wait_until
-from manor.packaging.sources import SHARE, package_version
+from manor.packaging.sources import package_version
 from tests.demo.machines import machines
-
-FIRST_RELEASE = "28d913c"
-# Without man pages, which took most of its build time.
-BUILD = """
-git -C "$CHECKOUT" archive $COMMIT | tar -x
-"$UV" venv -q --python "$PYTHON"
-"$UV" pip install -q --python .venv --constraint requirements.lock --editable . packaging
-echo 'def write(*_): pass' > packaging/manuals.py
-.venv/bin/python packaging/build_deb.py
-"""
-
-
-@pytest.fixture
-def first_release(tmp_path):
-    """A checkout of the first release, with its commands and its package."""
-    if subprocess.run(["git", "-C", SHARE, "cat-file", "-e", FIRST_RELEASE]).returncode != 0:
-        pytest.skip(f"this clone lacks commit {FIRST_RELEASE}")
-    (tmp_path / "old").mkdir()
-    uv = Path(sys.executable).with_name("uv")
-    variables = [f"CHECKOUT={SHARE}", f"COMMIT={FIRST_RELEASE}", f"UV={uv}", f"PYTHON={sys.executable}"]
-    subprocess.run(["env", *variables, "sh", "-ec", BUILD], cwd=tmp_path / "old", check=True)
-    return tmp_path / "old"
+from tests.system import releases
 
 
 @pytest.mark.slow
 @pytest.mark.system
 @pytest.mark.timeout(2400)
 @pytest.mark.alone("demo")  # it uses the demo's caches
-def test_rolling_upgrade_from_the_first_release(first_release, tmp_path, monkeypatch):
+def test_rolling_upgrade_from_the_first_release(tmp_path, monkeypatch):
+    first_release = releases.check_out(releases.FIRST, tmp_path / "old")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     build_package()
     with machines(3, kept=main.KEPT) as cluster:
