@@ -47,8 +47,8 @@ def readiness(*arguments, **image):
 @pytest.mark.parametrize(
     ("options", "policy"),
     [
-        ("", ("on-failure", None)),
-        ("expose: [80]", ("on-failure", None)),
+        ("", ("auto", None)),
+        ("expose: [80]", ("auto", None)),
         ("ports: ['8080:80']", ("always", None)),
         ("restart: no, ports: ['8080:80']", ("no", None)),
         ("restart: unless-stopped", ("always", None)),

@@ -26,6 +26,8 @@ SUCCESS, FAILURE = Ending(code=0), Ending(code=3)
         ("on-failure", SUCCESS, "completed", 0),
         ("on-failure", FAILURE, "starting", 1),
         ("on-failure", KILLED, "starting", 1),
+        ("auto", SUCCESS, "completed", 0),
+        ("auto", FAILURE, "starting", 1),
         ("no", SUCCESS, "completed", 0),
         ("no", FAILURE, "failed", 1),
     ],
@@ -34,6 +36,18 @@ def test_restart_policy(policy: str, ending: Ending, state: str, failures: int) 
     world = running(instance(restart=policy))
     assert counts(world.end(WEB, ending)).get("failures", 0) == failures
     assert launches(world.tick(100.0)) == [WEB] * (state == "starting")
+    assert world.status().state == state
+
+
+@pytest.mark.parametrize(("failure", "state"), [(None, "starting"), ("refused", "completed")])
+def test_what_has_accepted_a_connection_is_a_server_and_never_complete(failure: str | None, state: str) -> None:
+    world = running(instance(restart="auto", readiness=Probe(tcp="80", deadline=5.0, on_deadline="ready")))
+    world.tick()
+    world.tell(e.ProbeDone(world.id(), failure))
+    world.tick(10.0)
+    assert world.status().state == "ready"
+    world.end(WEB, SUCCESS)
+    world.tick(2.0)
     assert world.status().state == state
 
 

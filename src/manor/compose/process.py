@@ -23,7 +23,7 @@ _CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}
 
 @dataclass(frozen=True)
 class RestartPolicy:
-    condition: Literal["always", "on-failure", "no"]
+    condition: Literal["always", "auto", "on-failure", "no"]
     limit: int | None = None
 
     def __str__(self) -> str:
@@ -122,7 +122,7 @@ def start_rules(service: Service, ports: Sequence[str]) -> Data:
 def _policy_on_cluster(service: Service) -> RestartPolicy:
     """Docker's default, `no`, would leave a crashed server down. What is plainly a server can never be complete."""
     is_server = _takes_outside_traffic(service) or "service_healthy" in service.awaited_as
-    return restart_policy(service) or RestartPolicy("always" if is_server else "on-failure")
+    return restart_policy(service) or RestartPolicy("always" if is_server else "auto")
 
 
 def _takes_outside_traffic(service: Service) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.state import Ending
+from manor.lithos.formats.state import Ending, Record
 from manor.lithos.validation.results import ResolvedProbe
 
 FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
@@ -30,8 +30,18 @@ def first_probe_in_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool)
     return max(0.0, probe_interval_s(settled, 0.0, starting=True) - uptime_s)
 
 
-def is_restarted(config: ContainerConfig, ending: Ending, restarts: int) -> bool:
+def is_restarted(config: ContainerConfig, record: Record, ending: Ending, restarts: int) -> bool:
     """Whether a container that has exited by itself starts again, after that many restarts."""
+    if config.restart == "auto":
+        return ending.code != 0 or _has_listened(config, record)
     if config.restart == "on-failure":
         return ending.code != 0 and (config.restart_limit is None or restarts < config.restart_limit)
     return config.restart == "always"
+
+
+def _has_listened(config: ContainerConfig, record: Record) -> bool:
+    """Whether it became ready by accepting a connection, and not merely at the deadline. Then it is no job."""
+    probe = config.readiness
+    if probe is None or probe.port is None or record.ready_at is None:
+        return False
+    return probe.on_deadline != "ready" or record.ready_at < record.process_started_at + probe.deadline

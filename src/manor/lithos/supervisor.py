@@ -621,7 +621,8 @@ class Supervisor:
         if slot.instance is None or slot.upgrading or self.stopping or slot.phase in STOPPING_PHASES:
             return []
         ending = life.ending or Ending(signal=signal.SIGKILL)
-        if is_restarted(slot.instance.container, ending, slot.restarts):
+        assert slot.record is not None
+        if is_restarted(slot.instance.container, slot.record, ending, slot.restarts):
             return []
         slot.final_exit = self.final_exits[str(slot.name)] = FinalExit(
             config=slot.instance.config,
@@ -655,7 +656,7 @@ class Supervisor:
         if ending.out_of_memory:
             slot.oom_kills += 1
             actions.append(e.Count(entry, "oom_kills"))
-        may_complete = slot.instance is not None and slot.instance.container.restart != "always"
+        may_complete = slot.instance is not None and not is_restarted(slot.instance.container, record, ending, 0)
         has_completed = may_complete and ending.code == 0 and slot.phase not in STOPPING_PHASES
         if not has_completed and counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
             actions.append(e.Count(entry, "failures", deaths))

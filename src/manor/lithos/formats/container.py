@@ -362,7 +362,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     dns: tuple[IpAddress, ...] = ()
     dns_search: tuple[HostName, ...] = ()
     depends_on: tuple[HostName, ...] = ()
-    restart: Literal["always", "on-failure", "no"] = "always"
+    restart: Literal["always", "auto", "on-failure", "no"] = "always"
     restart_limit: Annotated[int, Range(0, NO_LIMIT)] | None = None
     restart_timeout: Timeout = 1.0
     kill_timeout: Timeout = 5.0
