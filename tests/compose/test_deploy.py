@@ -40,7 +40,7 @@ services:
     command: sh -c 'printf %s "$$PASSWORD" >> starts; exec busybox httpd -f -p 5432'
     environment: {PASSWORD: , PORT: 5432}
     expose: [5432]
-    healthcheck: {test: "busybox wget -O /dev/null http://127.0.0.1:$$PORT/starts"}
+    healthcheck: {test: "busybox wget -O /dev/null http://127.0.0.1:$$PORT/starts", interval: 1s, retries: 60}
     volumes: [data:/data]
   fetch:
     image: oci:busybox
