@@ -27,7 +27,7 @@ def _run(context: Context) -> None:
         administration.log_in_with_token(cluster, options.host, read_token(options.token_file) or "")
     else:
         administration.log_in(cluster, options.host, options.name, context.warn)
-    nodes = ", ".join(host.name for host in cluster.file.hosts)
+    nodes = ", ".join(sorted(host.name for host in cluster.file.hosts))
     print(f"logged in to cluster {cluster.name} ({nodes}) as {(cluster.token or '').partition('.')[0]}")
 
 
