@@ -1,14 +1,17 @@
 """What `manor node` and `manor setup --remove` refuse, ask and say, before they change anything."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
 from manor.cli.doctor.cluster import check_size
 from manor.cli.node_removal import NodeRemoval
 from manor.delivery.progress import LinesDisplay
+from manor.http.client import Client, Refused
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
-from manor.provision.forgetting import view_of
+from manor.provision.forgetting import forget_nodes, view_of
 from manor.verwalter.models import NodeInfo
 
 
@@ -46,11 +49,23 @@ def test_a_dead_node_with_a_volume_is_not_removed(removal):
         removal._plan_moves(view(pinned("a"), a="dead", b="alive", c="alive"), "a", None)
 
 
-def test_the_only_backup_of_a_lost_volume_is_not_wiped():
+@pytest.mark.parametrize("holder", ["alive", "dead"])  # SSH may reach a machine whose daemons are down
+def test_the_only_backup_of_a_lost_volume_is_not_wiped(holder):
     pins = pinned("a", backups=[{"ts": 1, "file": "1.tar.gz", "hosts": ["a", "b"]}])
-    view(pins, "a", a="alive", b="alive", c="alive").require_no_last_backup("b")
+    view(pins, "a", a="alive", b=holder, c="alive").require_no_last_backup("b")
     with pytest.raises(SetupFailed, match="b has the only backup of volume shop/data"):
-        view(pins, "a", a="dead", b="alive", c="alive").require_no_last_backup("b")
+        view(pins, "a", a="dead", b=holder, c="alive").require_no_last_backup("b")
+
+
+def test_a_survivor_that_is_too_old_to_recover_names_a_way_that_setup_accepts(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise Refused("not found", 404, {})
+
+    monkeypatch.setattr(Client, "send", refuse)
+    survivors = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address="192.0.2.1"),)))
+    agent = SimpleNamespace(get=lambda *_: SimpleNamespace(leader=None))
+    with pytest.raises(SetupFailed, match=r"delete b from .*cluster\.yaml.*`manor setup`.*`manor node forget b`"):
+        forget_nodes(survivors, agent, ["b"], recover=True)
 
 
 def test_a_removal_does_not_cost_the_majority():

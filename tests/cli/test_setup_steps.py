@@ -172,6 +172,15 @@ def test_options_are_written_once_and_what_a_person_changed_is_left_alone(etc: P
     assert "default/cantal was changed by hand and is left alone" in other.left_alone[0]
 
 
+def test_an_older_setup_does_not_replace_the_keys_and_tokens_of_a_cluster_with_a_record(etc: Path) -> None:
+    on_node.configure(wanted(cluster_key="rotated\n", tokens="- ci\n"), on_node.Result())
+    (etc / "manor/cluster.json").touch()
+    result = on_node.Result()
+    on_node.configure(wanted(), result)
+    assert [(etc / "manor" / name).read_text() for name in ("cluster.key", "tokens.yaml")] == ["rotated\n", "- ci\n"]
+    assert result.changed == [] and "upgrade manor on this computer" in result.left_alone[0]
+
+
 def test_files_below_etc_are_compared_and_deleted_only_if_asked(etc: Path) -> None:
     (etc / "lithos/sandboxes").mkdir(parents=True)
     (etc / "lithos/keys").mkdir()

@@ -189,7 +189,11 @@ class NodeRemoval:
 
     def _check_last_node(self, host: Host) -> None:
         with contextlib.suppress(ClientError):  # its volumes and backups stay on its disk in any case
-            if (volumes := read_view(self.cluster.agent(host)).volumes_on(host.name)) and not self.abandon_volumes:
+            view = read_view(self.cluster.agent(host))
+            if len(view.running) > 1:
+                others = ", ".join(sorted(view.running - {host.name}))
+                raise SetupFailed(f"this computer knows no login for {others}; run `manor setup {host.login}` first")
+            if (volumes := view.volumes_on(host.name)) and not self.abandon_volumes:
                 raise SetupFailed(
                     f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
                     f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"

@@ -47,8 +47,10 @@ def log_in_with_token(cluster: Cluster, login: str, token: str) -> None:
     own, known = agent.get("/v1/status")["hostname"], agent.get("/v1/nodes")
     if not cluster.file.hosts:
         user = login[: login.rfind("@") + 1]
-        others = (Host(login=user + name, name=name, address="") for name in known if name != own)
-        cluster.file.hosts = (Host(login=login, name=own, address=""), *others)
+        logins = {own: login} | {name: user + name for name in known if name != own}
+        cluster.file.hosts = tuple(  # a host without an address would be taken for whichever node responds
+            Host(login=logins[name], name=name, address=known[name].get("address") or name) for name in logins
+        )
     local_copy.save_token(cluster, token)
     cluster.save()
 

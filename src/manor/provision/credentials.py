@@ -20,8 +20,10 @@ def personal_token_name(user: str, computer: str) -> str:
     return "@".join(part or "unknown" for part in parts)
 
 
-def is_valid_token(record: Record, token: str | None) -> bool:
-    return token is not None and Tokens(live_tokens(record)).authenticate(token) is not None
+def is_admin_token(record: Record, token: str) -> bool:
+    """Whether it is valid, and limited neither by its role nor to some projects."""
+    identity = Tokens(live_tokens(record)).authenticate(token)
+    return identity is not None and identity.role == "admin" and "*" in identity.roles_allowed
 
 
 def revoke_tokens(record: Record, name: str) -> Record:

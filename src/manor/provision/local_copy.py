@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.provision.clusters import Cluster
-from manor.provision.credentials import is_valid_token, personal_token_name
+from manor.provision.credentials import is_admin_token, personal_token_name
 from manor.provision.key_files import generate_identity, identities_file, parse_identities
 from manor.provision.keyring import live_keys, with_file
 from manor.provision.record import Record, cluster_key_file, parse_tokens, tokens_file, with_tokens
@@ -21,13 +21,17 @@ from manor.trust.tokens import TokenEntry, make_token
 
 
 def save_members(cluster: Cluster, survey: Survey) -> None:
+    update_members(cluster, survey)
+    cluster.save()
+
+
+def update_members(cluster: Cluster, survey: Survey) -> None:
     record = survey.require_record()
     cluster.file.hosts = survey.hosts()
     cluster.file.default_sandbox = record.settings.default_sandbox
     cluster.file.wireguard_network = record.settings.wireguard_network
     if any(state.record is not None for state in survey.reached.values()):
         cluster.file.id = record.id
-    cluster.save()
 
 
 def save_credentials(cluster: Cluster, record: Record, sandboxes: Mapping[str, str]) -> None:
@@ -69,7 +73,7 @@ def with_personal_token(cluster: Cluster, record: Record, name: str | None = Non
     """Add and save an admin token for this computer, unless it has a valid one. Returns the new token's name."""
     file = cluster.directory / "token"
     token = file.read_text().strip() if file.exists() else ""
-    if is_valid_token(record, token) and name in (None, token.partition(".")[0]):
+    if is_admin_token(record, token) and name in (None, token.partition(".")[0]):
         return record, None
     name = name or personal_token_name(*this_user())
     token, entry = make_token(name, "admin")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from manor.provision.clusters import Cluster, Host
-from manor.provision.local_copy import save_members
+from manor.provision.local_copy import update_members
 from manor.provision.record import without_member
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import publish, survey_cluster
@@ -17,8 +17,10 @@ def refresh_members(cluster: Cluster, leaving: Collection[str] = ()) -> None:
     The nodes named in `leaving` are not contacted.
     """
     survey = survey_cluster(SshNodes(cluster, _named(cluster.file.hosts, leaving)), cluster.file)
-    if cluster.directory.is_dir() and any(state.record is not None for state in survey.configured.values()):
-        save_members(cluster, survey)
+    if any(state.record is not None for state in survey.configured.values()):
+        update_members(cluster, survey)
+        if cluster.directory.is_dir():  # not for `--cluster USER@HOST`
+            cluster.save()
 
 
 def record_removal(cluster: Cluster, name: str, leaving: Collection[str] = ()) -> None:

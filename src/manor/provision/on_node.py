@@ -134,7 +134,10 @@ def check(wanted: Request) -> list[str]:
 def configure(wanted: Request, told: Result) -> None:
     """Write keys, tokens and the agents' options. Options that were edited by hand are preserved."""
     (ETC / "manor").mkdir(mode=0o755, exist_ok=True)
-    if wanted.record is None:
+    if wanted.record is None and all((ETC / "manor" / name).exists() for name in ("cluster.json", "cluster.key")):
+        # The sender's copies may be stale, and a token that they lack would count as revoked on all nodes.
+        told.left_alone.append("the cluster key and tokens are left alone; upgrade manor on this computer")
+    elif wanted.record is None:
         for name, text in (("cluster.key", wanted.cluster_key), ("tokens.yaml", wanted.tokens)):
             replace(ETC / "manor" / name, text.encode(), told, mode=KEY_MODE, owner="verwalter")
     for path, text in wanted.keys.items():

@@ -13,12 +13,13 @@ from typing import Final
 
 from manor.config.errors import ManorError, shortened
 from manor.config.programs import require_programs
-from manor.http.ssh import PRINT_MARKER, SKIP_GREETING, for_any_shell, session_command, strip_greeting
+from manor.http.ssh import MARKER, PRINT_MARKER, SKIP_GREETING, for_any_shell, session_command, strip_greeting
 
 COMMAND_TIMEOUT_S: Final = 600.0
 ERROR_CHARACTERS_MAX: Final = 300
 THIS_MACHINE: Final = "this machine"  # in place of a login: run without ssh
 SSH_FAILED: Final = 255
+KILLED: Final = 128  # a shell adds the signal's number to this
 CONNECTIONS_AT_ONCE: Final = 8  # a jump host's sshd drops unauthenticated connections from the tenth on
 
 
@@ -67,7 +68,9 @@ class Remote:
         return [*session_command(self.ssh, self.login), *(options or ("-T",)), "--", self.login, for_any_shell(script)]
 
     def _describe(self, done: subprocess.CompletedProcess[bytes]) -> str:
-        lines = (done.stderr or strip_greeting(done.stdout)).decode(errors="replace").strip().splitlines()
+        is_cut_off = MARKER in done.stdout and not 0 < done.returncode < KILLED  # its last line may be part of a key
+        output = done.stderr or (b"" if is_cut_off else strip_greeting(done.stdout))
+        lines = output.decode(errors="replace").strip().splitlines()
         last = shortened(lines[-1].strip(), ERROR_CHARACTERS_MAX) if lines else "no message"
         remedy = "; log in as root, or as a user with passwordless sudo" if re.search(r"\bsudo(-rs)?: ", last) else ""
         return f"{self.login}: {last} (exit status {done.returncode}){remedy}"

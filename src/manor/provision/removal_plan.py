@@ -55,7 +55,7 @@ class ClusterView:
     def require_no_last_backup(self, name: str) -> None:
         """Removal deletes a node's backups, so none may be the last trace of a volume."""
         for key, pin in sorted(self.pins.items()):
-            holders = {host for backup in pin.backups for host in backup.hosts} & self.running
+            holders = {host for backup in pin.backups for host in backup.hosts} & {name, *self.running}
             if holders == {name} and not self._has_copy(pin.host, key):
                 raise SetupFailed(
                     f"{name} has the only backup of volume {key}, which is lost on {pin.host}; "

@@ -1,0 +1,84 @@
+"""Commands from a computer that knows only a part of the cluster: one node, a limited token, or an old copy."""
+
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from manor.cli.containers import reachable_hosts
+from manor.cli.node_removal import NodeRemoval
+from manor.delivery.progress import LinesDisplay
+from manor.http.client import Client
+from manor.http.ssh import MARKER
+from manor.provision import administration, local_copy, members, planning
+from manor.provision.clusters import Cluster, ClusterFile, Host
+from manor.provision.errors import SetupFailed
+from manor.provision.record import parse_tokens, with_tokens
+from manor.provision.remote import Remote, RemoteFailed
+from manor.trust.keys import generate_key
+from manor.trust.tokens import make_token
+from tests.provision.simulated_nodes import Computer, Machines
+
+
+@pytest.fixture
+def two_nodes(monkeypatch):
+    """The API of node `a`."""
+    responses = {
+        "/v1/status": {"hostname": "a"},
+        "/v1/nodes": {"a": {"address": "192.0.2.1"}, "b": {"address": "192.0.2.2"}},
+        "/v1/schedule": {},
+    }
+    monkeypatch.setattr(Client, "get", lambda _, path: responses[path])
+
+
+def test_a_cluster_named_by_one_node_has_all_its_members(monkeypatch):
+    machines = Machines("a", "b", "c")
+    Computer(machines).setup("a", "b", "c")
+    monkeypatch.setattr(members, "SshNodes", lambda *_: machines)
+    cluster = Cluster.of_host("b")
+    members.refresh_members(cluster)
+    assert sorted(host.name for host in cluster.file.hosts) == ["a", "b", "c"]
+    assert not cluster.directory.exists()
+
+
+@pytest.mark.usefixtures("two_nodes")
+@pytest.mark.parametrize("abandon_volumes", [False, True])
+def test_the_only_known_host_is_not_wiped_as_the_last_node(monkeypatch, abandon_volumes):
+    scripts = []
+    monkeypatch.setattr(Remote, "run", lambda _, script, **__: scripts.append(script))
+    monkeypatch.setattr("manor.cli.node_removal.record_removal", lambda *_: None)
+    cluster = Cluster.of_host("root@a")
+    with pytest.raises(SetupFailed, match=r"knows no login for b; run `manor setup root@a`"):
+        NodeRemoval(cluster, LinesDisplay(), abandon_volumes=abandon_volumes).remove(cluster.file.hosts[0])
+    assert scripts == ["true"]
+
+
+@pytest.mark.usefixtures("two_nodes")
+def test_after_a_login_with_a_token_each_node_has_its_own_login(tmp_path):
+    cluster = Cluster("shop", tmp_path, ClusterFile())
+    administration.log_in_with_token(cluster, "root@a", "ci.secret")
+    hosts = reachable_hosts(SimpleNamespace(cluster=cluster, agent=cluster.agent(cluster.file.hosts[0])))
+    assert hosts == {
+        "a": Host(login="root@a", name="a", address="192.0.2.1"),
+        "b": Host(login="root@b", name="b", address="192.0.2.2"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("role", "projects", "is_replaced"), [("admin", (), False), ("viewer", (), True), ("admin", ("shop",), True)]
+)
+def test_an_administrator_does_not_keep_a_limited_token(tmp_path, role, projects, is_replaced):
+    cluster = Cluster("shop", tmp_path, ClusterFile())
+    token, entry = make_token("bob", role, roles_allowed=projects)
+    local_copy.save_token(cluster, token)
+    record = planning.new_record("shop", cluster.file, generate_key(), default_sandbox=True)
+    local_copy.with_personal_token(cluster, with_tokens(record, parse_tokens(entry.encode(), "entry")))
+    assert (cluster.token != token) is is_replaced
+
+
+@pytest.mark.parametrize(("status", "expected"), [(255, "no message"), (-9, "no message"), (1, "printed")])
+def test_output_that_was_cut_off_is_not_quoted_because_it_may_be_a_key(monkeypatch, status, expected):
+    done = subprocess.CompletedProcess([], status, MARKER + b"printed\n", b"")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: done)
+    with pytest.raises(RemoteFailed, match=f"^a: {expected} "):
+        Remote("a", ("false",)).run("true")
