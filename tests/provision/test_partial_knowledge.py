@@ -4,17 +4,19 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from manor.cli.containers import reachable_hosts
 from manor.cli.node_removal import NodeRemoval
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client
 from manor.http.ssh import MARKER
-from manor.provision import administration, local_copy, members, planning
+from manor.provision import administration, local_copy, members, node_config, planning
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.record import parse_tokens, with_tokens
 from manor.provision.remote import Remote, RemoteFailed
+from manor.provision.setup import _Setup
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
 from tests.provision.simulated_nodes import Computer, Machines
@@ -82,3 +84,18 @@ def test_output_that_was_cut_off_is_not_quoted_because_it_may_be_a_key(monkeypat
     monkeypatch.setattr(subprocess, "run", lambda *_, **__: done)
     with pytest.raises(RemoteFailed, match=f"^a: {expected} "):
         Remote("a", ("false",)).run("true")
+
+
+def test_a_forgotten_node_that_is_added_again_gets_the_sandboxes_that_it_missed(tmp_path, monkeypatch):
+    machines = Machines("a", "b")
+    computer = Computer(machines)
+    computer.setup("a", "b")
+    machines.down = {"b"}
+    computer.remove("b")
+    machines.down = set()
+    machines.states = {name: replace(state, options={"cantal": "--host"}) for name, state in machines.states.items()}
+    sandboxes = {"lithos/sandboxes/shop.yaml": (b"capabilities: [NET_ADMIN]", False)}
+    monkeypatch.setattr(node_config, "copy_etc", lambda _, login: {"a": sandboxes}[login])
+    run = _Setup(Cluster("test", tmp_path, computer.file), planning.SetupOptions(hosts=["b"]), LinesDisplay(), machines)
+    run.record, run.etc = run.survey.record, None
+    assert run._etc_for_new_nodes() == sandboxes

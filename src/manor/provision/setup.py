@@ -212,7 +212,7 @@ class _Setup:
         source = cluster if self.etc is not None else replace(cluster, file=msgspec.structs.replace(file, etc=None))
         requests = {host.login: node_config.request_for(source, host, delete=self.options.delete) for host in hosts}
         if for_new_nodes is not None:
-            for login in [login for login, state in self.states.items() if state.is_new]:
+            for login in self._new_logins():
                 requests[login] |= {"etc": for_new_nodes, "keys": node_config.sandbox_keys(cluster, for_new_nodes)}
         node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
 
@@ -227,10 +227,14 @@ class _Setup:
         cluster.save()
         return any(changed)
 
+    def _new_logins(self) -> list[str]:
+        """A forgotten node still has its keys, but has missed changes to the sandboxes."""
+        return [login for login, state in self.states.items() if state.is_new or login in self.survey.joining]
+
     def _etc_for_new_nodes(self) -> EtcFiles | None:
         members = [self.survey.logins[name] for name in self.survey.configured]
         source = next((login for login in members if not self.states[login].is_new), None)
-        if source is None or not any(state.is_new for state in self.states.values()):
+        if source is None or not self._new_logins():
             return None
         copied = node_config.copy_etc(self.cluster, source)
         return planning.etc_for_new_node(self.record.settings, self.etc, copied, delete=self.options.delete)
