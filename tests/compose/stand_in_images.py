@@ -56,13 +56,7 @@ def files_layer(tree, *patterns, into=""):
         for name, path in sorted(files.items()):
             archive.inodes.clear()  # no hard links: a file may be selected twice
             archive.add(path.resolve(), name, filter=select)
-    content = bytearray(buffer.getvalue())
-    buffer.seek(0)
-    with tarfile.open(fileobj=buffer) as archive:
-        for member in archive:
-            if member.isfile() and member.name.endswith(".pyc"):
-                content[member.offset_data + 4] = 1  # valid whatever the file times, which delivery drops (PEP 552)
-    return bytes(content)
+    return buffer.getvalue()
 
 
 def write_postgres(place, *more_layers):

@@ -1,0 +1,133 @@
+"""Real applications run on three nodes from Compose files written for Docker, and keep their data over an update."""
+
+import json
+import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from manor.demo.wait import wait_until
+from tests.compose.applications.images import docker_hub, publish_images
+from tests.compose.deployment import Deployer
+from tests.demo.machines import machines
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1500)]
+
+WAIT_S = 300
+
+
+@pytest.fixture(scope="module")
+def user(tmp_path_factory):
+    home = tmp_path_factory.mktemp("home")
+    with docker_hub(home) as registry, ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
+        published = pool.submit(publish_images, home, registry)
+        with machines(3) as cluster:
+            deployer = Deployer(cluster, home, trust=None)
+            deployer.manor(home, "setup", *cluster.names)
+            published.result()
+            patch.setenv("HOME", str(home))
+            yield deployer
+    shutil.rmtree(home)
+
+
+def checkout(name, directory):
+    project = shutil.copytree(Path(__file__).with_name(name), directory / name)
+    (project / ".env").write_text("TAG=1\nDB_PASSWORD=not-a-secret\n")
+    return project
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+
+
+def browse(address, cookies, url, *options):
+    """Return the body of the response from the node at `address`. Raises OSError if the request fails."""
+    curl = ["curl", "-sSL", "--fail-with-body", "-m120", "--noproxy", "*", "--connect-to", f"::{address}:"]
+    done = subprocess.run([*curl, "-b", cookies, "-c", cookies, *options, url], capture_output=True, text=True)
+    if done.returncode:
+        raise OSError(f"{url}: {done.stderr}{done.stdout[-1000:]}")
+    return done.stdout
+
+
+def browsers(user, directory):
+    """One `browse` for each node, with shared cookies."""
+    return [partial(browse, user.cluster.address(node), directory / "cookies") for node in user.cluster.names]
+
+
+def form(**fields):
+    return [word for name, value in fields.items() for word in ("--data-urlencode", f"{name}={value}")]
+
+
+def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
+    project, site = checkout("blog", tmp_path), "http://localhost:8080"
+    manor = partial(user.manor, project)
+    request, *_ = on_each_node = browsers(user, tmp_path)
+
+    manor("deploy")
+    wait_until("the installer", lambda: "Installation" in request(site), within_s=WAIT_S)
+    assert manor("exec", "db", "mariadb", "-Ne", "select part from blog.imported").split() == ["first", "last"]
+
+    account = form(user_name="ann", admin_email="ann@example.com", admin_password="secret", admin_password2="secret")
+    assert "Success!" in request(f"{site}/wp-admin/install.php?step=2", *form(weblog_title="Notes"), *account)
+    nonce = request(
+        f"{site}/wp-login.php",
+        *form(log="ann", pwd="secret", redirect_to=f"{site}/wp-admin/admin-ajax.php?action=rest-nonce"),
+    )
+
+    def create(kind, *options):
+        return json.loads(request(f"{site}/?rest_route=/wp/v2/{kind}", "-H", f"X-WP-Nonce: {nonce}", *options))
+
+    def upload(name, text):
+        (tmp_path / name).write_text(text)
+        return create("media", "-F", f"file=@{tmp_path / name}")["source_url"]
+
+    post = create("posts", *form(title="Moving day", content="Nothing was left behind.", status="publish"))["link"]
+    uploads = {upload("before.txt", "uploaded before the update"): "uploaded before the update"}
+
+    edit(project / ".env", "TAG=1", "TAG=2")
+    manor("deploy")
+    assert [manor("exec", service, "cat", "/version") for service in ("wordpress", "db")] == ["2", "2"]
+    for browser in on_each_node:
+        wait_until("the post", lambda get=browser: "Nothing was left behind." in get(post), within_s=WAIT_S)
+    uploads[upload("after.txt", "uploaded after it")] = "uploaded after it"  # the login is still valid
+    assert {url: request(url) for url in uploads} == uploads
+
+
+def test_django_with_celery_keeps_its_rows_and_queued_messages(user, tmp_path):
+    project, site = checkout("orders", tmp_path), "http://localhost:8000"
+    manor = partial(user.manor, project)
+    request, *_ = on_each_node = browsers(user, tmp_path)
+
+    def wait_for(version, **orders):
+        expected = {"version": version, "orders": orders}
+        for browser in on_each_node:
+            wait_until(str(expected), lambda get=browser: json.loads(get(site)) == expected, within_s=WAIT_S)
+        assert request(f"{site}/static/site.css") == f"/* version {version} */\n"
+
+    manor("deploy")
+    wait_for(version=1)
+    instances = [instance for service in json.loads(manor("ps", "--json")) for instance in service["instances"]]
+    assert len({instance["node"] for instance in instances}) > 1
+    imports = manor("exec", "web", "sh", "-c", "python -v -c 'import celery.app, django.db' 2>&1")
+    assert "/django/db/__pycache__/" in imports and "bytecode is stale" not in imports  # the files have their times
+    request(site, *form(item="lamp"))
+    request(site, *form(item="desk", queue="bulky"))  # no worker reads this queue yet
+    wait_for(version=1, lamp=1, desk=None)
+
+    edit(project / ".env", "TAG=1", "TAG=2")
+    edit(project / "orders/settings.py", "VERSION = 1", "VERSION = 2")
+    edit(project / "orders/static/site.css", "version 1", "version 2")
+    manor("deploy")
+    assert [manor("exec", service, "cat", "/version") for service in ("nginx", "db", "rabbitmq")] == ["2"] * 3
+    wait_for(version=2, lamp=1, desk=None)
+
+    subscribe = ("exec", "worker", "celery", "-A", "orders.tasks", "control", "--timeout", "3", "add_consumer", "bulky")
+    wait_until("the worker's reply", lambda: "OK" in manor(*subscribe, status=None), within_s=WAIT_S)
+    request(site, *form(item="chair"))
+    wait_for(version=2, lamp=1, desk=2, chair=2)
+    assert manor("logs", "init").count("Applying orders.0001_initial") == 1
+    assert "nothing has changed" in manor("deploy")
