@@ -36,9 +36,13 @@ done
 [ -e "$own" ] || fail "the project has no sandbox; run manor setup --default-sandbox"
 cat "$own"
 """
+# $2: the size, because a lost connection looks like the end of the input.
 _WRITE: Final = """
 cd /etc/lithos/sandboxes
-cat > ".$1.new" && sync ".$1.new" && mv ".$1.new" "$1.yaml"
+cat > ".$1.new"
+[ "$(wc -c < ".$1.new")" = "$2" ]
+sync ".$1.new"
+mv ".$1.new" "$1.yaml"
 systemctl reload lithos
 """
 
@@ -56,8 +60,11 @@ def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], 
         widened = widen(text, f"{host.login}:/etc/{file}", needed)
         return host, None if widened == text else widened
 
-    changes = {host.login: text for host, text in in_parallel(plan, cluster.file.hosts) if text is not None}
-    in_parallel(lambda login: cluster.remote(login).run(_WRITE, role, data=changes[login].encode()), changes)
+    def write(login: str) -> None:
+        cluster.remote(login).run(_WRITE, role, str(len(changes[login])), data=changes[login])
+
+    changes = {host.login: text.encode() for host, text in in_parallel(plan, cluster.file.hosts) if text is not None}
+    in_parallel(write, changes)
     say(f"changed /etc/{file} on {', '.join(changes)}" if changes else f"the sandbox of {role} already allows this")
 
 

@@ -50,9 +50,14 @@ c = h.HTTPConnection("127.0.0.1", {CANTAL_PORT}, timeout=20)
 c.request("GET", "/v1/peers", headers={{"Accept": "application/json"}})
 sys.stdout.buffer.write(c.getresponse().read())' 2>/dev/null | put peers
 """
+# $1: the size, because a lost connection looks like the end of the input.
 _WRITE_TOKENS: Final = """
 cd /etc/manor
-cp -p tokens.yaml .tokens.new && cat > .tokens.new && sync .tokens.new && mv .tokens.new tokens.yaml
+cp -p tokens.yaml .tokens.new
+cat > .tokens.new
+[ "$(wc -c < .tokens.new)" = "$1" ]
+sync .tokens.new
+mv .tokens.new tokens.yaml
 systemctl reload cantal verwalter || true
 """
 # $1: the holder. The lock ends with the connection, or two minutes after the last heartbeat.
@@ -117,7 +122,8 @@ class SshNodes:
             if state.record is not None:
                 remote.run(f"exec {NODE_STORE} install", data=msgspec.json.encode(record))
             elif state.tokens is not None:
-                remote.run(_WRITE_TOKENS, data=tokens_file(record).encode())
+                content = tokens_file(record).encode()
+                remote.run(_WRITE_TOKENS, str(len(content)), data=content)
 
         in_parallel(share, survey.configured)
 
