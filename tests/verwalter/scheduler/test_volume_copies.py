@@ -59,3 +59,11 @@ def test_the_later_of_forgetting_and_admitting_wins_a_merge(admitted_at, forgott
     states = [{"forgotten": {"n2": 2}}, {"admitted": {"n2": admitted_at}}]
     parents = [Parent(str(at), at, {"state": {"_cluster": state}}) for at, state in enumerate(states)]
     assert merge_cluster(parents).forgotten == forgotten
+
+
+def test_a_removed_project_still_lists_its_volumes(play):
+    """Its next deployment decides by them what a mounted directory becomes, and which host names to keep."""
+    assert role(settle(play))["volumes"] == {"data": "n2"}
+    answer_to(play, role="site", action="remove")
+    removed = role(settle(play))
+    assert (removed["version"], removed["volumes"]) == (None, {"data": "n2"})

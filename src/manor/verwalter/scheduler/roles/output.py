@@ -71,10 +71,12 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
 
 def removed_part(this: RoleRound) -> Part:
     """A removed role stays listed: nodes that were down must still stop it, and its version names stay taken."""
-    state = this.state
+    state, prefix = this.state, f"{this.sandbox}/"
+    pins = {key: pin for key, pin in this.pins.items() if key.startswith(prefix) and pin.confirmed}
+    left = {key.removeprefix(prefix): pin.host for key, pin in pins.items()}  # its next deployment looks for them
     role = {
         **this.role.vars, "template": this.role.template, "sandbox": this.sandbox, "version": None, "rollback_to": None,
-        "versions": (state.removed or [])[: this.role.keep_versions], "unplaced": {},
+        "versions": (state.removed or [])[: this.role.keep_versions], "unplaced": {}, "volumes": left,
         "info": {"title": f"{this.name} (removed)"}, **({"declared_by": "release"} if this.from_release else {}),
     }  # fmt: skip
     return Part(
