@@ -44,9 +44,31 @@ def test_a_path_with_content_is_a_shipped_volume_unless_nobody_writes_there(proj
     assert (web.volumes["/www"].name, web.volumes["/www"].read_only) == (app.volumes["/s"].name, True)
     assert shipped(compiled, "web") == {"storage", "storage/empty", "storage/index.json"}
     assert compiled.warnings == ""
-    (tmp_path / "storage/index.json").unlink()
-    (tmp_path / "storage/empty").rmdir()
-    assert project(services, volumes=app.shipped_volumes).config("app") == app  # what was written there stays
+
+
+@pytest.mark.parametrize("change", ["rm -r data", "rm data/*; touch data/.gitkeep", "echo data > .gitignore"])
+def test_a_written_volume_gets_no_more_updates_once_its_directory_is_local_data(project, change):
+    """An update from an empty directory would delete every file that the service has not changed."""
+    services = {"db": ["./data:/data"]}
+    first = project(services, ["data/table"]).config("db").volumes["/data"]
+    assert project(services, volumes=[first.name]).config("db").volumes["/data"] == first
+    subprocess.run(["sh", "-ec", f"git init -q; {change}"], check=True)
+    compiled = project(services, volumes=[first.name])
+    volume = compiled.config("db").volumes["/data"]
+    assert (volume.name, volume.ship, shipped(compiled, "db")) == (first.name, None, set())
+
+
+@pytest.mark.parametrize(
+    ("options", "is_stable"),
+    [("volumes: [./mq:/mq]", True), ("volumes: ['./mq:/mq:ro']", False), ("volumes: [./mq:/mq], scale: 2", False)],
+)
+def test_a_service_that_may_write_to_a_shipped_directory_keeps_its_host_name(tmp_path, options, is_stable):
+    """RabbitMQ finds its data by that name."""
+    (tmp_path / "mq").mkdir()
+    (tmp_path / "mq/README").touch()
+    text = f"services: {{mq: {{image: x, {options}}}, writer: {{image: x, volumes: [./mq:/mq]}}}}"
+    config = Compiled(tmp_path, text).config("mq")
+    assert (config.hostname, config.unique_hostname) == ("mq", not is_stable)
 
 
 def test_overlapping_data_paths_share_a_volume(project):

@@ -93,6 +93,10 @@ class BindSources:
             return source
         return self.owner(outer)
 
+    def is_no_longer_shipped(self, source: Source) -> bool:
+        """Whether a volume that was written to has lost its local files. An update would delete the unchanged ones."""
+        return source.kind is Kind.SHIPPED and self._holds_data(source.path)
+
     def volume_around(self, source: Source) -> Source | None:
         outer = (self._sources[path] for path in source.path.parents if path in self._sources)
         return next((candidate for candidate in outer if candidate.is_volume), None)

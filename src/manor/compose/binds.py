@@ -93,11 +93,10 @@ class Binds:
             return self._host_path(key, source.path, read_only=read_only)
         subpath = None if owner == source else str(source.path.relative_to(owner.path))
         options = {"name": owner.volume, "read-only": read_only or None, "subpath": subpath, "owned": True}
-        if owner.kind is Kind.DATA:
+        if owner.kind is Kind.DATA or self._sources.is_no_longer_shipped(owner):
             return Tagged("Volume", given(options))
         real = Path(os.path.realpath(owner.path))
-        may_be_missing = owner.kind is Kind.SHIPPED  # its files are gone, but the volume has the service's
-        if not (may_be_missing or os.path.exists(real)) or not real.is_relative_to(self._root.resolve()):
+        if not os.path.exists(real) or not real.is_relative_to(self._root.resolve()):
             shown = shown_path(owner.path)
             self._service.error(key, f"{shown} does not exist or leads out of the project; create it, or fix the path")
             return None
@@ -124,8 +123,6 @@ class Binds:
         if os.path.isfile(real):
             inside = posixpath.join(inside, source.path.name)
             self.steps.append(Tagged("Copy", copy | {"path": inside}))
-        elif not os.path.exists(real):
-            self.steps.append(Tagged("EnsureDir", inside))
         else:
             self.steps += self._copy_directory(source, copy["source"], inside)
         self._copied[source.path] = inside

@@ -149,6 +149,8 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     mounts = Mounts(service, native.root)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options
+    if mounts.needs_stable_hostname:
+        config.pop("unique-hostname", None)
     check_secret_files(service)
     secrets = SecretArguments(service)
     overrides = secrets.hide_in_overrides(overrides)

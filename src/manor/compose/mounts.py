@@ -86,6 +86,12 @@ class Mounts:
         return any("name" in option and "ship" not in option for option in options)
 
     @property
+    def needs_stable_hostname(self) -> bool:
+        """Whether its one instance may keep data in a shipped directory, which lithos does not count as state."""
+        options = (volume.value for volume in self.volumes.values() if volume.tag == "Volume")
+        return self._is_single_daemon and any("ship" in option and "read-only" not in option for option in options)
+
+    @property
     def container_options(self) -> Data:
         """The rest of the container config that concerns files."""
         return given(
