@@ -16,6 +16,7 @@ from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.roles.state import Setup
 
 SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
 
@@ -148,6 +149,45 @@ def test_a_one_off_container_runs_where_its_volume_is():
     data["state"]["_cluster"]["volumes"]["shop/data"]["lock"] = {"id": "1", "reason": "a move", "until_ts": 0}
     with pytest.raises(ManorError, match=r"locked \(a move\)"):
         plan(data, "db")
+
+
+def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():
+    def node(volumes=()):
+        setup = Setup(image="web.1", config="/c", volumes=list(volumes), shipped_volumes=["files"])
+        return plan_one_off(ClusterView(data, nodes()), "shop", "tool", setup, "ab").node
+
+    data = schedule()
+    pins = data["state"]["_cluster"]["volumes"]
+    assert node() == "a"
+    pins["shop/files"] = {"host": "b", "ts": 0}
+    assert node() == "b"
+    pins["shop/data"]["host"] = "a"
+    assert node(["data"]) == "a", "as for its instances, a named volume counts more"
+
+
+@pytest.mark.parametrize(
+    ("words", "cluster", "arguments"),
+    [
+        ("site migrate -- --fake", None, ["--fake"]),
+        ("site migrate a -- --cluster b", None, ["a", "--", "--cluster", "b"]),
+        ("site --cluster live migrate a", "live", ["a"]),
+        ("site --cluster=live -- migrate", "live", []),
+    ],
+)
+def test_a_declared_command_is_named_as_in_earlier_releases(manor, monkeypatch, words, cluster, arguments):
+    commands = {"site": {"commands": {"migrate": {}}}}
+    response = {"schedule": {"roles": {"site": {}}, "nodes": {"a": {"roles": commands}}}}
+    responses, calls = {"/v1/schedule": response, "/v1/nodes": {}}, []
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
+    monkeypatch.setattr("manor.cli.run.reachable_hosts", lambda _: {"a": None})
+
+    def script_command(context, _host, _script, words, **_options):
+        calls.append((context.options.cluster, words))
+        return ["true"]
+
+    monkeypatch.setattr("manor.cli.run.script_command", script_command)
+    assert manor(f"run {words}") == (0, "")
+    assert calls == [(cluster, ["site", "site", "migrate", *arguments])]
 
 
 @pytest.mark.parametrize("copy", [cp.upload, cp.download])

@@ -35,13 +35,28 @@ def _arguments(parser: Parser) -> None:
     add("--no-deps", action="store_true", help="no effect: other services are never started")
 
 
+def _take_late_cluster(options: argparse.Namespace) -> None:
+    """`manor run ROLE --cluster NAME COMMAND` is a released form."""
+    match options.words:
+        case ["--cluster", name, *rest]:
+            options.cluster, options.words = name, _without_separator(rest)
+        case [word, *rest] if word.startswith("--cluster="):
+            options.cluster, options.words = word.partition("=")[2], _without_separator(rest)
+
+
+def _without_separator(words: list[str]) -> list[str]:
+    return words[1:] if words[:1] == ["--"] else words
+
+
 def _run(context: Context) -> int:
+    _take_late_cluster(context.options)
     options, view = context.options, ClusterView.fetch(context.agent)
     flags = process_flags(options) + ([] if options.entrypoint is None else [f"--entrypoint={options.entrypoint}"])
     if _names_a_role(context, view):
         if flags:
             context.usage_error(f"with -e, -u, -w or --entrypoint, write {options.service}/{options.words[0]}")
-        return _run_declared_command(context, view, options.service, options.words)
+        command, *arguments = options.words
+        return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
     project, service = context.project.service(options.service)
     view.project(project)
     setup = deployed_setup(view, project, service) or _deliver_undeployed(context, view, project, service)

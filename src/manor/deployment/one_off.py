@@ -29,6 +29,7 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     """Choose the node with the service's volumes, else one that runs it or its project. Raises ManorError."""
     role = view.project(project)
     sandbox, required = role.sandbox or project, _volume_node(view, project, setup.volumes)
+    required = required or _volume_node(view, project, _written_volumes(view, project, setup)[:1])
     instances = [one for one in view.instances if (one.role, one.daemon) == (project, service)]
     entries = {one.node: one.process for one in sorted(instances, key=lambda one: one.version == role.version)}
     candidates = [required] if required else [*entries, *role.nodes, *view.nodes]
@@ -42,6 +43,11 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
     if node in entries:  # its entry also has the variables and ports that the scheduler gives
         return OneOff(node, [sandbox, entries[node]])
     return OneOff(node, ["--image", setup.image, setup.config, sandbox, service])
+
+
+def _written_volumes(view: ClusterView, project: str, setup: Setup) -> list[str]:
+    """The shipped volumes that have a node. As in the scheduler, the first one decides unless a named one does."""
+    return [volume for volume in setup.shipped_volumes if view.volume_pin(project, volume) is not None]
 
 
 def _volume_node(view: ClusterView, project: str, volumes: Collection[str]) -> str | None:

@@ -29,5 +29,6 @@ def deliver_service(
     source = find_source(image)
     name = source.name or image.name
     deliver(cluster, Release(compose.name, ProjectRole(image=container), image, name, {}), display, publish=False)
-    volumes = read_container(source.root, CONFIG).value.named_volumes
-    return Setup(image=name, config=CONFIG, volumes=sorted(volumes))
+    config = read_container(source.root, CONFIG).value
+    volumes, shipped = list(config.named_volumes), list(config.shipped_volumes)
+    return Setup(image=name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
