@@ -16,6 +16,7 @@ from manor.verwalter.election.simulation import Machine, World
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
+from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.rounds import Rounds, RoundTimes
 from manor.verwalter.settings import History as HistorySettings
 from tests.verwalter.cluster import until
@@ -167,3 +168,31 @@ def test_a_query_that_fails_after_the_leadership_ended_leaves_no_error(tmp_path)
     asyncio.run(run())
     assert rounds.leadership is None
     assert "metrics" not in rounds.node.errors
+
+
+def test_a_result_is_forgotten_while_the_scheduler_has_no_queries(tmp_path, monkeypatch):
+    """A rollback soon after a failed update has the same health query, and must not get that update's failures."""
+    rounds = rounds_of(leader().node, Scheduler({}), tmp_path)
+    rounds.metrics = Metrics(cantal=None)
+    queries = {"site.health": "failures"}
+
+    async def query(_text):
+        return [{"labels": {}, "value": 5.0}], "no answer from beta"
+
+    def results():
+        return rounds.metrics.values(0.0, queries)  # at this time, nothing has expired
+
+    async def run():
+        rounds.begin(())
+        rounds.leadership.queries = queries
+        asking = asyncio.create_task(rounds.ask_metrics())
+        await asyncio.to_thread(until, lambda: "metrics" in rounds.node.errors)
+        assert results() == {"site.health": [{"labels": {}, "value": 5.0}]}
+        rounds.leadership.queries = {}
+        await asyncio.to_thread(until, lambda: "metrics" not in rounds.node.errors)
+        assert results() == {}
+        asking.cancel()
+
+    monkeypatch.setattr(Metrics, "_query", staticmethod(query))
+    asyncio.run(run())
+    assert rounds.metrics.errors() == {}

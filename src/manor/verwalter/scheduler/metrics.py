@@ -49,6 +49,10 @@ class Metrics:
             del self._errors[name]
         await asyncio.gather(*(one(name, text) for name, text in asked.items()))
 
+    def clear(self) -> None:
+        self._values.clear()
+        self._errors.clear()
+
     def values(self, now: float, queries: Mapping[str, str] | None = None) -> dict[str, Samples]:
         """Results that are not stale. With `queries`, only results of exactly those: a name may be reused."""
         return {

@@ -279,6 +279,9 @@ class Rounds:
                 if found != known or began - woken_at >= SAME_METRICS_S:
                     known, woken_at = found, began
                     self.wake("metrics")
+            else:  # the next update may have the same health query, and must not get this one's result
+                self.metrics.clear()
+                self.node.errors.set("metrics", None)
             await asyncio.sleep(max(0.05, began + self.node.settings.scheduler.round_interval - time.monotonic()))
 
     def _due_at(self, leadership: Leadership) -> float:
