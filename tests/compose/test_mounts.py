@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 
+from manor.compose.orphans import volume_conflicts
 from manor.config.errors import ConfigError
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, RootDir, SecretFile
 from manor.vagga.inputs.file_digests import ProjectFiles
@@ -194,3 +195,9 @@ def test_a_tmpfs_has_an_owner_who_can_write_to_it(tmp_path, options, owner):
 def test_an_invalid_owner_of_a_tmpfs_is_refused(tmp_path, option):
     with pytest.raises(ConfigError, match=r"compose.yaml:1:\d+: invalid `.id`"):
         Compiled(tmp_path, f"services: {{a: {{image: x, tmpfs: ['/run:{option}']}}}}")
+
+
+@pytest.mark.parametrize(("existing", "is_refused"), [(["data"], True), ([], False)])
+def test_a_renamed_service_does_not_share_a_written_directory_with_its_former_self(existing, is_refused):
+    current, release = ({"daemons": {name: {"shipped_volumes": ["data"]}}} for name in ("db", "postgres"))
+    assert any(volume_conflicts(release, current, {"db": "daemons"}, existing)) == is_refused

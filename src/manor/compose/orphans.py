@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from manor.compose.parser.model import Data
 
@@ -26,10 +26,16 @@ def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
                 release["role"].setdefault("backups", {}).setdefault(volume, backup)
 
 
-def volume_conflicts(release: Data, current: Data, orphans: dict[str, str]) -> Iterator[str]:
+def volume_conflicts(
+    release: Data, current: Data, orphans: dict[str, str], existing: Collection[str] = ()
+) -> Iterator[str]:
     """A renamed database must not start on the volume that its former self still writes to."""
+
+    def with_data(process: Data) -> set[str]:
+        return {*process.get("named_volumes", ()), *set(process.get("shipped_volumes", ())).intersection(existing)}
+
     for name in release["daemons"].keys() - (current.get("daemons") or {}).keys():
-        volumes = set(release["daemons"][name].get("named_volumes", ()))
+        volumes = with_data(release["daemons"][name])
         for orphan, kind in orphans.items():
-            for volume in volumes.intersection(current[kind][orphan].get("named_volumes", ())):
+            for volume in volumes & with_data(current[kind][orphan]):
                 yield f"the new service `{name}` and the removed service `{orphan}` would share the volume `{volume}`"

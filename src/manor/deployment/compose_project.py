@@ -139,11 +139,12 @@ class ComposeDeployment:
         """Assemble the release from the built images."""
         release = release_of(self.root, self.name, role)
         release.explain = partial(explain_finding, self.project)
-        if conflict := next(volume_conflicts(release.metadata, self._facts.current, self._orphans), None):
+        facts = self._facts
+        conflicts = volume_conflicts(release.metadata, facts.current, self._orphans, facts.volumes or ())
+        if conflict := next(conflicts, None):
             raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
         processes = release.metadata["daemons"] | release.metadata["commands"]
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
-        facts = self._facts
         for notice in review_volumes(
             self.project, release, facts.current, facts.volumes or (), own_sandbox=facts.own_sandbox
         ):
