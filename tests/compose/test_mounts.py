@@ -47,6 +47,17 @@ def test_a_path_with_content_is_a_shipped_volume_unless_nobody_writes_there(proj
     assert compiled.warnings == ""
 
 
+@pytest.mark.parametrize("file", ["PG_VERSION", "pgdata/PG_VERSION", "18/docker/PG_VERSION", "ibdata1", "dump.rdb"])
+def test_a_local_database_is_never_shipped(project, file):
+    compiled = project({"db": ["./db:/data"]}, [f"db/{file}"])
+    assert (len(compiled.config("db").named_volumes), shipped(compiled, "db")) == (1, set())
+
+
+def test_the_journal_of_a_local_sqlite_database_is_not_shipped(project):
+    compiled = project({"app": ["./app:/app"]}, ["app/main.py", "app/data/site.db", "app/data/site.db-wal"])
+    assert shipped(compiled, "app") == {"app", "app/main.py", "app/data", "app/data/site.db"}
+
+
 @pytest.mark.parametrize("change", ["rm -r data", "rm data/*; touch data/.gitkeep", "echo data > .gitignore"])
 def test_a_written_volume_gets_no_more_updates_once_its_directory_is_local_data(project, change):
     """An update from an empty directory would delete every file that the service has not changed."""

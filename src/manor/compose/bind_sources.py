@@ -36,6 +36,8 @@ _SYSTEM_TREES: Final = (
 _COMMON_PLACES: Final = ("..", "/var/cache", "/var/lib", "/var/log", "/var/www")  # besides /srv, /opt and the like
 _SYSTEM_PATH: Final = re.compile(r"(~|/root|/home(/[^/]+)?)|.*/\.(ssh|gnupg|aws|kube|docker)(/.*)?")
 _FILE_NAME: Final = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|json|xml|env|key|pem|crt|sock|sh|sql|txt|log|db)")
+# Of PostgreSQL, MySQL, MongoDB, Redis and RabbitMQ. Merged into a live database, such files would corrupt it.
+_DATABASE_FILE: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|dump\.rdb|appendonly(dir|\.aof)|mnesia")
 
 
 class Kind(enum.Enum):
@@ -68,6 +70,13 @@ def volume_for(key: str, *, shipped: bool = False) -> str:
     words = "-".join(re.findall("[A-Za-z0-9]+", key))[:50] or ("project" if shipped else "data")
     digest = hashlib.sha256(os.fsencode(f"{key}\0shipped" if shipped else key))
     return f"{words}-{digest.hexdigest()[:6]}"
+
+
+def _is_database(directory: Path, names: set[str]) -> bool:
+    """PostgreSQL's files may also be in a lone subdirectory: `pgdata`, or `18/docker` from version 18 on."""
+    has_one_entry = len(names - PLACEHOLDERS) == 1
+    nested = (file for pattern in ("*/PG_VERSION", "*/docker/PG_VERSION") for file in directory.glob(pattern))
+    return any(map(_DATABASE_FILE.fullmatch, names)) or (has_one_entry and any(nested))
 
 
 class BindSources:
@@ -182,7 +191,8 @@ class BindSources:
     def _holds_data(self, path: Path) -> bool:
         """Whether a project directory is missing, empty, or was filled by a local run."""
         try:
-            if set(os.listdir(path)) <= PLACEHOLDERS:
+            names = set(os.listdir(path))
+            if names <= PLACEHOLDERS or _is_database(path, names):
                 return True
         except OSError as error:
             return not isinstance(error, NotADirectoryError)

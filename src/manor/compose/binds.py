@@ -22,6 +22,10 @@ from manor.verwalter.allowances import Allowances
 CONTENT_DIRECTORY: Final = "/.manor/mounts"
 TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 
+# SQLite would apply a journal from this machine to the database that the service has changed since.
+_NO_SQLITE_JOURNALS: Final = tuple(
+    f"!*.{name}-{suffix}" for name in ("db", "sqlite", "sqlite3") for suffix in ("wal", "shm", "journal")
+)
 _EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")  # with empty directories
 _INSTEAD_OF_DOCKER: Final = {
     "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
@@ -133,7 +137,7 @@ class Binds:
         apart = {inner.path for inner in (*self._sources.volumes_inside(source), *self._sources.data_inside(source))}
         volumes = sorted({str(path.relative_to(source.path)) for path in apart} | self._covered(source))
         secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
-        rules = [*_EVERYTHING, *(f"!/{glob.escape(path)}" for path in volumes + secrets)]
+        rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *(f"!/{glob.escape(path)}" for path in volumes + secrets)]
         yield Tagged("Copy", {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True})
         yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
         if secrets:
