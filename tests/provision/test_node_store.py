@@ -105,6 +105,16 @@ def test_a_computer_keeps_all_keys_for_secrets_for_a_rebuilt_cluster(stores, tmp
     assert live_keys(rebuilt.secret_keys[DEFAULT_SANDBOX_KEY]) == identities
 
 
+def test_a_token_that_was_deleted_from_the_saved_file_is_named(stores, tmp_path):
+    cluster, record = Cluster("shop", tmp_path / "saved", ClusterFile()), stores["a"].read_record()
+    record = with_tokens(record, parse_tokens(make_token("leaked", "viewer")[1].encode(), "new"))
+    local_copy.save_credentials(cluster, record, {})
+    assert local_copy.unsaved_tokens(cluster, record) == []
+    file = cluster.directory / "tokens.yaml"
+    file.write_text("".join(line for line in file.read_text().splitlines(True) if "leaked" not in line))
+    assert local_copy.unsaved_tokens(cluster, record) == ["leaked"]
+
+
 def test_only_entries_added_by_hand_are_taken_from_the_saved_tokens(stores, tmp_path):
     cluster = Cluster("shop", tmp_path / "saved", ClusterFile())
     local_copy.save_credentials(cluster, stores["a"].read_record(), {})

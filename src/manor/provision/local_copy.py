@@ -14,7 +14,7 @@ from manor.provision.clusters import Cluster
 from manor.provision.credentials import is_admin_token, personal_token_name
 from manor.provision.key_files import generate_identity, identities_file, parse_identities
 from manor.provision.keyring import live_keys, with_file
-from manor.provision.record import Record, cluster_key_file, parse_tokens, tokens_file, with_tokens
+from manor.provision.record import Record, cluster_key_file, live_tokens, parse_tokens, tokens_file, with_tokens
 from manor.provision.ssh_nodes import this_user
 from manor.provision.survey import Survey
 from manor.trust.tokens import TokenEntry, make_token
@@ -67,6 +67,15 @@ def saved_tokens(cluster: Cluster) -> tuple[TokenEntry, ...]:
     file = cluster.directory / "tokens.yaml"
     content = file.read_bytes() if file.exists() else b""
     return parse_tokens(re.sub(rb'(?m)^- \{"name": .*', b"", content), str(file))
+
+
+def unsaved_tokens(cluster: Cluster, record: Record) -> list[str]:
+    """Name the valid tokens that the saved tokens.yaml lacks: a colleague created them, or their lines were deleted."""
+    file = cluster.directory / "tokens.yaml"
+    if not file.exists():
+        return []
+    content = file.read_bytes()
+    return sorted(entry.name for entry in live_tokens(record) if entry.hash.encode() not in content)
 
 
 def with_personal_token(cluster: Cluster, record: Record, name: str | None = None) -> tuple[Record, str | None]:

@@ -155,6 +155,8 @@ class _Setup:
 
     def _choose_tokens(self) -> None:
         """Take entries that were added to the saved tokens.yaml, unless the cluster may have revoked them unseen."""
+        if names := ", ".join(local_copy.unsaved_tokens(self.cluster, self.record)):
+            self.display.say(f"tokens that this computer's copy lacks stay valid: {names}; see `manor token revoke`")
         saved = [entry for entry in local_copy.saved_tokens(self.cluster) if entry.hash not in self.record.tokens]
         if self.survey.record is None or self.cluster.file.id == self.record.id:
             self.record = with_tokens(self.record, saved)
