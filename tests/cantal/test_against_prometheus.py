@@ -114,7 +114,6 @@ def _answers(address: str, query: str, moment: float) -> dict[tuple[tuple[str, s
     }
 
 
-@pytest.mark.case("cantal-75")
 def test_both_answer_alike(tmp_path: Path, target: str, prometheus: str) -> None:
     agent = Agent(tmp_path, 1, "--interval", "1000")
     (tmp_path / "config" / "disks.scrape.yaml").write_text(

@@ -36,7 +36,6 @@ def _agents(directory: Path, count: int, *flags: str, storage: bool = False) -> 
     ]
 
 
-@pytest.mark.case("cantal-39", "cantal-47")
 def test_three_agents_know_each_other_after_one_introduction_each(tmp_path: Path) -> None:
     agents = _agents(tmp_path, 3)
     with running(*agents):
@@ -106,7 +105,6 @@ def _refused(agent: Agent, reason: str) -> float:
     )
 
 
-@pytest.mark.case("cantal-40")
 def test_other_names_and_other_keys_are_other_clusters(tmp_path: Path, tapped_loopback: list[bytes]) -> None:
     keys = []
     for number in (1, 2):
@@ -137,7 +135,6 @@ def test_other_names_and_other_keys_are_other_clusters(tmp_path: Path, tapped_lo
     assert not [frame for frame in gossip if b"node-" in frame or b"vermilion" in frame]
 
 
-@pytest.mark.case("cantal-41")
 def test_a_killed_agent_is_dead_for_the_others(tmp_path: Path) -> None:
     """Within ten seconds on a machine that has time; scenario 13 proves them on a virtual clock."""
     agents = _agents(tmp_path, 3)
@@ -151,7 +148,6 @@ def test_a_killed_agent_is_dead_for_the_others(tmp_path: Path) -> None:
         wait_until(lambda: first.get("/v1/status")["peers"] == {**NOBODY, "alive": 1, "dead": 1})
 
 
-@pytest.mark.case("cantal-41")
 def test_a_quick_restart_goes_unnoticed(tmp_path: Path) -> None:
     """Quick beside the time after which somebody is dead; here a start may take as long as a busy machine wants."""
     agents = _agents(tmp_path, 3)
@@ -173,7 +169,6 @@ def test_a_quick_restart_goes_unnoticed(tmp_path: Path) -> None:
         assert first.peers()[second.id]["known_since"] == pytest.approx(before, abs=1000)
 
 
-@pytest.mark.case("cantal-43")
 def test_a_cluster_that_was_stopped_finds_itself_by_what_it_stored(tmp_path: Path) -> None:
     agents = _agents(tmp_path, 4, storage=True)
     with running(*agents):
@@ -199,7 +194,6 @@ def test_kill_nine_loses_no_old_peer_list(tmp_path: Path) -> None:
         assert json.loads(peers.read_text())["members"][0]["addresses"] == [agents[1].address]
 
 
-@pytest.mark.case("cantal-44")
 def test_what_join_answers(tmp_path: Path) -> None:
     alone = Agent(tmp_path, 1)
     first, second = Agent(tmp_path, 2, "--cluster-name", "c"), Agent(tmp_path, 3, "--cluster-name", "c")
@@ -225,7 +219,6 @@ def test_what_join_answers(tmp_path: Path) -> None:
         assert answer == {"ok": True, "state": "unanswered", "id": None}
 
 
-@pytest.mark.case("cantal-45")
 def test_two_agents_with_one_machine_id_both_say_so(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()

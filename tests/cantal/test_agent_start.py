@@ -34,7 +34,6 @@ def _sockets_of(pid: int) -> tuple[set[str], set[str]]:
     return found["tcp"], found["udp"]
 
 
-@pytest.mark.case("cantal-01")
 def test_without_flags_it_listens_on_loopback_only_and_does_not_gossip(tmp_path: Path) -> None:
     with own_network_namespace() as namespace:  # where the usual port is free for certain
         _without_flags(Agent(tmp_path, 1, port=22682, namespace=namespace, flags_of_tests=False))
@@ -58,7 +57,6 @@ def _refused(*flags: str) -> str:
     return ended.stderr.strip()
 
 
-@pytest.mark.case("cantal-02")
 def test_a_bad_value_is_one_line_and_exit_status_two(tmp_path: Path) -> None:
     assert "`localhost` is not an IP address" in _refused("--host", "localhost")
     assert "`xyz` is not a machine id" in _refused("--override-machine-id", "xyz")
@@ -93,7 +91,6 @@ def test_a_key_file_others_may_read_is_refused(tmp_path: Path) -> None:
     assert str(key) in _refused("--cluster-key-file", str(key), "--port", str(free_port()))
 
 
-@pytest.mark.case("cantal-04")
 def test_a_clean_stop_saves_and_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     storage = tmp_path / "storage"
     agent = Agent(tmp_path, 1, "--storage-dir", str(storage), "--cluster-name", "c")

@@ -40,7 +40,6 @@ def _status(agent: Agent, path: str, body: Any = None, **headers: str) -> int:
     return 200
 
 
-@pytest.mark.case("cantal-55")
 def test_tokens_roles_origins_and_hosts(tmp_path: Path, namespace: str) -> None:
     viewer, viewer_entry = make_token("eve", "viewer")
     operator, operator_entry = make_token("oscar", "operator")

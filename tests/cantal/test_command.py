@@ -19,7 +19,7 @@ from tests.cantal.agent_runner import DEADLINE_S, Agent, introduce, own_network_
 from tests.ports import free_port
 
 CANTAL = str(Path(sys.executable).with_name("cantal"))
-pytestmark = [pytest.mark.system, pytest.mark.case("cantal-86")]
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,6 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         yield one
 
 
-@pytest.mark.case("cantal-76")
 def test_the_usual_client_library_works(agent: Agent) -> None:
     prometheus = PrometheusConnect(url=f"http://{agent.address}")
     assert prometheus.check_prometheus_connection()
@@ -52,7 +51,6 @@ def test_the_usual_client_library_works(agent: Agent) -> None:
     assert len(many[0]["values"]) >= 4
 
 
-@pytest.mark.case("cantal-76")
 def test_what_grafana_asks(agent: Agent) -> None:
     assert agent.prometheus("query", query="1+1")["result"][1] == "2"
     now = time.time()
@@ -69,7 +67,6 @@ def test_what_grafana_asks(agent: Agent) -> None:
     assert agent.prometheus("status/buildinfo")["version"] == "3.0.0"
 
 
-@pytest.mark.case("cantal-77")
 @pytest.mark.parametrize(
     ("path", "arguments", "status", "type_", "text"),
     [
@@ -116,7 +113,6 @@ def test_errors_in_prometheus_words(
     assert text in document["error"]
 
 
-@pytest.mark.case("cantal-57")
 def test_metrics_in_both_formats(agent: Agent) -> None:
     text = agent.raw("/metrics").decode()
     names = {sample.name for family in parse_text(text) for sample in family.samples}
@@ -146,7 +142,6 @@ def test_our_own_client(agent: Agent) -> None:
         assert refused.value.type == "bad_data"
 
 
-@pytest.mark.case("cantal-78")
 def test_queries_that_would_end_or_stop_an_agent(agent: Agent, tmp_path: Path) -> None:
     deep, long = "(" * 10_000 + "1" + ")" * 10_000, "sum(" * 600 + "up" + ")" * 600
     for query in (deep, long, "a[1e300]"):

@@ -91,7 +91,6 @@ def manor(cluster: Cluster, tmp_path: Path) -> Iterator[Manor]:
 
 @pytest.mark.longest
 @pytest.mark.timeout(900)
-@pytest.mark.case("manor-02", "manor-09")
 def test_install_push_upgrade_and_purge(cluster: Cluster, manor: Manor, tmp_path: Path) -> None:
     etc = ("--etc", str(ROOT / "examples/django/nodes"))
 

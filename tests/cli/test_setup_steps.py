@@ -54,7 +54,6 @@ def test_good_machines_have_no_problems() -> None:
     assert [list(setup.problems_of(one, all_, PACKAGES)) for one in all_] == [[], []]
 
 
-@pytest.mark.case("manor-02")
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [

@@ -106,9 +106,6 @@ def user(tmp_path_factory):
         yield deployer
 
 
-@pytest.mark.case("svc-01")
-@pytest.mark.case("svc-02")
-@pytest.mark.case("svc-03")
 def test_django_is_served_over_https_and_updated_without_a_failed_request(user, tmp_path):
     project = django_project(tmp_path)
     manor = partial(user.manor, project)
@@ -140,7 +137,6 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
     wait_until("metrics", lambda: user.page("node2") and "node2" in user.cluster.run("node2", *query), within_s=90)
 
 
-@pytest.mark.case("svc-13")
 def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     project = checkout(tmp_path / "laptop")
 

@@ -92,7 +92,6 @@ def up(project):
 
 
 @pytest.mark.system
-@pytest.mark.case("svc-11")
 def test_services_run_without_root_and_keep_their_data(users_project, prepare):
     project = prepare(users_project, COMPOSE)
     project.write("compose.override.yaml", 'services: { web: { volumes: [".:/app"] } }')

@@ -204,7 +204,6 @@ def test_root_with_the_usual_rights_cannot_change_its_mounts(containers: Contain
     assert "Read-only file system" in said
 
 
-@pytest.mark.case("lithos-32")
 def test_many_starts_at_once_leave_the_hosts_devices_alone(containers: Containers, devices: Path) -> None:
     before = {name: os.stat(f"/dev/{name}") for name in ("null", "zero", "full", "random", "urandom", "tty")}
     script = "chmod 600 /dev/* ; chown 5 /dev/null /dev/zero; echo x > /sys/x; test -c /dev/null"

@@ -70,7 +70,6 @@ def make_image(built: Path) -> Path:
     return root
 
 
-@pytest.mark.case("verwalter-75")
 def test_it_arrives_whole_and_the_remote_shell_runs_outside_of_the_id_map(folder: Path) -> None:
     home = folder / "home"
     home.mkdir()

@@ -34,7 +34,6 @@ def have(cluster: Cluster, image: str, names: Sequence[str]) -> bool:
     return all((cluster.directory / name / "images" / image).is_dir() for name in names)
 
 
-@pytest.mark.case("verwalter-59", "verwalter-98", "verwalter-97")
 def test_sent_once_and_spread_and_fetched_by_who_was_off(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "cluster.key").touch(mode=0o600)
     (tmp_path / "cluster.key").write_text(generate_key() + "\n")

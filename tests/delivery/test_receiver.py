@@ -128,7 +128,6 @@ def test_an_image_arrives_whole_and_shares_what_did_not_change(node: Node, tmp_p
         node.deliver(second, "app.1")
 
 
-@pytest.mark.case("verwalter-96")
 def test_links_and_flipped_bits_in_staging_harm_nothing(node: Node, tmp_path: Path) -> None:
     """A symlink that rsync had left in staging was followed, and files outside of all images were written."""
     root, precious = image(tmp_path / "a", x="x" * 1000, y="y", z="z"), tmp_path / "precious"
@@ -168,7 +167,6 @@ def test_a_sender_who_goes_on_writing_changes_no_image(node: Node, tmp_path: Pat
     assert (node.images / "app.1/x").read_text() == "good"
 
 
-@pytest.mark.case("verwalter-97")
 def test_an_interrupted_push_beside_another_harms_no_image(node: Node, tmp_path: Path) -> None:
     """`--partial` of a slower push used to truncate files of the image that the faster one had published."""
     root = image(tmp_path / "a", x="x" * 1000)

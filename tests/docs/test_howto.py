@@ -56,7 +56,6 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 @pytest.mark.longest
 @pytest.mark.timeout(900)
 @pytest.mark.alone("cluster")
-@pytest.mark.case("manor-16")
 def test_podman_instead_of_lithos(tmp_path: Path) -> None:
     build_package()
     write_files((ROOT / "docs/howto/podman.md").read_text(), tmp_path / "nodes")

@@ -57,7 +57,6 @@ def cluster() -> Iterator[Cluster]:
 @pytest.mark.longest
 @pytest.mark.timeout(2400)
 @pytest.mark.alone("demo")  # whose layers and images it uses
-@pytest.mark.case("manor-01", "manor-08", "manor-14")
 def test_every_command_prints_what_the_text_shows(cluster: Cluster, tmp_path: Path) -> None:
     GuestBook(cluster, main.PROJECT, print).copy_project()  # with the layers that are kept there
     (main.PROJECT / "manor.yaml").write_bytes((EXAMPLE / "manor.yaml").read_bytes())

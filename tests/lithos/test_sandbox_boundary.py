@@ -35,7 +35,6 @@ def cpu_s(pid: int) -> float:
 # --- devices and system files -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.case("lithos-32")
 @pytest.mark.parametrize("mapped", [False, True])
 def test_root_inside_cannot_harm_devices_or_sys(machine: Machine, mapped: bool) -> None:
     maps = [{"inside": 0, "outside": 10_000, "count": 1000}] if mapped else []
@@ -84,7 +83,6 @@ def test_what_leaves_by_files_of_the_kernel_is_closed(machine: Machine) -> None:
 # --- paths ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.case("lithos-64")
 def test_a_volume_that_is_swapped_with_a_link_never_shows_the_host(machine: Machine) -> None:
     """CVE-2021-30465 and its kin: between the look at a path and its use there is somebody else."""
     machine.sandbox("shop", **{"writable-paths": {"/data": str(machine.host_dir)}})
@@ -116,7 +114,6 @@ def test_a_volume_that_is_swapped_with_a_link_never_shows_the_host(machine: Mach
     assert [path.name for path in machine.host_dir.rglob("x")] == [], "the tmpfs was below it each time"
 
 
-@pytest.mark.case("lithos-65")
 def test_no_process_starts_in_a_directory_of_the_host(machine: Machine) -> None:
     """CVE-2024-21626: a working directory that leads through a descriptor of the runtime."""
     machine.sandbox("shop", **{"writable-paths": {"/data": str(machine.host_dir)}})
@@ -164,7 +161,6 @@ def test_an_image_cannot_move_the_places_of_the_system(machine: Machine) -> None
 # --- what a container can cost others ---------------------------------------------------------------------------------
 
 
-@pytest.mark.case("lithos-66")
 def test_a_flood_of_notifications_costs_nobody_else(machine: Machine) -> None:
     probes = {"readiness": {"notify": "systemd"}, "health": {"notify": "systemd", "interval": 60}}
     says = {"executable": "/bin/guest", "arguments": ["notify", "READY=1"], "readiness": {"notify": "systemd"}}
@@ -200,7 +196,6 @@ def test_a_socket_that_never_closes_holds_up_its_sender_only(machine: Machine) -
     assert machine.leftovers() == []
 
 
-@pytest.mark.case("lithos-67")
 def test_probes_that_hang_delay_their_own_sandbox_only(machine: Machine) -> None:
     def probed(timeout: float, *command: str) -> dict[str, Any]:
         health = {"exec": ["/bin/busybox", *command], "interval": 0.5, "timeout": timeout, "failures": 2}

@@ -16,17 +16,14 @@ ROOT = Path(__file__).parents[2]
 NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def run(size" in path.read_text())
 
 
-SHOWS = {
+MARKS = {
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
-    "pages_frames": pytest.mark.case("manor-13"),
-    "lithos_many": pytest.mark.case("lithos-77"),
-    "lithos_restart": pytest.mark.case("lithos-77"),
 }
 
 
 @pytest.mark.system
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [pytest.param(name, marks=SHOWS.get(name, ())) for name in NAMES])
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in NAMES])
 def test_a_benchmark_in_small_size_measures_something(name: str) -> None:
     result = subprocess.run(
         [sys.executable, "-m", "benchmarks", "--small", name], cwd=ROOT, capture_output=True, text=True

@@ -33,7 +33,6 @@ def what_is_left() -> list[str]:
 
 @pytest.mark.serial
 @pytest.mark.timeout(2400)
-@pytest.mark.case("manor-03", "manor-04", "manor-05", "manor-06", "manor-07", "verwalter-77")
 def test_the_tutorials_job_from_building_to_broken_networks() -> None:
     demo = subprocess.run(
         [MANOR, "demo", "--check"], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=2300

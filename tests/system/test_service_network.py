@@ -132,7 +132,6 @@ class User:
         return found
 
 
-@pytest.mark.case("svc-06")
 @pytest.mark.timeout(900)
 def test_services_across_real_nodes(tmp_path):
     package = build_package()

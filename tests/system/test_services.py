@@ -154,7 +154,6 @@ def project(tmp_path_factory):
         yield project
 
 
-@pytest.mark.case("svc-08")
 def test_a_new_project_runs_in_the_default_sandbox_which_refuses_host_paths(project):
     role = project.role()
     assert (role["declared_by"], role["ready"]) == ("release", 4)
@@ -166,7 +165,6 @@ def test_a_new_project_runs_in_the_default_sandbox_which_refuses_host_paths(proj
     assert project.role()["versions"] == role["versions"]
 
 
-@pytest.mark.case("svc-02")
 def test_a_deploy_under_load_fails_no_request_and_leaves_the_database_running(project):
     migrations, stop = project.migrations().count("done"), threading.Event()
 
@@ -195,7 +193,6 @@ def test_a_deploy_under_load_fails_no_request_and_leaves_the_database_running(pr
     assert "nothing has changed" in project.manor("deploy").stdout
 
 
-@pytest.mark.case("svc-03")
 def test_a_crashing_worker_rolls_everything_back_and_a_fix_succeeds_at_once(project):
     good, fetch = project.role()["version"], project.client("node2", "web", 80)
     failed = project.deploy("broken", worker="echo ImportError: celery; exit 1")
@@ -208,7 +205,6 @@ def test_a_crashing_worker_rolls_everything_back_and_a_fix_succeeds_at_once(proj
     assert project.role()["rollback_to"] == good
 
 
-@pytest.mark.case("svc-07", "svc-12")
 def test_a_volume_moves_with_every_row_and_survives_the_death_of_its_node(project):
     target = "node2" if project.holders() == ["node3"] else "node3"
     fetch, committed = project.client("node1", "db", 5432), set()

@@ -95,7 +95,6 @@ def test_a_register_that_survives_a_cut(place: ProjectFolder) -> None:
     assert "the register has kept its word\n" in clone(place, "register").out("test")
 
 
-@pytest.mark.case("vagga-40")
 def test_a_front_end_is_bundled_by_node_and_served_without_it(place: ProjectFolder) -> None:
     project = clone(place, "frontend")
     assert "# pass 1" in project.out("test")
@@ -107,7 +106,6 @@ def test_a_front_end_is_bundled_by_node_and_served_without_it(place: ProjectFold
     assert not (project.image("served") / "usr/bin/node").exists()
 
 
-@pytest.mark.case("vagga-79")
 def test_the_guest_book_with_its_two_databases(place: ProjectFolder) -> None:
     project = clone(place, "django")
     (project.root / "lib/manor").mkdir(parents=True, exist_ok=True)

@@ -32,7 +32,6 @@ def test_names_of_variables_match_patterns() -> None:
     assert not matches("LC", "LC_*") and not matches("AB", "A") and not matches("ABA", "AB*BA") and matches("x", "*")
 
 
-@pytest.mark.case("vagga-54")
 def test_taking_sources_away_from_the_top_shows_the_next_one() -> None:
     plan: Any = {
         "weakest": {"X": "weakest", "PATH": "/bin"},
@@ -136,7 +135,6 @@ Options:
 """
 
 
-@pytest.mark.case("vagga-61")
 def test_arguments_become_variables() -> None:
     found = variables("go", USAGE, ["-vv", "--name", "a b", "-i", "x", "-i", "y'z", "p", "q r"])
     assert found == {

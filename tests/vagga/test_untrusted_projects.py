@@ -20,7 +20,7 @@ from tests.vagga.projects import ProjectFolder, copy_programs
 
 Tiny = Callable[..., ProjectFolder]
 
-pytestmark = [pytest.mark.system, pytest.mark.case("vagga-92")]
+pytestmark = pytest.mark.system
 
 SECRET = "hunter2"
 

@@ -32,7 +32,6 @@ def followers(cluster: Cluster, leader: str) -> list[str]:
     return [name for name in cluster.processes if name != leader]
 
 
-@pytest.mark.case("verwalter-02", "verwalter-03", "verwalter-22", "verwalter-79", "verwalter-80", "verwalter-101")
 def test_any_node_answers_for_all_and_the_next_leader_goes_on(tmp_path: Path) -> None:
     private(tmp_path / "cluster.key", generate_key() + "\n")
     with running_cluster(tmp_path, *THREE) as cluster:
@@ -71,7 +70,6 @@ def test_any_node_answers_for_all_and_the_next_leader_goes_on(tmp_path: Path) ->
         until(lambda: leader not in asked(), "its instances to be placed elsewhere")
 
 
-@pytest.mark.case("verwalter-21")
 def test_without_a_key_nodes_do_not_answer_for_each_other(tmp_path: Path) -> None:
     with running_cluster(tmp_path, *THREE) as cluster:
         leader = cluster.wait_leader()
@@ -103,7 +101,6 @@ def test_without_a_key_nodes_do_not_answer_for_each_other(tmp_path: Path) -> Non
         assert cluster.ask(leader, "logs/changes")[0] == 200
 
 
-@pytest.mark.case("verwalter-86", "verwalter-100", "verwalter-76")
 def test_a_node_never_becomes_more_open(tmp_path: Path) -> None:
     """HUP while keys or tokens were being replaced used to make every stranger admin."""
     keys, tokens = tmp_path / "cluster.key", tmp_path / "tokens.yaml"
@@ -180,7 +177,6 @@ def test_a_node_never_becomes_more_open(tmp_path: Path) -> None:
         until(lambda: ask("alpha", "status", viewer)[0] == 401, "all tokens to be revoked")
 
 
-@pytest.mark.case("verwalter-87", "verwalter-88")
 def test_reports_are_for_one_node_and_good_once(tmp_path: Path) -> None:
     """A captured report used to be good on every other node, and for a minute on the same."""
     text = generate_key() + "\n"
@@ -215,7 +211,6 @@ def test_reports_are_for_one_node_and_good_once(tmp_path: Path) -> None:
         assert cluster.ask(leader, "nodes")[1][one]["report"]["instances"] == report["instances"]
 
 
-@pytest.mark.case("verwalter-04")
 def test_a_leader_that_was_stopped_follows(tmp_path: Path) -> None:
     private(tmp_path / "cluster.key", generate_key() + "\n")
     settings = "election: {message-timeout: [6s, 8s], unresponsive-after: 10m}\n"
@@ -235,7 +230,6 @@ def test_a_leader_that_was_stopped_follows(tmp_path: Path) -> None:
         assert [event["to"] for event in events].count("Leader") == 1, "it did not lead again"
 
 
-@pytest.mark.case("verwalter-20")
 def test_a_scheduler_that_fails_on_the_leader_only_makes_another_lead(tmp_path: Path) -> None:
     settings = SETTINGS + "scheduler: {fail-limit: 3s}\n"
     with running_cluster(tmp_path, *THREE, settings=settings) as cluster:
@@ -247,7 +241,6 @@ def test_a_scheduler_that_fails_on_the_leader_only_makes_another_lead(tmp_path: 
         assert cluster.processes[leader].poll() is None
 
 
-@pytest.mark.case("verwalter-83")
 def test_a_new_leader_whose_scheduler_raises_changes_nothing(tmp_path: Path) -> None:
     with running_cluster(tmp_path, *THREE) as cluster:
         leader = cluster.wait_leader()
@@ -272,7 +265,6 @@ def test_a_new_leader_whose_scheduler_raises_changes_nothing(tmp_path: Path) -> 
         assert all(rendered(name) for name in rest)
 
 
-@pytest.mark.case("verwalter-99")
 def test_an_old_schedule_comes_back(tmp_path: Path) -> None:
     with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
         cluster.wait_leader()
@@ -315,7 +307,6 @@ def test_with_certificates_tokens_are_taken_from_others(tmp_path: Path) -> None:
         print(cluster.log("alpha")[-3000:])
 
 
-@pytest.mark.case("verwalter-64")
 def test_others_are_let_in_only_with_keys(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, ["alpha"])
     try:

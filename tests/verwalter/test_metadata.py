@@ -20,7 +20,6 @@ def tree(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
-@pytest.mark.case("verwalter-102")
 def test_files_become_versions_and_a_broken_one_is_listed(tmp_path: Path) -> None:
     files = {
         "site/v1.2.yaml": "yes: no\nport: 0x50\n",
@@ -44,7 +43,6 @@ def test_what_is_no_plain_data_is_an_error_of_its_file(tmp_path: Path, text: str
     assert found.values == {"good": "x"}
 
 
-@pytest.mark.case("verwalter-45")
 def test_many_changes_are_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """500 files written over a second: read once when it is quiet, at most once in between."""
     monkeypatch.setattr(metadata, "QUIET_S", 2.0)  # a busy machine makes pauses of its own
@@ -115,7 +113,6 @@ def test_the_first_source_wins_and_mappings_are_joined_one_level_deep(sources: t
     assert list(sources) == before, "sources are not changed"
 
 
-@pytest.mark.case("verwalter-24")
 def test_a_node_renders_the_roles_that_stand_there_with_all_their_variables() -> None:
     data = {
         "vars": {"a": {"x": 2, "y": {"p": 1}}, "site": "example"},

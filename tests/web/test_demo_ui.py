@@ -46,6 +46,5 @@ def demo(tmp_path: Path) -> Iterator[str]:
 @pytest.mark.longest
 @pytest.mark.timeout(3000)
 @pytest.mark.alone("demo")
-@pytest.mark.case("manor-10", "manor-11")
 def test_every_page_and_every_button_of_the_demo(demo: str) -> None:
     run("--test", "web/tests/demo.test.ts", DEMO=demo)

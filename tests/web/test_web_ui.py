@@ -23,13 +23,11 @@ def test_what_the_pages_compute() -> None:
 
 @pytest.mark.alone("browser")
 @pytest.mark.longest
-@pytest.mark.case("manor-12", "verwalter-68")
 def test_the_pages_in_a_browser() -> None:
     run("--test", "web/tests/pages.test.ts")
 
 
 @pytest.mark.alone("browser")
-@pytest.mark.case("manor-15")
 def test_a_page_of_another_site_can_change_nothing(tmp_path: Path) -> None:
     with one_machine(tmp_path) as agents:
         run("--test", "web/tests/csrf.test.ts", AGENTS=" ".join(agents))
@@ -42,7 +40,6 @@ def test_the_pages_on_real_agents(tmp_path: Path) -> None:
 
 
 @pytest.mark.alone("browser")
-@pytest.mark.case("cantal-60")
 def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
     hostile = "<img src=x onerror=alert(1)>"
     (tmp_path / hostile).symlink_to(shutil.which("sleep") or "")

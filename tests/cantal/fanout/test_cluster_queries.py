@@ -211,7 +211,6 @@ def assert_alike(got: object, expected: object, query: str) -> None:
         assert got == expected, query
 
 
-@pytest.mark.case("cantal-80")
 def test_every_node_answers_as_one_engine_with_all_series_would() -> None:
     stores, whole, end = made_up(["alpha", "beta", "gamma", "delta"])
     assert len(QUERIES) >= 100
@@ -245,7 +244,6 @@ def test_a_delayed_request_is_not_taken_for_clock_skew(age_s, is_skew):
     assert any("the clock of alpha differs" in text for text in asyncio.run(ask()).warnings) == is_skew
 
 
-@pytest.mark.case("cantal-82")
 def test_a_strange_old_or_repeated_question_is_refused_and_a_good_one_shows_nothing() -> None:
     stores, _, end = made_up(["alpha", "beta"])
     keys = ClusterKeys.parse(KEY, "key").purpose("peer")
@@ -285,7 +283,6 @@ def test_a_strange_old_or_repeated_question_is_refused_and_a_good_one_shows_noth
     asyncio.run(ask())
 
 
-@pytest.mark.case("cantal-83")
 def test_missing_nodes_are_named_and_relays_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     stores, whole, end = made_up([f"node{number}" for number in range(9)])
     monkeypatch.setattr("manor.cantal.fanout.cluster.DIRECT_MAX", 4)
@@ -437,7 +434,6 @@ def test_a_hasty_question_costs_nobody_else_a_node() -> None:
     asyncio.run(ask())
 
 
-@pytest.mark.case("cantal-81")
 def test_of_many_nodes_few_are_asked_directly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections are kept for half a second."""
     monkeypatch.setattr(asking, "IDLE_S", 0.5)

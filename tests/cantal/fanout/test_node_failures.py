@@ -48,7 +48,6 @@ def _lost_ways(agent: Agent) -> set[tuple[str, str]]:
     }
 
 
-@pytest.mark.case("cantal-42")
 def test_a_link_that_fails_in_one_direction_is_seen_from_a_third_node(tmp_path: Path) -> None:
     (tmp_path / "config").mkdir()
     (tmp_path / "config" / "agent.yaml").write_text("gossip: {suspicion-min: 30s}\n")  # nobody dies of a busy machine
@@ -67,7 +66,6 @@ def test_a_link_that_fails_in_one_direction_is_seen_from_a_third_node(tmp_path: 
                 time.sleep(0.2)
 
 
-@pytest.mark.case("cantal-52", "cantal-79")
 def test_a_frozen_member_costs_one_query_three_seconds(tmp_path: Path) -> None:
     agents = _cluster(tmp_path)
     with running(*agents):
@@ -100,7 +98,6 @@ def test_a_frozen_member_costs_one_query_three_seconds(tmp_path: Path) -> None:
         assert last + 4 * INTERVAL_S < newest <= last + 5 * INTERVAL_S
 
 
-@pytest.mark.case("cantal-79")
 def test_a_series_that_ends_has_no_value_from_its_next_tick_on(tmp_path: Path) -> None:
     with own_network_namespace() as namespace:
         enter = ["nsenter", f"--net={namespace}", "ip", "link"]
@@ -124,7 +121,6 @@ def test_a_series_that_ends_has_no_value_from_its_next_tick_on(tmp_path: Path) -
             assert not agent.values(series, time=following)
 
 
-@pytest.mark.case("cantal-84")
 def test_a_member_whose_clock_is_late_has_its_rates_like_the_others(tmp_path: Path) -> None:
     agents = _cluster(tmp_path, Agent(tmp_path, 9, "--cluster-name", "c", behind_s=30.0), count=2)
     with running(*agents):
@@ -155,7 +151,6 @@ def expensive() -> list[str]:
     ]
 
 
-@pytest.mark.case("cantal-85")
 def test_expensive_queries_delay_neither_scans_nor_gossip(tmp_path: Path, expensive: list[str]) -> None:
     agents = [Agent(tmp_path, number, "--cluster-name", "c", "--interval", "2000") for number in (1, 2)]
     unasked = Agent(tmp_path, 3, "--interval", "2000")

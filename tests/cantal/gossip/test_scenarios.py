@@ -19,7 +19,7 @@ from manor.simulation.network import LinkConditions
 from manor.trust.keys import ClusterKeys
 from tests.cantal.gossip.simulated_cluster import EPOCH_MS, Node, World, address_of, seeds, size
 
-pytestmark = [pytest.mark.case("cantal-46"), pytest.mark.simulate, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.simulate, pytest.mark.timeout(1800)]
 
 
 def test_s1_ten_nodes_and_one_known_address() -> None:

@@ -95,7 +95,6 @@ def configured(directory: Path, *flags: str, **files: str) -> Agent:
     return agent
 
 
-@pytest.mark.case("cantal-58")
 def test_a_scraped_target_is_there_while_it_answers(tmp_path: Path, target: Target) -> None:
     port = target.server_address[1]
     text = f"targets: ['http://127.0.0.1:{port}/metrics']\ninterval: 2s\ntimeout: 1900ms\nlabels: {{site: a}}\n"
@@ -112,7 +111,6 @@ def test_a_scraped_target_is_there_while_it_answers(tmp_path: Path, target: Targ
         wait_until(lambda: list(agent.values('up{job="queue"}').values()) == [0.0])
 
 
-@pytest.mark.case("cantal-03")
 def test_a_bad_file_beside_a_good_one(tmp_path: Path, target: Target) -> None:
     good = f"targets: ['http://127.0.0.1:{target.server_address[1]}/metrics']\ninterval: 2s\ntimeout: 1900ms\n"
     agent = configured(tmp_path, good__scrape=good, bad__scrape="targets: ['http://a/']\ninterval: 0\n")
@@ -125,7 +123,6 @@ def test_a_bad_file_beside_a_good_one(tmp_path: Path, target: Target) -> None:
     assert (checked.returncode, checked.stdout) == (1, expected + "\n")
 
 
-@pytest.mark.case("cantal-58")
 def test_statsd_packets_become_series(tmp_path: Path) -> None:
     port = free_port()
     agent = configured(tmp_path, gunicorn__statsd=f"port: {port}\n")
@@ -271,7 +268,6 @@ def written(target: Target) -> list[tuple[dict[str, str], int, float]]:
     return found
 
 
-@pytest.mark.case("cantal-58")
 def test_a_receiver_that_fails_at_first_gets_everything_once_and_in_order(tmp_path: Path, target: Target) -> None:
     target.statuses = [503, 503, 503, 204, 204, 400]
     text = (

@@ -42,7 +42,6 @@ eval instant at 0s label_replace(requests{job="a"}, "#", "\xc3\xa9", "", "")
 """
 
 
-@pytest.mark.case("cantal-74")
 def test_cases_are_read_and_judged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "good.test").write_text(FILE)
     assert main([str(tmp_path)]) == 0

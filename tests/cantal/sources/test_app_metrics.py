@@ -122,7 +122,6 @@ def measured(scanned: Scanned) -> dict[tuple[str, tuple[tuple[str, str], ...]], 
     }
 
 
-@pytest.mark.case("cantal-67")
 def test_the_numbers_are_those_of_the_library_itself(tmp_path: Path, workers: list[Worker]) -> None:
     scanned = watching(tmp_path, *workers).scan(2)
     wanted = expected(tmp_path / "numbers")
@@ -134,7 +133,6 @@ def test_the_numbers_are_those_of_the_library_itself(tmp_path: Path, workers: li
     assert measured(scanned) == pytest.approx(expected(tmp_path / "numbers"))
 
 
-@pytest.mark.case("cantal-68")
 def test_a_worker_that_is_killed_and_replaced_takes_nothing_away(tmp_path: Path, workers: list[Worker]) -> None:
     scanned = watching(tmp_path, *workers)
     counters = 'sum by (__name__) ({__name__=~"requests_total|took_seconds_.*|size_.*"})'
@@ -159,7 +157,6 @@ def test_a_worker_that_is_killed_and_replaced_takes_nothing_away(tmp_path: Path,
     assert scanned.ask(counters) == after
 
 
-@pytest.mark.case("cantal-70")
 def test_links_pipes_and_foreign_files_are_named_and_not_read(tmp_path: Path, workers: list[Worker]) -> None:
     numbers, secret = tmp_path / "numbers", tmp_path / "secret.db"
     secret.write_bytes(entry("stolen_total", 1.0))
@@ -203,7 +200,6 @@ def entry(sample: str, value: float, **labels: str) -> bytes:
     return struct.pack("=ii", 8 + len(content), 0) + content
 
 
-@pytest.mark.case("cantal-71")
 def test_random_bytes_beside_good_numbers(tmp_path: Path, workers: list[Worker]) -> None:
     numbers = tmp_path / "numbers"
     scanned = watching(tmp_path, *workers)
@@ -220,7 +216,6 @@ def test_random_bytes_beside_good_numbers(tmp_path: Path, workers: list[Worker])
         assert scanned.ask("sum(requests_total)") == before
 
 
-@pytest.mark.case("cantal-72")
 def test_ever_new_series_reach_a_quota_and_others_do_not_suffer(tmp_path: Path, workers: list[Worker]) -> None:
     greedy = tmp_path / "greedy"
     greedy.mkdir()
@@ -238,7 +233,6 @@ def test_ever_new_series_reach_a_quota_and_others_do_not_suffer(tmp_path: Path, 
         other.end()
 
 
-@pytest.mark.case("cantal-73")
 def test_names_and_labels_cannot_be_forged(open_directory: Path) -> None:
     numbers = open_directory / "numbers"
     numbers.mkdir()

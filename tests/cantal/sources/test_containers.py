@@ -134,7 +134,6 @@ def made_up(directory: Path, layout: str) -> Scanned:
     return Scanned(proc, sys)
 
 
-@pytest.mark.case("cantal-65")
 @pytest.mark.parametrize("layout", ["v1", "hybrid", "v2"])
 def test_containers_and_their_numbers_are_alike_in_every_layout(tmp_path: Path, layout: str) -> None:
     scanned = made_up(tmp_path, layout).scan(2)

@@ -43,7 +43,6 @@ def agrees(name: str, ours: float, before: float, after: float) -> bool:
     return min(before, after) - room <= ours <= max(before, after) + room
 
 
-@pytest.mark.case("cantal-63")
 def test_names_labels_types_and_values_are_those_of_node_exporter() -> None:
     """Others work on this machine: a value may leap for a moment. Only one that never agrees is wrong."""
     command = shutil.which("prometheus-node-exporter")
@@ -177,7 +176,6 @@ EXPECTED = {
 }
 
 
-@pytest.mark.case("cantal-64")
 def test_every_source_says_what_its_file_says(tmp_path: Path) -> None:
     texts = {"a.prom": '# TYPE backup_age_seconds gauge\nbackup_age_seconds{disk="a"} 5\n', "b.prom": "no {metric"}
     for root, files in (("proc", PROC), ("sys", SYS), ("text", texts)):
@@ -193,7 +191,6 @@ def test_every_source_says_what_its_file_says(tmp_path: Path) -> None:
             assert scanned.now(query) == expected, query
 
 
-@pytest.mark.case("cantal-64")
 def test_a_file_system_that_hangs_is_an_error_and_stops_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "self").mkdir()
     lines = [

@@ -34,7 +34,6 @@ def sleepers(request: pytest.FixtureRequest) -> Iterator[list[int]]:
     parent.stdout.close()
 
 
-@pytest.mark.case("cantal-19")
 @pytest.mark.parametrize("sleepers", [1000], indirect=True)
 def test_nobody_is_ever_missing_while_others_come_and_go(sleepers: list[int]) -> None:
     storm = subprocess.Popen(["sh", "-c", "while :; do /bin/true; sleep 0.004; done"])
@@ -48,7 +47,6 @@ def test_nobody_is_ever_missing_while_others_come_and_go(sleepers: list[int]) ->
         storm.wait()
 
 
-@pytest.mark.case("cantal-20")
 def test_a_name_with_brackets_blanks_and_line_feeds(tmp_path: Path) -> None:
     code = "import ctypes,time;ctypes.CDLL(None).prctl(15,b'a) R (b\\nc');print(1,flush=True);time.sleep(600)"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
@@ -81,7 +79,6 @@ def write_stat(
     (proc / str(pid) / "stat").write_text(f"{pid} ({name}) S " + " ".join(map(str, numbers)) + "\n")
 
 
-@pytest.mark.case("cantal-66")
 def test_who_begins_to_work_gets_series(tmp_path: Path) -> None:
     pids = range(10_000_000, 10_001_000)  # higher than any real one, so than this test's
     for pid in pids:
@@ -95,7 +92,6 @@ def test_who_begins_to_work_gets_series(tmp_path: Path) -> None:
     assert scanned.now(f'process_cpu_seconds_total{{pid="{pids[0]}"}}', "command") == {f"pid={pids[0]}": 12.0}
 
 
-@pytest.mark.case("cantal-34")
 def test_a_pid_that_means_another_process_is_another_one(tmp_path: Path) -> None:
     write_stat(tmp_path, name="old", cpu=500_000)
     scanned = Scanned(tmp_path, tmp_path)
@@ -129,7 +125,6 @@ def test_who_has_not_run_is_looked_at_now_and_then_only(tmp_path: Path) -> None:
     assert pages_after(SLOW, written=50) == 50, "others may have changed it"
 
 
-@pytest.mark.case("cantal-21")
 def test_without_root_foreign_processes_are_listed_all_the_same(open_directory: Path) -> None:
     agent = Agent(open_directory, 1)
     agent._command = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", *agent._command]

@@ -43,7 +43,6 @@ def everything(store: Store) -> tuple[list[int], Floats, Mask]:
     return samples.times.tolist(), samples.values, present
 
 
-@pytest.mark.case("cantal-27")
 def test_every_sample_comes_back_bit_for_bit_at_its_own_tick() -> None:
     rng = np.random.default_rng(27)
     store, columns = new_store(), Columns([labels_of("x", n=str(n)) for n in range(1000)])
@@ -120,7 +119,6 @@ def grow(store: Store, first: int, ticks: int, *names: str, begin: float = 0.0) 
         store.seal_full()
 
 
-@pytest.mark.case("cantal-33")
 def test_what_is_older_than_the_window_goes_and_its_series_are_forgotten() -> None:
     store = new_store(keep=120_000)
     grow(store, 0, 60, "old", "lasting")
@@ -147,7 +145,6 @@ def test_the_first_tick_comes_however_late_one_wakes() -> None:
     assert clock.due(first + 3) == first
 
 
-@pytest.mark.case("cantal-32")
 def test_a_clock_that_is_set_moves_all_ticks_along() -> None:
     store, clock, boot = new_store(), TickClock(INTERVAL), 0
     wall = FIRST
@@ -204,7 +201,6 @@ def test_matchers_are_those_of_prometheus(matchers: str, expected: str) -> None:
 # -- files -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.case("cantal-30")
 def test_history_survives_a_sudden_end_and_the_downtime_is_a_gap(tmp_path: Path) -> None:
     store, directory = new_store(), StorageDirectory(tmp_path)
     grow(store, 0, 130, "x")
@@ -223,7 +219,6 @@ def test_history_survives_a_sudden_end_and_the_downtime_is_a_gap(tmp_path: Path)
     directory.close()
 
 
-@pytest.mark.case("cantal-31")
 def test_a_spoilt_chunk_costs_only_itself(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     store, directory = new_store(), StorageDirectory(tmp_path)
     grow(store, 0, 200, "x")

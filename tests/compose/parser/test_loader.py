@@ -35,7 +35,6 @@ def load(tmp_path, monkeypatch):
     return load
 
 
-@pytest.mark.case("svc-04")
 def test_the_result_equals_that_of_docker_compose():
     diagnostics = Diagnostics()
     project = load_project(EVERYTHING, {}, Selection(), diagnostics)

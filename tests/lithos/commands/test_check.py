@@ -29,7 +29,6 @@ def with_variables(**values: str) -> dict[str, Any]:
     return {"web": {**WEB, "variables": values}}
 
 
-@pytest.mark.case("lithos-36")
 def test_variables_need_values_that_are_allowed(machine: Machine) -> None:
     machine.image("first", {"web": "{executable: /bin/busybox, variables: {port: !TcpPort }}"})
     for entries, expected in (
@@ -76,7 +75,6 @@ def test_bad_entries_are_one_clear_line_and_change_nothing(
     assert not list(installed.parent.glob(".tmp.*"))
 
 
-@pytest.mark.case("lithos-49")
 def test_a_container_config_by_itself(tmp_path: Path, machine: Machine) -> None:
     good = tmp_path / "good.yaml"
     good.write_text("_note: x\nexecutable: /bin/x\nuser_id: 1\n")
@@ -94,7 +92,6 @@ def test_a_container_config_by_itself(tmp_path: Path, machine: Machine) -> None:
         assert expected in checked.stderr and PLACE.match(checked.stderr)
 
 
-@pytest.mark.case("lithos-54")
 def test_probes_that_prove_nothing_and_orders_that_never_begin(machine: Machine) -> None:
     base = "executable: /bin/busybox\n"
     machine.image(
@@ -124,7 +121,6 @@ def test_probes_that_prove_nothing_and_orders_that_never_begin(machine: Machine)
         assert any(expected in line for line in lines), (expected, lines)
 
 
-@pytest.mark.case("lithos-57")
 def test_a_directory_that_another_sandbox_could_replace_by_a_link(machine: Machine) -> None:
     machine.sandbox("other", **{"writable-paths": {"/data": "/srv"}})
     machine.sandbox("shop", **{"readonly-paths": {"/logs": "/srv/logs"}, "writable-paths": {"/data": "/srv"}})
@@ -150,7 +146,6 @@ def test_a_broken_neighbour_does_not_block_a_switch(machine: Machine) -> None:
     assert json.loads((machine.root / "processes/shop.yaml").read_text())["web"]["instances"] == 2
 
 
-@pytest.mark.case("lithos-37")
 def test_a_processes_file_that_is_none_stops_nothing(machine: Machine) -> None:
     machine.image("first", {"web": {**SLEEPER, "restart-timeout": 0}})
     installed = machine.processes({"web": WEB})
@@ -170,7 +165,6 @@ def test_a_processes_file_that_is_none_stops_nothing(machine: Machine) -> None:
     wait_until(lambda: machine.instances()["shop/web.0"].pid not in (None, before), "a start from the record")
 
 
-@pytest.mark.case("lithos-38")
 def test_a_broken_image_or_master_config_leaves_everything_running(machine: Machine) -> None:
     machine.image("first", {"web": SLEEPER})
     machine.image("second", {"web": "executable: relative\n"})
@@ -194,7 +188,6 @@ def test_a_broken_image_or_master_config_leaves_everything_running(machine: Mach
     wait_until(lambda: machine.instances()["shop/web.0"].image == "third", "supervision still works")
 
 
-@pytest.mark.case("lithos-39")
 def test_a_master_does_not_move_away_from_its_containers(machine: Machine) -> None:
     machine.image("first", {"web": SLEEPER})
     machine.processes({"web": {"image": "first", "config": "/config/web.yaml"}})

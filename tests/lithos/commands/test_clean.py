@@ -7,8 +7,6 @@ import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import pytest
-
 from tests.lithos.machine import SLEEPER, Machine, wait_until
 
 WEB = {"web": {"image": "now", "config": "/config/web.yaml"}}
@@ -30,7 +28,6 @@ def quoted(machine: Machine, *names: str) -> str:
     return "".join(f'"{machine.images / name}"\n' for name in names)
 
 
-@pytest.mark.case("lithos-45")
 def test_images_of_lately_stay_and_without_a_history_all_do(machine: Machine) -> None:
     for name in ("now", "yesterday", "older"):
         machine.image(name, {"web": SLEEPER})

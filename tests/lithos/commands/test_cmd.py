@@ -40,7 +40,6 @@ def commands(machine: Machine, **configs: dict[str, Any]) -> None:
     )
 
 
-@pytest.mark.case("lithos-43")
 def test_arguments_go_in_and_statuses_come_out(machine: Machine) -> None:
     script = 'echo "$0 $1 $2"; exit 7'
     commands(
@@ -136,7 +135,6 @@ class Terminal:
         return status
 
 
-@pytest.mark.case("lithos-44")
 def test_a_pipe_and_a_terminal(machine: Machine) -> None:
     commands(
         machine,
@@ -154,7 +152,6 @@ def test_a_pipe_and_a_terminal(machine: Machine) -> None:
     assert terminal.end() == 0
 
 
-@pytest.mark.case("lithos-80")
 def test_looking_around_in_a_running_container(machine: Machine) -> None:
     machine.image("first", {"web": {**SLEEPER, "environ": {**PATH, "COLOUR": "blue"}}})
     machine.processes({"web": {"image": "first", "config": "/config/web.yaml"}})

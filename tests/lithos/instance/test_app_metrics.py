@@ -26,7 +26,6 @@ def _open_numbers(agent: Agent) -> list[str]:
 
 
 @pytest.mark.alone("publishing")  # an agent sees the programs of all tests
-@pytest.mark.case("cantal-69")
 def test_numbers_come_out_of_a_container_and_hold_nothing_back(machine: Machine, tmp_path: Path) -> None:
     script = "busybox cp /data/counter.db /tmp/counter_4711471.db; exec busybox sleep 1000"
     config = shell(script, environ={"PATH": "/bin", "PROMETHEUS_MULTIPROC_DIR": "/tmp"}, volumes="<volumes>")

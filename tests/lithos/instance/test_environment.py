@@ -8,8 +8,6 @@ import stat
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.lithos.machine import SLEEPER, Machine, shell, wait_until
 
 PATH = {"PATH": "/bin"}
@@ -40,7 +38,6 @@ def tree_of(path: Path) -> set[str]:
     return {str(one.relative_to(path)) for one in path.rglob("*")}
 
 
-@pytest.mark.case("lithos-22")
 def test_the_environment_is_exactly_what_is_written(machine: Machine) -> None:
     # YAML would make other things of these; the loader must not.
     config = "{executable: /bin/busybox, arguments: [env], environ: {A: yes, B: 010, C: 1.10, D: ''}}"
@@ -61,7 +58,6 @@ def test_the_environment_is_exactly_what_is_written(machine: Machine) -> None:
     ]
 
 
-@pytest.mark.case("lithos-50")
 def test_variables_are_filled_in_once_and_unclosed_ones_are_text(machine: Machine) -> None:
     config = {"executable": "/bin/busybox", "arguments": ["echo", "@{lithos:name}", "@{ x }", "@{open"]}
     machine.image("first", {"web": with_tags(config, {"variables": "{x: !Name }"})})
@@ -70,7 +66,6 @@ def test_variables_are_filled_in_once_and_unclosed_ones_are_text(machine: Machin
     wait_until(lambda: machine.said("shop/web.0 1 @{open"), machine.describe)
 
 
-@pytest.mark.case("lithos-17")
 def test_a_process_is_told_its_own_pid(machine: Machine) -> None:
     said = run_script(machine, 'echo "$PID = $$"', environ={**PATH, "PID": "@{lithos:pid}"})
     told, _, own = said.splitlines()[0].split()
@@ -81,7 +76,6 @@ def test_a_process_is_told_its_own_pid(machine: Machine) -> None:
     assert "must be the sole value of an environment item" in refused.stderr
 
 
-@pytest.mark.case("lithos-23")
 def test_the_image_is_read_only_and_stays_as_it_is(machine: Machine) -> None:
     machine.image()
     said = run_script(machine, "echo x > /x || true", volumes="{/tmp: !Tmpfs }")
@@ -92,7 +86,6 @@ def test_the_image_is_read_only_and_stays_as_it_is(machine: Machine) -> None:
     assert not any("lithos" in name for name in before)
 
 
-@pytest.mark.case("lithos-24")
 def test_a_missing_mount_point_is_refused_not_made(machine: Machine) -> None:
     image = machine.image("first", {"web": with_tags(dict(SLEEPER), {"volumes": "{/missing/deep: !Tmpfs }"})})
     machine.processes(WEB)
@@ -107,7 +100,6 @@ def test_a_missing_mount_point_is_refused_not_made(machine: Machine) -> None:
     assert tree_of(image) == before
 
 
-@pytest.mark.case("lithos-25")
 def test_a_tmpfs_has_its_mode_and_size_whatever_it_covers(machine: Machine) -> None:
     machine.image()
     (machine.images / "first/tmp").chmod(0o755)
@@ -118,7 +110,6 @@ def test_a_tmpfs_has_its_mode_and_size_whatever_it_covers(machine: Machine) -> N
     assert size.split()[1] == "8192"
 
 
-@pytest.mark.case("lithos-26")
 def test_a_persistent_directory_is_made_with_its_owner_mapped(machine: Machine) -> None:
     maps = [{"inside": 0, "outside": 10_000, "count": 1000}]
     machine.sandbox("shop", **{"uid-map": maps, "gid-map": maps, "writable-paths": {"/": str(machine.host_dir)}})
@@ -129,7 +120,6 @@ def test_a_persistent_directory_is_made_with_its_owner_mapped(machine: Machine) 
     assert (machine.host_dir / "db/x").stat().st_uid == 10_001
 
 
-@pytest.mark.case("lithos-27")
 def test_a_link_planted_in_a_writable_volume_is_not_followed(machine: Machine) -> None:
     machine.sandbox("shop", **{"writable-paths": {"/db": str(machine.host_dir)}})
     machine.host_dir.chmod(0o777)
@@ -141,7 +131,6 @@ def test_a_link_planted_in_a_writable_volume_is_not_followed(machine: Machine) -
     machine.wait_states(web_0="waiting")
 
 
-@pytest.mark.case("lithos-28")
 def test_hosts_is_mounted_over_a_file_and_not_over_a_link(machine: Machine) -> None:
     script = "busybox cat /etc/hosts; echo; busybox readlink /etc/hosts; true"
     for name in ("file", "link"):
@@ -157,7 +146,6 @@ def test_hosts_is_mounted_over_a_file_and_not_over_a_link(machine: Machine) -> N
     assert (machine.images / "file/etc/hosts").read_text() == ""
 
 
-@pytest.mark.case("lithos-30")
 def test_a_process_has_no_privileges(machine: Machine) -> None:
     machine.image()
     pid = run_script(machine, "true") and machine.pid("shop/web.0")
@@ -169,7 +157,6 @@ def test_a_process_has_no_privileges(machine: Machine) -> None:
     assert status["Groups"].strip() == ""
 
 
-@pytest.mark.case("lithos-31")
 def test_the_host_cannot_be_reached(machine: Machine) -> None:
     script = """
     busybox mount -t tmpfs none /tmp || echo no mount
@@ -183,7 +170,6 @@ def test_the_host_cannot_be_reached(machine: Machine) -> None:
     assert "no read" in said or "\n0\n" in said
 
 
-@pytest.mark.case("lithos-32")
 def test_sys_of_a_user_namespace_is_read_only_and_the_host_keeps_its_files(machine: Machine) -> None:
     maps = [{"inside": 0, "outside": 10_000, "count": 1000}]
     machine.sandbox("shop", **{"uid-map": maps, "gid-map": maps})
@@ -196,7 +182,6 @@ def test_sys_of_a_user_namespace_is_read_only_and_the_host_keeps_its_files(machi
     assert (log.st_uid, stat.S_IMODE(log.st_mode)) == (10_001, 0o640)
 
 
-@pytest.mark.case("lithos-20")
 def test_memory_is_limited(machine: Machine) -> None:
     eater = {"executable": "/bin/busybox", "arguments": ["dd", "if=/dev/zero", "of=/dev/null", "bs=60M", "count=1"]}
     machine.image("first", {"web": {**eater, "memory-limit": "20Mi"}})
@@ -206,7 +191,6 @@ def test_memory_is_limited(machine: Machine) -> None:
     assert "killed by signal SIGKILL[9]" in machine.log()
 
 
-@pytest.mark.case("lithos-21")
 def test_normal_exit_codes_are_no_failures(machine: Machine) -> None:
     script = """
     n=$(busybox cat /data/n || echo 0)

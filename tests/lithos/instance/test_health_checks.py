@@ -82,7 +82,6 @@ def http_machine(machine: Machine) -> Path:
     return machine.host_dir / "up"
 
 
-@pytest.mark.case("lithos-51")
 def test_an_entry_starts_after_the_one_it_waits_for_is_ready(machine: Machine) -> None:
     up = http_machine(machine)
     machine.start()
@@ -94,7 +93,6 @@ def test_an_entry_starts_after_the_one_it_waits_for_is_ready(machine: Machine) -
     assert statuses["shop/api.0"].error is None
 
 
-@pytest.mark.case("lithos-56")
 def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Machine) -> None:
     http_machine(machine).touch()
     machine.start()
@@ -121,7 +119,6 @@ def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Mach
     }
 
 
-@pytest.mark.case("lithos-53")
 def test_readiness_by_notification_and_its_deadline(machine: Machine) -> None:
     machine.image(
         "first",
@@ -177,7 +174,6 @@ def test_a_notification_that_arrives_as_the_master_reloads_is_not_lost(machine: 
     wait_until(lambda: list(machine.states().values()) == ["ready"] * count, machine.describe)
 
 
-@pytest.mark.case("lithos-52")
 def test_what_hangs_is_replaced(machine: Machine) -> None:
     entries = {}
     for name, timeout in (("hangs", 2), ("works", 60)):
@@ -293,7 +289,6 @@ def test_a_long_table_of_connections_holds_up_nobody(monkeypatch: pytest.MonkeyP
     asyncio.run(story())
 
 
-@pytest.mark.case("lithos-55")
 def test_a_pre_stop_delay_is_published_before_the_term(machine: Machine) -> None:
     trap = "trap 'echo got TERM' TERM; echo up; while :; do busybox sleep 0.05; done"
     machine.image("first", {"web": shell(trap, **WITH_PATH, **{"pre-stop-delay": 2, "kill-timeout": 3600})})

@@ -204,7 +204,6 @@ def test_our_own_lines_have_the_time_and_are_one(log: Path) -> None:
     assert log.read_text()[20:] == ": ----- Cannot start: | no image -----\n"
 
 
-@pytest.mark.case("lithos-72")
 def test_no_line_is_lost_when_the_log_of_a_busy_process_is_rotated(machine: Machine) -> None:
     machine.sandbox("shop", **{"output-size": "64Ki", "output-count": 3})
     script = """
@@ -248,7 +247,6 @@ exec /lib/systemd/systemd-journald
 """
 
 
-@pytest.mark.case("lithos-73")
 def test_output_can_go_to_the_journal(machine: Machine) -> None:
     machine.sandbox("shop", **{"output-to": "journal"})
     machine.image("first", {"web": shell("echo to the journal; exit 5", **{"restart-timeout": 60})})

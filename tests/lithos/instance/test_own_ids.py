@@ -198,7 +198,6 @@ def test_a_daemon_that_switches_user_and_environment_is_checked_entered_and_stop
     assert machine.stop() == 0 and "killed by signal SIGTERM" in machine.output()
 
 
-@pytest.mark.case("svc-09")
 def test_a_role_cannot_use_another_roles_secrets(machine):
     secret = encrypt_secret(machine.default_sandbox(), "shop", b"hunter2")
     for role in ("shop", "sho"):

@@ -70,7 +70,6 @@ class Client:
         self._thread.join()
 
 
-@pytest.mark.case("lithos-13")
 def test_two_instances_share_one_socket(machine: Machine) -> None:
     machine.sandbox("shop", **{"allow-tcp-ports": ["77"]})
     machine.image("first", {"web": server(77, **{"user-id": 1})})
@@ -81,7 +80,6 @@ def test_two_instances_share_one_socket(machine: Machine) -> None:
     assert machine.instances()["shop/web.0"].ports == {"77": 3}
 
 
-@pytest.mark.case("lithos-14")
 @pytest.mark.parametrize("far", [9, 2000])
 def test_a_gap_between_descriptors_stays_a_gap(machine: Machine, far: int) -> None:
     one, two = free_port(), free_port()
@@ -95,7 +93,6 @@ def test_a_gap_between_descriptors_stays_a_gap(machine: Machine, far: int) -> No
     wait_until(lambda: sorted(map(int, os.listdir(f"/proc/{pid}/fd"))) == [0, 1, 2, 3, far], "just these")
 
 
-@pytest.mark.case("lithos-15")
 def test_descriptor_0_can_be_a_port_and_1_cannot(machine: Machine) -> None:
     port = free_port()
     machine.image("first", {"web": server(port, fd=0), "bad": server(port, fd=1)})
@@ -109,7 +106,6 @@ def test_descriptor_0_can_be_a_port_and_1_cannot(machine: Machine) -> None:
     assert "fd 1 is standard output or error" in refused.stderr
 
 
-@pytest.mark.case("lithos-16")
 def test_systemd_activation_hands_over_ports_in_order_of_names(machine: Machine) -> None:
     port_a, port_b = free_port(), free_port()
     config = {
@@ -132,7 +128,6 @@ def test_systemd_activation_hands_over_ports_in_order_of_names(machine: Machine)
     assert listen_pid == own_pid
 
 
-@pytest.mark.case("lithos-18")
 def test_a_service_that_only_waits_to_be_restarted_refuses(machine: Machine) -> None:
     port = free_port()
     machine.image("first", {"web": server(port, **{"restart-timeout": 60})})
@@ -147,7 +142,6 @@ def test_a_service_that_only_waits_to_be_restarted_refuses(machine: Machine) -> 
         ask(port)
 
 
-@pytest.mark.case("lithos-19")
 def test_an_upgrade_refuses_no_connection(machine: Machine) -> None:
     port = free_port()
     for image in ("first", "second"):
@@ -184,7 +178,6 @@ def test_two_entries_share_a_port_while_one_takes_over_from_the_other(machine: M
     assert client.errors == []
 
 
-@pytest.mark.case("lithos-08")
 def test_connections_are_accepted_while_the_master_is_dead_and_after(machine: Machine) -> None:
     port = free_port()
     machine.image("first", {"web": server(port, **{"restart-timeout": 0})})
@@ -207,7 +200,6 @@ def test_connections_are_accepted_while_the_master_is_dead_and_after(machine: Ma
     assert len(inodes) == 1
 
 
-@pytest.mark.case("lithos-09")
 def test_adopted_listeners_vanish_with_their_entry(machine: Machine) -> None:
     port = free_port()
     machine.image("first", {"web": server(port)})

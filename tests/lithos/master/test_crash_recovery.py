@@ -56,7 +56,6 @@ def changed(machine: Machine, how: str) -> list[str | Path]:
 # --- what happened without a master -----------------------------------------------------------------------------------
 
 
-@pytest.mark.case("lithos-68")
 def test_deaths_without_a_master_are_told_and_counted_by_the_next(machine: Machine) -> None:
     leaves = shell("trap 'exit 3' USR1; while :; do busybox sleep 0.1; done", environ=PATH)
     machine.image("first", {"leaves": leaves, "web": SLEEPER})
@@ -81,7 +80,6 @@ def test_deaths_without_a_master_are_told_and_counted_by_the_next(machine: Machi
     assert (machine.metric("deaths_total"), machine.metric("failures_total")) == (2, 2), machine.describe()
 
 
-@pytest.mark.case("lithos-71")
 def test_a_watchdog_is_heard_by_the_next_master(machine: Machine) -> None:
     probes = {"readiness": {"notify": "systemd"}, "health": {"notify": "systemd", "interval": 3, "failures": 2}}
     machine.image("first", {"web": {"executable": "/bin/guest", "arguments": ["watchdog"], **probes}})
@@ -98,7 +96,6 @@ def test_a_watchdog_is_heard_by_the_next_master(machine: Machine) -> None:
     assert (status.pid, status.state, status.restarts) == (before, "ready", 0), machine.describe()
 
 
-@pytest.mark.case("lithos-70")
 def test_each_has_its_whole_kill_timeout_whatever_was_going_on(machine: Machine) -> None:
     stubborn = shell("trap 'echo TERM' TERM; echo up; while :; do busybox sleep 0.1; done", environ=PATH)
     for image in ("first", "second"):
@@ -120,7 +117,6 @@ def test_each_has_its_whole_kill_timeout_whatever_was_going_on(machine: Machine)
     assert ["upgraded" in line for line in lines] == [True, False, False], "the first signal's deadline comes first"
 
 
-@pytest.mark.case("lithos-69")
 @pytest.mark.simulate
 @pytest.mark.timeout(400)
 def test_commands_come_to_their_own_end_whatever_the_master_does(machine: Machine) -> None:
@@ -190,7 +186,6 @@ def test_a_command_that_begins_while_a_master_does_is_left_alone(machine: Machin
 # --- restart-process-only ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.case("lithos-35")
 def test_only_the_process_is_restarted_and_its_files_stay(machine: Machine) -> None:
     script = "busybox cat /tmp/x 2> /dev/null; echo kept > /tmp/x; busybox sleep 99 & echo up; exec busybox sleep 1000"
     config = shell(script, environ=PATH, **{"restart-process-only": True, "restart-timeout": 0.2})
@@ -210,7 +205,6 @@ def test_only_the_process_is_restarted_and_its_files_stay(machine: Machine) -> N
     assert (machine.metric("starts_total"), machine.metric("deaths_total")) == (2, 1)
 
 
-@pytest.mark.case("lithos-76")
 def test_processes_that_init_restarted_without_a_master_are_counted(machine: Machine) -> None:
     machine.image("first", {"web": {**SLEEPER, "restart-process-only": True, "restart-timeout": 0.1}})
     machine.processes({"web": WEB, "zoo": WEB})
@@ -238,7 +232,6 @@ def test_processes_that_init_restarted_without_a_master_are_counted(machine: Mac
 # --- starts under fire ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.case("lithos-79")
 @pytest.mark.timeout(900)
 def test_killing_any_process_of_a_start_costs_that_start_only(machine: Machine) -> None:
     machine.image("first", {"web": {**SLEEPER, "restart-timeout": 0.05}})
@@ -266,7 +259,6 @@ def test_killing_any_process_of_a_start_costs_that_start_only(machine: Machine) 
     assert machine.leftovers() == []
 
 
-@pytest.mark.case("lithos-75")
 def test_the_group_stays_and_a_missing_program_heals(machine: Machine) -> None:
     spin = "i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; exec busybox sleep 1000"
     machine.image("first", {"web": shell(spin, environ=PATH, **{"restart-timeout": 0.2})})
@@ -324,7 +316,6 @@ def test_control_groups_of_v2_only(machine: Machine) -> None:
     assert machine.leftovers() == []
 
 
-@pytest.mark.case("lithos-63")
 def test_what_a_process_leaves_holds_up_nobody(machine: Machine) -> None:
     once = "[ -e /tmp/once ] && exec busybox sleep 1000; echo > /tmp/once; exec guest litter 20000 100000"
     machine.sandbox("shop", **{"writable-paths": {"/": str(machine.host_dir)}})
@@ -351,7 +342,6 @@ def _times_run(threads: Path) -> list[str]:
     return [line for line in lines if "ctxt_switches" in line]
 
 
-@pytest.mark.case("lithos-47")
 def test_a_hundred_instances(machine: Machine) -> None:
     machine.image("first", {"web": SLEEPER})
     machine.processes({"web": {**WEB, "instances": 100}})
@@ -521,7 +511,6 @@ for owner, name in (
 """
 
 
-@pytest.mark.case("lithos-78")
 def test_an_error_in_what_is_done_for_one_instance_stays_there(machine: Machine) -> None:
     probe = {"health": {"exec": ["/bin/busybox", "true"], "interval": 0.2, "timeout": 60}}
     machine.image("first", {"web": {**SLEEPER, **probe, "restart-timeout": 0.1, "kill-timeout": 1}})

@@ -23,7 +23,6 @@ def sleepers(machine: Machine, **options: object) -> None:
     machine.wait_states(web_0="ready", web_1="ready")
 
 
-@pytest.mark.case("lithos-01")
 def test_two_instances_run_with_mapped_ids_in_their_own_groups(machine: Machine) -> None:
     maps = [{"inside": 0, "outside": 100_000, "count": 1000}]
     machine.sandbox("shop", **{"uid-map": maps, "gid-map": maps})
@@ -36,7 +35,6 @@ def test_two_instances_run_with_mapped_ids_in_their_own_groups(machine: Machine)
         assert memory.endswith(f"{machine.cgroup}/shop:web.{index}.scope")
 
 
-@pytest.mark.case("lithos-02")
 def test_a_killed_process_runs_again_not_before_its_restart_timeout(machine: Machine) -> None:
     sleepers(machine, **{"restart-timeout": 3})
     before, started_at = machine.instances()["shop/web.0"], machine.record("shop/web.0").started_at
@@ -48,7 +46,6 @@ def test_a_killed_process_runs_again_not_before_its_restart_timeout(machine: Mac
     assert "killed by signal SIGKILL[9]" in machine.output()
 
 
-@pytest.mark.case("lithos-03")
 def test_what_exits_at_once_is_started_every_restart_timeout(machine: Machine) -> None:
     machine.image("first", {"web": shell("exit 0", **{"restart-timeout": 1.5})})
     machine.processes({"web": {"image": "first", "config": "/config/web.yaml"}})
@@ -59,7 +56,6 @@ def test_what_exits_at_once_is_started_every_restart_timeout(machine: Machine) -
     assert "exited with code 0" in machine.output()
 
 
-@pytest.mark.case("lithos-04")
 def test_a_removed_entry_gets_one_term_and_leaves_nothing(machine: Machine) -> None:
     trap = "trap 'echo got TERM; exit 0' TERM; echo up; while :; do busybox sleep 0.1; done"
     machine.image("first", {"web": shell(trap, environ={"PATH": "/bin"})})
@@ -76,7 +72,6 @@ def test_a_removed_entry_gets_one_term_and_leaves_nothing(machine: Machine) -> N
     assert not list((machine.run_dir / "containers").iterdir())
 
 
-@pytest.mark.case("lithos-05")
 def test_one_more_instance_leaves_the_others_alone(machine: Machine) -> None:
     sleepers(machine)
     before = [machine.pid(f"shop/web.{i}") for i in (0, 1)]
@@ -85,7 +80,6 @@ def test_one_more_instance_leaves_the_others_alone(machine: Machine) -> None:
     assert [machine.pid(f"shop/web.{i}") for i in (0, 1)] == before
 
 
-@pytest.mark.case("lithos-06")
 def test_a_new_image_replaces_every_process_after_its_term(machine: Machine) -> None:
     trap = "trap 'echo got TERM; exit 0' TERM; echo up; while :; do busybox sleep 0.1; done"
     for image in ("first", "second"):
@@ -103,7 +97,6 @@ def test_a_new_image_replaces_every_process_after_its_term(machine: Machine) -> 
     assert all(one.restarts == 0 for one in machine.instances().values())
 
 
-@pytest.mark.case("lithos-07")
 def test_restarts_in_place_change_no_pid(machine: Machine) -> None:
     sleepers(machine)
     before = [machine.pid(f"shop/web.{i}") for i in (0, 1)]
@@ -121,7 +114,6 @@ def test_restarts_in_place_change_no_pid(machine: Machine) -> None:
     assert [status[f"shop/web.{i}"].pid for i in (0, 1)] == before
 
 
-@pytest.mark.case("lithos-10")
 def test_what_ignores_term_is_killed_after_its_timeout(machine: Machine) -> None:
     script = "trap 'echo got TERM' TERM; echo up; while :; do busybox sleep 0.1; done"
     machine.image("first", {"web": shell(script, environ={"PATH": "/bin"}, **{"kill-timeout": 2})})
@@ -143,7 +135,6 @@ def kills_at(machine: Machine) -> list[float | None]:
     return [one.kill_at for one in RecordStore(machine.run_dir / "containers").read_all()[0] if one.state != "ended"]
 
 
-@pytest.mark.case("lithos-11")
 def test_a_kill_timeout_goes_on_over_a_restart_in_place(machine: Machine) -> None:
     script = "trap 'echo got TERM' TERM; echo up; while :; do busybox sleep 0.1; done"
     machine.image("first", {"web": shell(script, environ={"PATH": "/bin"}, **{"kill-timeout": 10})})
@@ -164,7 +155,6 @@ def test_a_kill_timeout_goes_on_over_a_restart_in_place(machine: Machine) -> Non
     assert machine.said("got TERM") == 1
 
 
-@pytest.mark.case("lithos-12")
 def test_a_second_master_is_refused_and_a_stop_leaves_nothing(machine: Machine) -> None:
     sleepers(machine)
     before = machine.pid("shop/web.0")
@@ -210,7 +200,6 @@ def test_an_adopted_container_is_retired_when_its_entry_is_gone(machine: Machine
     assert "killed by signal SIGTERM[15]" in machine.output()
 
 
-@pytest.mark.case("lithos-46")
 def test_metrics_tell_what_happened(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", "/of/somebody/else")
     sleepers(machine)
@@ -224,7 +213,6 @@ def test_metrics_tell_what_happened(machine: Machine, monkeypatch: pytest.Monkey
     assert (machine.metric("master_starts_total"), machine.metric("retired")) == (1, 0)
 
 
-@pytest.mark.case("lithos-58")
 def test_counters_go_on_when_the_master_changes(machine: Machine) -> None:
     sleepers(machine)
     machine.signal(signal.SIGHUP)

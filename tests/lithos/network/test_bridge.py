@@ -79,7 +79,6 @@ def test_the_rules_of_a_bridge_come_back_after_a_firewall_was_loaded_anew() -> N
     os.close(network)
 
 
-@pytest.mark.case("lithos-74")
 def test_a_bridged_container_reaches_out_and_is_reached_by_its_ports_only(
     machine: Machine, networks: tuple[int, int]
 ) -> None:

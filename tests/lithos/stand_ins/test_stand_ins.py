@@ -71,7 +71,6 @@ def images():
         yield directory
 
 
-@pytest.mark.case("svc-05")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", SERVICES)
 def test_start_restart_upgrade_and_stop_keep_the_data(machine, images, name):

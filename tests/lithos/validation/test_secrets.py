@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pyrage
-import pytest
 
 from tests.lithos.machine import Machine, shell, wait_until
 
@@ -45,7 +44,6 @@ def everything_written(machine: Machine) -> bytes:
     return found
 
 
-@pytest.mark.case("lithos-59")
 def test_variables_are_decrypted_for_either_kind_of_key_and_told_nowhere(machine: Machine, tmp_path: Path) -> None:
     age, foreign = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
     ssh, ssh_recipient = ssh_key(tmp_path)
@@ -74,7 +72,6 @@ def test_variables_are_decrypted_for_either_kind_of_key_and_told_nowhere(machine
         assert secret not in written
 
 
-@pytest.mark.case("lithos-60")
 def test_keys_that_cannot_be_trusted_or_do_not_fit_refuse_the_start(machine: Machine, tmp_path: Path) -> None:
     key, other = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
     file = write_key(machine, key)
@@ -109,7 +106,6 @@ def test_keys_that_cannot_be_trusted_or_do_not_fit_refuse_the_start(machine: Mac
     refused("this is not an age file; write it as a block with |")
 
 
-@pytest.mark.case("lithos-61")
 def test_keys_are_changed_without_a_pause(machine: Machine) -> None:
     old, new = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
     machine.sandbox("shop", **{"secrets-private-key": str(write_key(machine, old, new))})
@@ -129,7 +125,6 @@ def test_keys_are_changed_without_a_pause(machine: Machine) -> None:
     assert machine.said("shop/old.0 has old") == 1
 
 
-@pytest.mark.case("lithos-62")
 def test_secret_files_are_exact_and_vanish(machine: Machine) -> None:
     key = pyrage.x25519.Identity.generate()
     machine.sandbox("shop", **{"secrets-private-key": str(write_key(machine, key))})

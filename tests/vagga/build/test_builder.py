@@ -31,7 +31,6 @@ def leftovers(project: ProjectFolder) -> list[str]:
     return [name for part in (".roots", ".layers") for name in os.listdir(base / part) if name.startswith(".tmp.")]
 
 
-@pytest.mark.case("vagga-84")
 def test_an_image_is_named_by_its_content(tiny: Tiny) -> None:
     project = tiny()
     name = project.out("_build", "tiny").strip()
@@ -51,7 +50,6 @@ def test_an_image_is_named_by_its_content(tiny: Tiny) -> None:
     assert elsewhere.out("_build", "tiny").strip() != name
 
 
-@pytest.mark.case("vagga-17")
 def test_a_changed_step_leaves_those_before_it_alone(tiny: Tiny) -> None:
     steps = [f"- !Sh 'echo {n} >> /log; date +%s%N >> /log'" for n in range(1, 11)]
     project = tiny(steps="\n".join(steps))
@@ -65,7 +63,6 @@ def test_a_changed_step_leaves_those_before_it_alone(tiny: Tiny) -> None:
     assert ["cached" in line for line in timings] == [True] * 10 + [False] * 3
 
 
-@pytest.mark.case("vagga-18")
 def test_two_containers_built_at_once_share_their_first_steps(tiny: Tiny) -> None:
     steps = "".join(f"- !Sh 'echo {n} >> /work/ran; sleep 0.1'\n" for n in range(4))
     project = tiny(steps=steps, containers="other:\n  setup:\n")
@@ -78,7 +75,6 @@ def test_two_containers_built_at_once_share_their_first_steps(tiny: Tiny) -> Non
     assert (project.root / "ran").read_text().split() == ["0", "1", "2", "3"]
 
 
-@pytest.mark.case("vagga-19")
 def test_a_failed_step_is_named_and_the_next_build_begins_there(tiny: Tiny) -> None:
     project = tiny(steps="- !Text { /before: x }\n- !Sh exit 3\n- !Text { /after: x }\n")
     result = project.run("_build", "tiny")
@@ -95,7 +91,6 @@ def test_a_failed_step_is_named_and_the_next_build_begins_there(tiny: Tiny) -> N
     assert result.returncode != 0
 
 
-@pytest.mark.case("vagga-27")
 def test_a_step_sees_its_variables_an_empty_input_and_one_output(tiny: Tiny) -> None:
     project = tiny(
         steps="""\
@@ -123,7 +118,6 @@ def test_processes_a_step_leaves_behind_are_gone_before_the_next(tiny: Tiny) -> 
     assert "sleep" not in (project.image("tiny") / "seen").read_text()
 
 
-@pytest.mark.case("vagga-94")
 def test_a_step_is_shut_in(tiny: Tiny) -> None:
     """It sees no process of the host, and can change neither its mounts nor the kernel's settings."""
     project = tiny(
@@ -143,7 +137,6 @@ def test_a_step_is_shut_in(tiny: Tiny) -> None:
     project.out("look")  # to open the setting is enough: if it can be written, the host keeps it
 
 
-@pytest.mark.case("vagga-95")
 def test_steps_have_default_signals_and_a_command_those_of_its_caller(tiny: Tiny) -> None:
     look = "while read a b; do [ $a != SigIgn: ] || echo $b; done < /proc/self/status"
     project = tiny(
@@ -163,7 +156,6 @@ def test_steps_have_default_signals_and_a_command_those_of_its_caller(tiny: Tiny
     assert [bool(seen & bit) for bit in bits[:2]] == [True, True]
 
 
-@pytest.mark.case("vagga-87")
 def test_copied_files_get_the_modes_and_owners_asked_for(tiny: Tiny) -> None:
     project = tiny(
         steps="""\
@@ -185,7 +177,6 @@ def test_copied_files_get_the_modes_and_owners_asked_for(tiny: Tiny) -> None:
     assert (root / "plain/run").stat().st_mtime == 1
 
 
-@pytest.mark.case("vagga-34")
 def test_the_promised_paths_exist_and_no_others(tiny: Tiny) -> None:
     project = tiny(
         steps="""\
@@ -208,7 +199,6 @@ def test_the_promised_paths_exist_and_no_others(tiny: Tiny) -> None:
         assert (root / "etc/resolv.conf").read_text() == (root / "etc/hosts").read_text() == ""
 
 
-@pytest.mark.case("vagga-28")
 def test_run_as_is_who_it_says(tiny: Tiny) -> None:
     project = tiny(
         steps="""\
@@ -225,7 +215,6 @@ def test_run_as_is_who_it_says(tiny: Tiny) -> None:
     assert [line.split(":")[0].strip() for line in (root / "out/net").read_text().splitlines()[2:]] == ["lo"]
 
 
-@pytest.mark.case("vagga-35")
 def test_ten_containers_on_each_other_copy_no_data(tiny: Tiny) -> None:
     chain = "\n".join(
         f"c{n}: {{ setup: [!Container {f'c{n - 1}' if n else 'tiny'}, !Text {{ /n{n}: x }}] }}" for n in range(10)
@@ -254,7 +243,6 @@ def seen(root: Path) -> dict[str, object]:
     return found
 
 
-@pytest.mark.case("vagga-72")
 @pytest.mark.longest
 @pytest.mark.timeout(1200)
 def test_an_image_of_many_files_takes_no_room_beside_its_layers(project: ProjectFolder, tmp_path: Path) -> None:
@@ -289,7 +277,6 @@ def test_an_image_of_many_files_takes_no_room_beside_its_layers(project: Project
     assert len(merged) > 40_000 and seen(image) == merged
 
 
-@pytest.mark.case("vagga-36")
 def test_build_takes_a_file_and_a_selection_from_another_container(tiny: Tiny) -> None:
     project = tiny(
         steps="- !Sh 'mkdir -p /made/sub; cd /made; echo a > a.txt; echo b > sub/b.txt; echo c > c.bin; chmod 751 a*'",
@@ -316,7 +303,6 @@ def test_build_takes_a_file_and_a_selection_from_another_container(tiny: Tiny) -
     assert (project.image("taker") / "one").read_text() == "c\n"
 
 
-@pytest.mark.case("vagga-86")
 def test_a_base_rebuilt_with_equal_content_costs_nothing(tiny: Tiny) -> None:
     top = "top: { setup: [!Container tiny, !Sh 'echo x >> /work/ran'] }"
     project = tiny(steps="- !Sh 'cat /work/input > /content'", containers=top)
@@ -348,7 +334,6 @@ def test_after_a_forced_build_no_image_mixes_what_two_builds_have_made(tiny: Tin
     assert len({(project.image("two") / name).read_text() for name in ("stamp", "copy", "last")}) == 1
 
 
-@pytest.mark.case("vagga-85")
 def test_a_forced_build_leaves_running_commands_alone(tiny: Tiny) -> None:
     project = tiny(
         steps="- !Sh 'date +%s%N > /built'",
@@ -369,7 +354,6 @@ def test_a_forced_build_leaves_running_commands_alone(tiny: Tiny) -> None:
     assert not before.exists() and project.image("tiny").exists()
 
 
-@pytest.mark.case("vagga-24")
 def test_a_file_that_a_step_makes_is_known_after_the_build(tiny: Tiny) -> None:
     project = tiny(steps="- !Sh 'echo made > /work/gen.txt'\n- !Depends gen.txt\n- !Sh 'cp /work/gen.txt /'")
     assert project.run("_version_hash", "tiny").returncode == 29
@@ -381,7 +365,6 @@ def test_a_file_that_a_step_makes_is_known_after_the_build(tiny: Tiny) -> None:
     assert result.returncode == 121 and b"`never.txt` is missing" in result.stderr
 
 
-@pytest.mark.case("vagga-21")
 def test_two_builders_of_one_image_build_it_once(tiny: Tiny) -> None:
     project = tiny(steps="- !Sh 'echo x >> /work/ran; while [ ! -e /work/go ]; do sleep 0.02; done'")
     with project.start("_build", "tiny", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as first:
@@ -394,7 +377,6 @@ def test_two_builders_of_one_image_build_it_once(tiny: Tiny) -> None:
     assert (project.root / "ran").read_text() == "x\n"
 
 
-@pytest.mark.case("vagga-22")
 def test_without_leave_to_build_the_status_is_29(tiny: Tiny) -> None:
     project = tiny(
         steps="- !Text { /v: one }", rest="commands:\n  show: !Command { container: tiny, run: [cat, /v] }\n"
@@ -410,7 +392,6 @@ def test_without_leave_to_build_the_status_is_29(tiny: Tiny) -> None:
     assert project.out("show") == "two"
 
 
-@pytest.mark.case("vagga-23")
 def test_explaining_names_what_has_changed_and_builds_nothing(tiny: Tiny) -> None:
     project = tiny(
         steps="- !Depends list.txt\n- !Copy { source: /work/src, path: /src }\n- !Text { /x: y }",
@@ -434,7 +415,6 @@ def test_explaining_names_what_has_changed_and_builds_nothing(tiny: Tiny) -> Non
     assert "3/5" not in ran and "4/5" in ran and "5/5" in ran
 
 
-@pytest.mark.case("vagga-25")
 def test_independent_containers_are_built_at_the_same_time(tiny: Tiny) -> None:
     """Each waits until the others have come as far; one after the other they would never end."""
     meet = "echo x >> /work/here; while [ $(cat /work/here | wc -l) -lt 4 ]; do sleep 0.02; done; echo met"
@@ -455,7 +435,6 @@ def test_as_many_steps_as_no_mount_could_name_by_their_paths(tiny: Tiny) -> None
     assert len(os.listdir(project.image("tiny") / "many")) == 198
 
 
-@pytest.mark.case("vagga-75")
 def test_packing_gives_the_same_bytes_and_the_same_tree(tiny: Tiny, tmp_path: Path) -> None:
     large = "".join(f"- !Remove {path}\n" for path in ("/bin/bash", "/lib", "/lib64", "/usr"))  # to be packed ten times
     project = tiny(steps=f"- !Sh 'ln /bin/sh /bin/again; chown 3:4 /bin/cat'\n- !Text {{ /text: x }}\n{large}")
@@ -483,7 +462,6 @@ def test_an_image_in_a_directory_replaces_only_its_like(tiny: Tiny) -> None:
     assert sorted(os.listdir(project.root / "new")) == ["blobs", "index.json", "oci-layout"]
 
 
-@pytest.mark.case("vagga-89")
 def test_cleaning_removes_its_share_only(tiny: Tiny) -> None:
     volume = "v: !Command { container: tiny, run: [true], volumes: { /a: !Persistent named } }"
     broken = "broken: { setup: [!Copy { source: /work/outside, path: / }] }"
@@ -570,7 +548,6 @@ def test_auto_clean_applies_to_an_image_that_is_only_built_as_a_dependency(tiny:
     assert len(project.roots) == 2 and (project.image("app") / "v").read_text() == "two"
 
 
-@pytest.mark.case("vagga-46")
 def test_a_full_file_system_is_told_and_heals(project: ProjectFolder) -> None:
     make_tiny(project, steps="- !Sh 'i=0; while [ $i -lt 200 ]; do cat /work/block >> /big; i=$((i+1)); done'")
     (project.root / "block").write_bytes(b"x" * 100_000)
@@ -592,7 +569,6 @@ def test_a_full_file_system_is_told_and_heals(project: ProjectFolder) -> None:
         subprocess.run(["umount", "-l", project.root / ".vagga"], check=True)
 
 
-@pytest.mark.case("vagga-90")
 def test_a_storage_directory_holds_everything_but_links(tiny: Tiny) -> None:
     project = tiny()
     storage = project.home / "storage"
@@ -607,7 +583,6 @@ def test_a_storage_directory_holds_everything_but_links(tiny: Tiny) -> None:
     assert project.out("_run", "tiny", "cat", "/etc/passwd").startswith("root:")
 
 
-@pytest.mark.case("vagga-92")
 def test_links_planted_in_the_base_directory_are_refused(tiny: Tiny) -> None:
     project = tiny()
     (project.root / ".vagga").mkdir()
@@ -620,7 +595,6 @@ def test_links_planted_in_the_base_directory_are_refused(tiny: Tiny) -> None:
     assert os.listdir(outside) == []
 
 
-@pytest.mark.case("vagga-101")
 def test_a_secret_is_there_while_steps_run_and_nowhere_else(tiny: Tiny) -> None:
     project = tiny(steps="- !Sh 'set +x; read secret < /run/secrets/token; echo ${#secret} > /length'")
     secret = project.home / "token"
@@ -704,7 +678,6 @@ def test_a_copied_file_of_an_owner_without_a_number_inside_is_built_once(tiny: T
     assert project.run("_build", "tiny").stderr == b""
 
 
-@pytest.mark.case("vagga-20")
 def test_a_killed_download_of_a_base_leaves_no_tree(project: ProjectFolder) -> None:
     """In the place of mmdebstrap stands something that makes a few files and waits."""
     project.settings = "{}"
@@ -754,7 +727,6 @@ def test_a_module_that_tells_nothing_of_itself_is_no_hindrance(tiny: Tiny) -> No
     assert (project.image("tiny").parent / "npm-list.txt").read_text() == "b@None\n"
 
 
-@pytest.mark.case("vagga-76")
 def test_root_keeps_out_of_other_peoples_projects(tiny: Tiny) -> None:
     project = tiny()
     os.chown(project.root, 12345, 12345)

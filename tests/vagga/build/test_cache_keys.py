@@ -95,7 +95,6 @@ def test_every_field_of_a_step_counts(root: Path, old: str, new: str) -> None:
     assert version(root, BASE.replace(old, new)) != version(root, BASE)
 
 
-@pytest.mark.case("vagga-15")
 @pytest.mark.parametrize("setup", ["- !Copy { source: /work/src, path: /src }", "- !Depends src"])
 def test_content_execute_bit_link_target_and_names_count_but_write_bits_and_times_do_not(
     root: Path, setup: str
@@ -126,7 +125,6 @@ def test_content_execute_bit_link_target_and_names_count_but_write_bits_and_time
     expect(changed=True)
 
 
-@pytest.mark.case("vagga-16")
 def test_a_file_replaced_by_one_of_equal_size_and_time_is_noticed(root: Path) -> None:
     target = root / "listed"
     os.utime(target, (1, 1))
@@ -190,7 +188,6 @@ def test_nested_requirements_are_expanded_in_place(root: Path) -> None:
         expanded_lines("circle.txt", ProjectFiles(root))
 
 
-@pytest.mark.case("vagga-88")
 def test_a_local_package_counts_by_its_content(root: Path) -> None:
     (root / "lib").mkdir()
     (root / "lib/setup.py").write_text("1")
@@ -221,7 +218,6 @@ def test_a_list_of_requirements_behind_a_link_is_watched_there(root: Path) -> No
     assert {str(root / "requirements.txt"), str(root / "listed")} <= files.watched.keys()
 
 
-@pytest.mark.case("vagga-92")
 def test_a_link_out_of_the_project_is_refused(root: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     outside = tmp_path_factory.mktemp("outside")
     (outside / "id_rsa").write_text("secret")

@@ -201,7 +201,6 @@ def server() -> Iterator[Files]:
         thread.join()
 
 
-@pytest.mark.case("vagga-20")
 @pytest.mark.simulate
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("seed", SEEDS)

@@ -20,7 +20,6 @@ Tiny = Callable[..., ProjectFolder]
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.case("vagga-74")
 def test_completion_knows_what_may_come_next(project: ProjectFolder) -> None:
     child = "!Command { container: one, run: [true], tags: [back] }"
     project.config(f"""\
@@ -50,7 +49,6 @@ def test_completion_knows_what_may_come_next(project: ProjectFolder) -> None:
     assert after("--", "") == []
 
 
-@pytest.mark.case("vagga-81")
 @pytest.mark.parametrize(
     ("missing", "package"),
     [
@@ -72,14 +70,12 @@ def test_the_doctor_names_what_is_missing(project: ProjectFolder, missing: str, 
     assert result.returncode == 121 and "install the package" in line
 
 
-@pytest.mark.case("vagga-81")
 def test_the_doctor_is_content_here(project: ProjectFolder) -> None:
     told = project.out("_doctor")
     assert "MISSING" not in told and "a container" in told
     assert os.listdir(project.root) == []
 
 
-@pytest.mark.case("vagga-82")
 @pytest.mark.parametrize(
     ("files", "wanted"),
     [
@@ -104,7 +100,6 @@ def test_a_new_file_fits_the_project(project: ProjectFolder, files: dict[str, st
     assert project.run("_new").returncode == 126 and (project.root / "vagga.yaml").read_text() == "{}"
 
 
-@pytest.mark.case("vagga-83")
 def test_a_shell_opens_where_a_step_has_failed(tiny: Tiny) -> None:
     project = tiny(steps="- !Sh 'touch /left; exit 3'")
     outer, inner = os.openpty()
@@ -125,7 +120,6 @@ def test_a_shell_opens_where_a_step_has_failed(tiny: Tiny) -> None:
     assert b"the files" not in project.run("_build", "--shell-on-failure", "tiny").stderr
 
 
-@pytest.mark.case("vagga-96")
 def test_another_pid_namespace_leaves_a_build_alone(tiny: Tiny) -> None:
     """It sees none of our processes, and all of our locks."""
     wait = "- !Sh 'touch /work/began; while [ ! -e /work/go ]; do sleep 0.05; done'"

@@ -22,7 +22,6 @@ CONFIG = """\
 """
 
 
-@pytest.mark.case("vagga-68")
 def test_the_overview_is_exactly_the_documented_text(project: ProjectFolder) -> None:
     project.config(CONFIG)
     result = project.run()

@@ -61,7 +61,6 @@ def special(kind: bytes, target: str = "", mode: int = 0o644, uid: int = 0) -> t
     return entry
 
 
-@pytest.mark.case("vagga-29")
 def test_archives_of_every_kind_become_the_same_tree(project: ProjectFolder) -> None:
     setuid = special(tarfile.REGTYPE, mode=0o4755, uid=7)
     content = make_tar(
@@ -111,7 +110,6 @@ def test_a_damaged_archive_is_called_so(tmp_path: Path, name: str, pack: Callabl
         remove_tree(tmp_path / "root/file")
 
 
-@pytest.mark.case("vagga-29")
 @pytest.mark.parametrize(
     "members",
     [
@@ -188,7 +186,6 @@ def server(tmp_path: Path) -> Iterator[Server]:
         thread.join()
 
 
-@pytest.mark.case("vagga-30")
 def test_a_sum_is_checked_and_its_beginning_is_enough(project: ProjectFolder, server: Server, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
     digest = hashlib.sha256(b"content").hexdigest()
@@ -208,7 +205,6 @@ def test_a_sum_is_checked_and_its_beginning_is_enough(project: ProjectFolder, se
     assert build(digest[:8]).stderr == b"" and server.seen.count("/file") == 2
 
 
-@pytest.mark.case("vagga-31")
 def test_a_dropped_download_goes_on_where_it_stopped(project: ProjectFolder, server: Server, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(os.urandom(100_000))
     server.drops = 2
@@ -222,7 +218,6 @@ def test_a_dropped_download_goes_on_where_it_stopped(project: ProjectFolder, ser
     assert (project.image("c") / "f").read_text() == "newer"
 
 
-@pytest.mark.case("vagga-31")
 def test_a_server_that_never_answers_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(downloads, "WITHOUT_A_BYTE_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -257,7 +252,6 @@ def git_daemon(base: Path, project: ProjectFolder) -> Iterator[str]:
         os.killpg(process.pid, signal.SIGTERM)
 
 
-@pytest.mark.case("vagga-41")
 def test_git_gives_a_tree_by_branch_tag_and_commit(project: ProjectFolder, own_network: int, tmp_path: Path) -> None:
     project.network = own_network
     source = tmp_path / "repo"
@@ -321,7 +315,6 @@ def packed(root: Path) -> bytes:
     return subprocess.run(["tar", "-C", root, "-cz", "."], capture_output=True, check=True).stdout
 
 
-@pytest.mark.case("vagga-43")
 def test_bases_of_alpine_and_ubuntu_are_checked_and_unpacked(
     project: ProjectFolder, server: Server, tmp_path: Path, tiny_base: Path
 ) -> None:
@@ -359,7 +352,6 @@ def test_bases_of_alpine_and_ubuntu_are_checked_and_unpacked(
     assert result.returncode == 121 and b"Hashsum mismatch" in result.stderr
 
 
-@pytest.mark.case("vagga-42")
 def test_an_image_in_oci_form_gives_its_tree_again(project: ProjectFolder, tiny_base: Path, tmp_path: Path) -> None:
     """By skopeo: an archive that vagga has written, and a layout with a second layer that removes things."""
     shutil.copytree(tiny_base, project.root / "base", symlinks=True)
@@ -407,7 +399,6 @@ def add_layer(layout: Path, members: dict[str, Any]) -> None:
     (layout / "index.json").write_text(json.dumps(index))
 
 
-@pytest.mark.case("vagga-44")
 def test_two_builds_at_different_times_are_equal_to_the_byte(project: ProjectFolder) -> None:
     archive = make_tar({"d/f": b"x", "d/g": special(tarfile.LNKTYPE, "d/f")})
     found = []

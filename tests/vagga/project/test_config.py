@@ -11,7 +11,6 @@ from manor.vagga.project.loader import read_project
 from tests.vagga.projects import ProjectFolder
 
 
-@pytest.mark.case("vagga-01")
 def test_the_root_is_found_from_below_and_the_way_to_it_told(project: ProjectFolder) -> None:
     project.config("commands: {}\n")
     (project.root / "a/b").mkdir(parents=True)
@@ -20,7 +19,6 @@ def test_the_root_is_found_from_below_and_the_way_to_it_told(project: ProjectFol
     assert project.out("_relative_work_dir") == "\n"
 
 
-@pytest.mark.case("vagga-02")
 def test_without_a_project_the_start_is_named_and_the_version_still_told(project: ProjectFolder) -> None:
     (project.root / "deep").mkdir()
     result = project.run("x", at="deep")
@@ -31,7 +29,6 @@ def test_without_a_project_the_start_is_named_and_the_version_still_told(project
     assert "usage: vagga" in project.out("--help")
 
 
-@pytest.mark.case("vagga-03")
 def test_every_mistake_is_told_with_its_own_place(project: ProjectFolder) -> None:
     project.config("""\
         containers:
@@ -64,7 +61,6 @@ def test_a_tab_in_the_indentation_is_one_clear_line(project: ProjectFolder) -> N
     assert result.stderr.count(b"\n") == 1
 
 
-@pytest.mark.case("vagga-05")
 def test_integers_take_units_and_bases_and_modes_are_octal(project: ProjectFolder) -> None:
     project.config("""\
         containers:
@@ -81,7 +77,6 @@ def test_integers_take_units_and_bases_and_modes_are_octal(project: ProjectFolde
     assert '"mode":493' in "".join(project.out("_dump_config").split())
 
 
-@pytest.mark.case("vagga-06")
 def test_merges_and_includes_make_one_document(project: ProjectFolder) -> None:
     project.write("inc/env.yaml", "C: included\nD: included\n")
     project.write("inc/steps/1.yaml", "!Sh one\n")
@@ -105,7 +100,6 @@ def test_merges_and_includes_make_one_document(project: ProjectFolder) -> None:
     assert result.stderr.decode().startswith("inc/steps/2.yaml:2:1: unknown tag `!Shh`")
 
 
-@pytest.mark.case("vagga-07")
 def test_a_bomb_of_aliases_and_an_endless_include_end_soon(project: ProjectFolder) -> None:
     levels = "\n".join(f"_l{n}: &l{n} [{', '.join([f'*l{n - 1}'] * 9)}]" for n in range(1, 12))
     project.write("vagga.yaml", f"_l0: &l0 [x]\n{levels}\ncontainers: {{}}\n")
@@ -116,7 +110,6 @@ def test_a_bomb_of_aliases_and_an_endless_include_end_soon(project: ProjectFolde
     assert time.monotonic() - started < 60  # bounded; how fast is a benchmark's matter
 
 
-@pytest.mark.case("vagga-08")
 def test_mixins_and_local_files_have_their_order(project: ProjectFolder) -> None:
     def command(text: str) -> str:
         return f"!Command {{ container: c, run: [true], description: {text} }}"
@@ -149,7 +142,6 @@ def test_mixins_and_local_files_have_their_order(project: ProjectFolder) -> None
     assert len(warnings) == 1 and warnings[0].startswith("vagga: warning: ")
 
 
-@pytest.mark.case("vagga-09")
 def test_a_newer_format_is_named_before_what_it_brings(project: ProjectFolder) -> None:
     text = "minimum-vagga: 9999.0.0\ncontainers: { c: { setup: [!FromTheFuture x] } }\n"
     project.write("vagga.yaml", text)
@@ -164,7 +156,6 @@ def test_a_newer_format_is_named_before_what_it_brings(project: ProjectFolder) -
     assert "vagga: warning: " in result.stderr.decode()
 
 
-@pytest.mark.case("vagga-10")
 def test_circles_and_missing_containers_are_named(project: ProjectFolder) -> None:
     project.config("""\
         containers:
@@ -181,7 +172,6 @@ def test_circles_and_missing_containers_are_named(project: ProjectFolder) -> Non
     assert "`a`" in result.stderr.decode() and "`nowhere`" in result.stderr.decode()
 
 
-@pytest.mark.case("vagga-11")
 def test_of_several_settings_the_last_one_holds(project: ProjectFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     project.config("containers: {}\n")
     user = project.home / ".config/vagga/settings.yaml"

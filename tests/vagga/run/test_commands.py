@@ -22,7 +22,6 @@ pytestmark = pytest.mark.system
 SHOW = 'for w in "$@"; do echo "[$w]"; done'
 
 
-@pytest.mark.case("vagga-47")
 def test_the_program_sees_exactly_its_words(tiny: Tiny) -> None:
     project = tiny(
         rest=f"""\
@@ -52,7 +51,6 @@ def test_more_is_told_of_what_a_container_is_made_of(tiny: Tiny) -> None:
     assert f"/work: writable {project.root}\n" in result.stderr.decode() and b"secret-value" not in result.stderr
 
 
-@pytest.mark.case("vagga-48")
 def test_the_status_is_that_of_the_program(tiny: Tiny) -> None:
     project = tiny(
         rest="""\
@@ -86,7 +84,6 @@ def test_a_relative_part_of_path_is_searched_from_where_the_command_runs(tiny: T
     assert project.run("t").returncode == 124
 
 
-@pytest.mark.case("vagga-49")
 def test_streams_are_passed_byte_for_byte(tiny: Tiny) -> None:
     project = tiny(
         rest="""\
@@ -125,7 +122,6 @@ def test_the_callers_environment_stays_outside(tiny: Tiny) -> None:
     assert result.returncode == 124 and "/work/env.txt:2:1:" in result.stderr.decode()
 
 
-@pytest.mark.case("vagga-04")
 def test_scalars_of_an_environment_keep_every_character(tiny: Tiny) -> None:
     project = tiny(
         rest="""\
@@ -139,7 +135,6 @@ def test_scalars_of_an_environment_keep_every_character(tiny: Tiny) -> None:
     assert result.returncode == 126 and "write `true` or `false`" in result.stderr.decode()
 
 
-@pytest.mark.case("vagga-55")
 def test_files_in_work_are_the_callers_and_the_image_is_read_only(tiny: Tiny) -> None:
     project = tiny(rest="commands:\n  sh: !Command { container: tiny, run: [sh, -c] }\n")
     (project.root / "sub").mkdir()
@@ -163,7 +158,6 @@ def test_a_transient_overlay_is_thrown_away(tiny: Tiny) -> None:
     assert not (project.image("tiny") / "new").exists()
 
 
-@pytest.mark.case("vagga-52")
 @pytest.mark.parametrize("how", ["the command ends", "vagga is killed", "an inner process is killed"])
 def test_nothing_is_left_behind(tiny: Tiny, how: str) -> None:
     stay = "trap '' TERM HUP INT; while :; do sleep 0.2; done"
@@ -193,7 +187,6 @@ def test_nothing_is_left_behind(tiny: Tiny, how: str) -> None:
             stream.close()
 
 
-@pytest.mark.case("vagga-53")
 def test_pid_1_is_what_was_asked_for(tiny: Tiny) -> None:
     project = tiny(
         rest="""\
@@ -320,7 +313,6 @@ def test_a_wrong_volume_is_explained(tiny: Tiny, volume: str, status: int, said:
     assert (result.returncode, said in result.stderr.decode()) == (status, True), result.stderr.decode()
 
 
-@pytest.mark.case("vagga-62")
 def test_a_socket_is_handed_over_as_descriptor_3(tiny: Tiny, own_network: int) -> None:
     addresses = ("8000", "127.0.0.1:8000", "*:8000", "[::1]:8000")
     forms = [(address, isolated) for address in addresses for isolated in ("false", "true")]
@@ -354,7 +346,6 @@ def build_server(root: Path) -> None:
     subprocess.run(["cc", "-static", "-w", "-o", root / "serve", source], check=True)
 
 
-@pytest.mark.case("vagga-63")
 def test_an_isolated_network_has_only_a_loopback_that_is_up(tiny: Tiny) -> None:
     look = "cat /proc/net/dev; echo ----; cat /proc/net/fib_trie"
 
@@ -377,7 +368,6 @@ def test_an_isolated_network_has_only_a_loopback_that_is_up(tiny: Tiny) -> None:
     assert here <= devices(project.out("open"))
 
 
-@pytest.mark.case("vagga-60")
 def test_prerequisites_run_before_what_needs_them_each_once(tiny: Tiny) -> None:
     def command(name: str, needs: str, script: str = "") -> str:
         run = f"echo {name} >> /work/log; {script}"

@@ -26,7 +26,6 @@ def group(mode: str = "stop-on-failure", patience_s: float = 0.5, **children: st
     )
 
 
-@pytest.mark.case("vagga-64")
 def test_the_first_to_end_takes_the_others_along(tiny: Tiny) -> None:
     until = "while [ ! -e /work/stubborn ]; do sleep 0.02; done; exit 3"
     # On a busy machine a process that obeys takes its time, too.
@@ -38,7 +37,6 @@ def test_the_first_to_end_takes_the_others_along(tiny: Tiny) -> None:
     assert not processes_in(project.root)
 
 
-@pytest.mark.case("vagga-64")
 @pytest.mark.parametrize(
     ("mode", "scripts", "status"),
     [
@@ -56,7 +54,6 @@ def test_the_mode_says_when_it_is_over(tiny: Tiny, mode: str, scripts: list[str]
     assert result.returncode == 127 and b"`frobnicate`" in result.stderr
 
 
-@pytest.mark.case("vagga-64")
 @pytest.mark.parametrize(
     ("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, -signal.SIGINT), (signal.SIGKILL, -9)]
 )
@@ -70,7 +67,6 @@ def test_a_signal_ends_all(tiny: Tiny, number: int, status: int) -> None:
     wait_for(lambda: not processes_in(project.root))
 
 
-@pytest.mark.case("vagga-65")
 def test_names_and_tags_select_children_and_their_images(tiny: Tiny) -> None:
     project = tiny(
         containers="other: { setup: [!Sh exit 1] }",
@@ -99,7 +95,6 @@ def test_names_and_tags_select_children_and_their_images(tiny: Tiny) -> None:
     assert project.run("all").returncode == 121, "the image of the third cannot be built"
 
 
-@pytest.mark.case("vagga-61")
 def test_a_command_gets_its_options_as_variables(tiny: Tiny) -> None:
     project = tiny(
         rest="""\
@@ -122,7 +117,6 @@ def test_a_command_gets_its_options_as_variables(tiny: Tiny) -> None:
     assert result.returncode == 121 and b"Usage: vagga go" in result.stderr
 
 
-@pytest.mark.case("vagga-59")
 def test_a_volume_is_filled_once_before_it_is_used(tiny: Tiny) -> None:
     project = tiny(
         options="volumes: { /db: !Persistent { name: db, owner-uid: 3, init-command: fill } }\n",
@@ -169,7 +163,6 @@ def test_a_volume_whose_initial_command_was_killed_is_not_used(tiny: Tiny) -> No
     assert (project.root / ".vagga/.volumes/db/data").exists()
 
 
-@pytest.mark.case("vagga-58")
 def test_views_of_images_are_private_or_read_only(tiny: Tiny) -> None:
     project = tiny(
         steps="- !Text { /data/f: image }",

@@ -85,7 +85,6 @@ def shell(tiny: Tiny) -> Iterator[Typist]:
         yield typist
 
 
-@pytest.mark.case("vagga-50")
 def test_an_interactive_shell_has_its_terminal_and_jobs(shell: Typist) -> None:
     assert b"no job control" not in shell.wait_for(b"ready> ")
     shell.type(b"stty size\n")
@@ -145,7 +144,6 @@ def test_a_job_of_the_shell_outside_comes_to_the_front_and_ends_well(tiny: Tiny)
         outside.wait_for(b"it was 7.")
 
 
-@pytest.mark.case("vagga-51")
 def test_a_stopped_job_stands_still_and_goes_on(tiny: Tiny) -> None:
     script = "n=0; while :; do echo $n; n=$((n+1)); sleep 0.02; done"
     project = tiny(rest=f"commands:\n  count: !Command {{ container: tiny, run: '{script}' }}\n")

@@ -107,7 +107,6 @@ def test_a_second_distribution_is_refused(debian: ProjectFolder) -> None:
     assert "step 2/2 Debian trixie" in result.stderr.decode() and "one distribution" in result.stderr.decode()
 
 
-@pytest.mark.case("vagga-26")
 def test_build_dependencies_go_unless_wanted(debian: ProjectFolder) -> None:
     debian.out("_build", "with", "without")
     without = debian.image("without")
@@ -123,7 +122,6 @@ def test_build_dependencies_go_unless_wanted(debian: ProjectFolder) -> None:
         assert os.listdir(without / leftover) == [], leftover
 
 
-@pytest.mark.case("vagga-99")
 def test_packages_are_downloaded_once_and_lie_on_disk(debian: ProjectFolder, project: ProjectFolder) -> None:
     debian.out("_build", "with")
     cache = Path(debian.settings.partition("cache-dir: ")[2].partition(",")[0].strip("}"))
@@ -145,7 +143,6 @@ def test_installing_without_a_distribution_is_explained(debian: ProjectFolder) -
     assert "needs a distribution" in result.stderr.decode()
 
 
-@pytest.mark.case("vagga-38")
 @pytest.mark.parametrize("installer", ["uv", "pip"])
 def test_python_packages_are_there_and_their_installer_is_not(debian: ProjectFolder, installer: str) -> None:
     assert debian.out(f"py-{installer}") == "1.16.0\n"
@@ -155,7 +152,6 @@ def test_python_packages_are_there_and_their_installer_is_not(debian: ProjectFol
     assert subprocess.run(["find", image, *unwanted], capture_output=True, check=True).stdout == b""
 
 
-@pytest.mark.case("vagga-82")
 def test_what_is_proposed_for_a_new_project_works(project: ProjectFolder) -> None:
     project.write("notes.py", "import flask\napp = flask.Flask(__name__)\napp.add_url_rule('/all', 'notes')\n")
     project.out("_new")
@@ -178,8 +174,6 @@ def test_an_ordinary_user_builds_and_runs_without_privilege(users_project: Proje
     assert not (project.root / ".vagga/.layers").exists()
 
 
-@pytest.mark.case("vagga-55")
-@pytest.mark.case("vagga-56")
 def test_an_external_user_writes_as_the_caller(users_project: ProjectFolder) -> None:
     project = make_tiny(
         users_project,
@@ -202,7 +196,6 @@ def test_an_external_user_writes_as_the_caller(users_project: ProjectFolder) -> 
     assert (opened / "other").stat().st_uid == first
 
 
-@pytest.mark.case("vagga-14")
 def test_the_version_is_the_same_for_everybody(project: ProjectFolder, users_project: ProjectFolder) -> None:
     text = """\
         containers:
@@ -228,7 +221,6 @@ def test_the_version_is_the_same_for_everybody(project: ProjectFolder, users_pro
     assert project.out("_version_hash", "c") == first
 
 
-@pytest.mark.case("vagga-57")
 def test_without_subordinate_ids_one_id_is_enough_and_more_are_explained(
     users_project: ProjectFolder, tmp_path: Path
 ) -> None:

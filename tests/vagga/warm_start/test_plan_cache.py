@@ -60,7 +60,6 @@ def is_warm(project: ProjectFolder) -> bool:
     return "manor.vagga.cli.main" not in imported(project, "show")
 
 
-@pytest.mark.case("vagga-91")
 def test_a_kept_plan_holds_until_something_it_stands_on_changes(steady: Tiny) -> None:
     project = steady(steps="- !Copy { source: /work/v, path: /v }", rest=SHOW, options="environ-file: /work/env\n")
     project.write("v", "1\n")
@@ -99,7 +98,6 @@ def test_a_kept_plan_holds_until_something_it_stands_on_changes(steady: Tiny) ->
     assert project.out("show") == "2\ntwo\n"
 
 
-@pytest.mark.case("vagga-12")
 def test_a_change_within_the_same_second_and_of_the_same_size_is_seen(tiny: Tiny) -> None:
     project = tiny(steps="- !Text { /v: x }", rest=SHOW)
     project.write("inc.yaml", "AAAA")
@@ -183,7 +181,6 @@ def test_an_interrupt_during_a_start_ends_it_before_the_command_runs(steady: Tin
     assert result.returncode == -signal.SIGINT and (project.root / "log").read_text() == "x\nx\n"
 
 
-@pytest.mark.case("vagga-93")
 def test_starts_killed_at_any_moment_leave_no_process(tiny: Tiny) -> None:
     project = tiny(
         steps="- !Text { /v: x }", rest=SHOW + "  stay: !Command { container: tiny, run: [sleep, '1000'] }\n"
@@ -223,7 +220,6 @@ def bubblewraps(pid: int) -> list[int]:
         return []
 
 
-@pytest.mark.case("vagga-97")
 def test_what_is_mounted_outside_comes_and_goes_inside(tiny: Tiny, stack: contextlib.ExitStack) -> None:
     look = "read x; ls /work/place; read x; ls /work/place; read x"
     project = tiny(rest=f"commands:\n  look: !Command {{ container: tiny, run: '{look}' }}\n")
@@ -250,7 +246,6 @@ def test_what_is_mounted_outside_comes_and_goes_inside(tiny: Tiny, stack: contex
         assert process.stdout.read() == b""
 
 
-@pytest.mark.case("vagga-100")
 def test_variables_of_a_command_do_not_reach_vagga_itself(tiny: Tiny) -> None:
     project = tiny(
         rest="""\

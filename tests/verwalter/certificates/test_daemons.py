@@ -52,7 +52,6 @@ def test_an_own_certificate_reaches_all_nodes_and_no_log(tmp_path, monkeypatch, 
         assert holders() == []
 
 
-@pytest.mark.case("svc-10")
 def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp_path, monkeypatch):
     """alpha leads and orders; beta runs the ingress. All of it is in a network namespace."""
     monkeypatch.setenv("no_proxy", "*")

@@ -107,7 +107,6 @@ def world(tmp_path, monkeypatch, request):
         ingress.shutdown()
 
 
-@pytest.mark.case("svc-10")
 def test_a_leader_killed_after_any_request_costs_no_second_certificate(world, monkeypatch):
     real_post, left = ClientNetwork.post, 0
 
@@ -131,7 +130,6 @@ def test_a_leader_killed_after_any_request_costs_no_second_certificate(world, mo
     assert world.pebble.issued() == count > 10
 
 
-@pytest.mark.case("svc-10")
 def test_a_ca_that_hangs_is_down_and_forgets_the_account(world):
     world.lead(steps=1)
     world.pebble.process.send_signal(signal.SIGSTOP)
@@ -147,7 +145,6 @@ def test_a_ca_that_hangs_is_down_and_forgets_the_account(world):
     assert world.pebble.issued() == 1 and world.nodes["c"].pem_for("shop.test")
 
 
-@pytest.mark.case("svc-10")
 def test_a_refusal_is_quoted_and_retried_as_soon_as_the_domain_is_reachable(world):
     world.answers = False
     assert world.lead().error == "its address 127.0.0.1 is not this cluster's ingress"

@@ -98,7 +98,6 @@ def hurry() -> None:
 
 @pytest.mark.simulate
 @pytest.mark.timeout(3600)
-@pytest.mark.case("verwalter-09")
 def test_small_clusters_hold_their_promises_in_storms() -> None:
     if SIZE == "test":
         outcomes = [weather(seed) for seed in range(SEEDS)]
@@ -196,7 +195,6 @@ def test_votes_for_others_and_votes_that_do_not_decide() -> None:
 # Partitions and troubles, one at a time.
 
 
-@pytest.mark.case("verwalter-05")
 def test_a_minority_loses_its_leader() -> None:
     made = world(5)
     (leader,) = live_until(made, 20)
@@ -208,7 +206,6 @@ def test_a_minority_loses_its_leader() -> None:
     assert new in others[1:]
 
 
-@pytest.mark.case("verwalter-06", "verwalter-07", "verwalter-08")
 def test_with_the_option_both_sides_lead_and_become_one_again() -> None:
     made = world(3, minority=True)
     (leader,) = live_until(made, 20)
@@ -228,7 +225,6 @@ def test_with_the_option_both_sides_lead_and_become_one_again() -> None:
     assert len([fact for fact in merged.data["facts"] if fact.startswith("decided")]) == 2
 
 
-@pytest.mark.case("verwalter-10")
 def test_a_flapping_follower_and_a_jumping_clock_change_no_leader() -> None:
     made = world(5)
     (leader,) = live_until(made, 20)
@@ -250,7 +246,6 @@ def test_a_leader_that_was_away_for_a_moment_leaves_the_next_one_alone(seed: int
     assert live_until(made, 40) == [new]
 
 
-@pytest.mark.case("verwalter-11")
 def test_a_leader_whose_cantal_is_silent_steps_down_until_it_is_back() -> None:
     made = world(3)
     (leader,) = live_until(made, 20)
@@ -273,7 +268,6 @@ def test_a_node_follows_before_its_cantal_has_started_and_reports_it_only_after_
     assert machine.node.election.leader == made.leaders()[0].id
 
 
-@pytest.mark.case("verwalter-71")
 def test_a_cantal_that_lists_nobody_makes_no_majority() -> None:
     made = world(5)
     (leader,) = live_until(made, 20)
@@ -290,7 +284,6 @@ def test_a_cantal_that_lists_nobody_makes_no_majority() -> None:
     assert alone.node.view().needed == 3, "of four nodes"
 
 
-@pytest.mark.case("verwalter-84")
 def test_when_the_leaders_cantal_forgets_everybody_nobody_is_taken_for_dead() -> None:
     made = world(3)
     (leader,) = live_until(made, 40)
@@ -314,7 +307,6 @@ def test_silence_is_no_death_while_cantal_lists_nobody() -> None:
         assert node.membership.state(peer, second, 0.0) in ("alive", "suspect")
 
 
-@pytest.mark.case("verwalter-85")
 def test_a_node_whose_verwalter_is_away_is_unmanaged_not_dead() -> None:
     made = world(2)
     live_until(made, 20)
@@ -342,7 +334,6 @@ def test_a_peer_whose_verwalter_was_just_heard_is_alive_whatever_cantal_says() -
     assert membership.alive_hostnames(34.1) == set()
 
 
-@pytest.mark.case("verwalter-72")
 def test_peers_that_cantal_calls_alive_respond() -> None:
     made = world(1)
     live_until(made, 5)
@@ -487,7 +478,6 @@ def test_a_packet_of_a_former_life_does_not_reset_the_window_of_the_next() -> No
     assert window.accept(packet(Ping(6), boot=b"life-new"), 6), "a machine that was installed anew"
 
 
-@pytest.mark.case("verwalter-12")
 def test_forged_packets_are_counted_and_change_nothing() -> None:
     made = world(3)
     (leader,) = live_until(made, 20)

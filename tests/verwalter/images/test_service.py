@@ -35,7 +35,6 @@ def with_lithos(cluster: Cluster) -> Path:
     return images
 
 
-@pytest.mark.case("verwalter-61")
 def test_an_image_that_the_schedule_does_not_name_goes_once_a_day(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, ["alpha"])
     images, cleaned = with_lithos(cluster), tmp_path / "alpha/var/used-images/.cleaned"

@@ -72,7 +72,6 @@ def told(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Told]:
         print(cluster.log("alpha")[-4000:])
 
 
-@pytest.mark.case("verwalter-81", "verwalter-35", "verwalter-42")
 def test_only_what_changes_a_text_runs_commands(told: Told) -> None:
     told.template("app/v1", f"!Sh 'echo ran >> {told.directory}/ran'")
     told.roles("app", app={"template": "app/v1", "text": "one"})
@@ -165,7 +164,6 @@ def test_a_role_may_ask_for_thousands_of_others(told: Told) -> None:
         assert told.lines("out") == ["0" * 3000 + text]
 
 
-@pytest.mark.case("verwalter-34", "verwalter-82")
 def test_a_hanging_and_a_failing_role_hold_up_no_other(told: Told) -> None:
     waiting = f"while test ! -e {told.directory}/go; do sleep 0.2; done"
     told.template("hang/v1", f"!Sh 'echo {{{{ role }}}} >> {told.directory}/hang; {waiting}'")
@@ -202,7 +200,6 @@ def test_what_was_refused_is_tried_again_when_the_limits_change(told: Told) -> N
     until(lambda: told.lines("ran") == ["ran"])
 
 
-@pytest.mark.case("verwalter-36")
 def test_roles_that_leave_are_taken_away_or_told(told: Told) -> None:
     told.template("app/v1", "!Sh 'true'")
     told.template("web/v1", "!Sh 'true'")
@@ -247,7 +244,6 @@ def test_what_is_being_removed_is_not_forgotten_meanwhile(told: Told) -> None:
     assert told.cluster.processes["alpha"].poll() is None
 
 
-@pytest.mark.case("verwalter-89", "verwalter-88")
 def test_a_hostile_schedule_reaches_nothing(told: Told) -> None:
     told.template("app/v1", f"!Sh 'echo {{{{ node }}}} > {told.directory}/node'")
     told.schedule(
@@ -338,7 +334,6 @@ def test_a_dry_run_shows_once_and_changes_nothing(tmp_path: Path) -> None:
         assert not (tmp_path / "alpha/var/deployed.json").exists()
 
 
-@pytest.mark.case("verwalter-39")
 def test_logs_of_deployments_can_be_followed(told: Told) -> None:
     told.template("app/v1", "!Sh 'echo said something'")
     told.roles("app", app={"template": "app/v1", "text": "x"})
@@ -352,7 +347,6 @@ def test_logs_of_deployments_can_be_followed(told: Told) -> None:
     assert told.cluster.ask("alpha", "logs/deployment/..%2Fx")[0] == 404
 
 
-@pytest.mark.case("verwalter-67")
 def test_killed_at_any_moment_it_goes_on_where_it_was(told: Told) -> None:
     told.template("app/v1", f"!Copy {{src: '{{{{ files.t }}}}', dest: {told.directory}/out}}")
     for number in range(6):
@@ -367,7 +361,6 @@ def test_killed_at_any_moment_it_goes_on_where_it_was(told: Told) -> None:
     until(lambda: told.cluster.status("alpha")["errors"] == {}, "nothing to be wrong")
 
 
-@pytest.mark.case("verwalter-91")
 def test_who_reads_a_clock_is_told(told: Told) -> None:
     told.cluster.write(
         "alpha", "scheduler/v1/main.py",
@@ -381,7 +374,6 @@ def test_who_reads_a_clock_is_told(told: Told) -> None:
     assert "`vars.at`" in text
 
 
-@pytest.mark.case("verwalter-78")
 def test_metrics_reach_the_scheduler_and_errors_too(told: Told) -> None:
     told.cluster.states("alpha", {"sum(x)": 7, "by": [{"labels": {"instance": "alpha"}, "value": 1.5}]})
     told.schedule(query_metrics={"load": "sum(x)", "each": "by", "bad": "]["})
@@ -395,7 +387,6 @@ def test_metrics_reach_the_scheduler_and_errors_too(told: Told) -> None:
     assert list(found["metrics_errors"]) == ["bad"]
 
 
-@pytest.mark.case("verwalter-01", "verwalter-13")
 def test_a_lua_scheduler_and_one_without_end(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, ["alpha"], settings=SETTINGS + "scheduler: {timeout: 1s}\n")
     (tmp_path / "alpha/etc/scheduler/v1/roles.yaml").unlink()
@@ -417,7 +408,6 @@ def test_a_lua_scheduler_and_one_without_end(tmp_path: Path) -> None:
         cluster.close()
 
 
-@pytest.mark.case("verwalter-23")
 def test_actions_wait_for_a_round_that_succeeds(tmp_path: Path) -> None:
     with running_cluster(tmp_path, "alpha", settings=SETTINGS) as cluster:
         cluster.wait_leader()

@@ -81,7 +81,6 @@ def test_rendered_files_and_what_commands_print_are_shown_in_order(machine: Mach
     assert order == sorted(order)
 
 
-@pytest.mark.case("verwalter-27")
 def test_unknown_names_are_found_before_anything_runs(machine: Machine) -> None:
     file = machine.commands(f"!Cmd [touch, {machine.out}/ran]", '!Cmd [echo, "{{ nope }}"]')
     status, said = machine.render()
@@ -95,7 +94,6 @@ def test_unknown_names_are_found_before_anything_runs(machine: Machine) -> None:
     assert "t.j2:2:1: 'two' is undefined" in said
 
 
-@pytest.mark.case("verwalter-37")
 def test_checking_prints_and_changes_nothing(machine: Machine) -> None:
     machine.commands(copy(machine), f"!Cmd [touch, {machine.out}/ran]")
     status, said = machine.render("-C", str(machine.templates), template=None)
@@ -186,7 +184,6 @@ def in_memory() -> Iterator[Path]:
         yield Path(name)
 
 
-@pytest.mark.case("verwalter-29")
 @pytest.mark.system
 def test_copy_killed_at_any_step_leaves_the_old_or_the_new_file(in_memory: Path) -> None:
     old, new = b"old" * 50_000, b"new" * 60_000
@@ -230,7 +227,6 @@ def killed_at_step(step: int, action: Callable[[], None]) -> bool:
     return os.WTERMSIG(os.waitpid(child, 0)[1]) == signal.SIGKILL
 
 
-@pytest.mark.case("verwalter-30")
 def test_split_text_writes_all_sections_or_none(machine: Machine) -> None:
     machine.commands(
         '!SplitText {section: "^# (.*)$", validate: "[a-z]+", src: "{{ files.t }}", '
@@ -248,7 +244,6 @@ def test_split_text_writes_all_sections_or_none(machine: Machine) -> None:
     assert machine.files["two.conf"] == "# two\nof two\n"
 
 
-@pytest.mark.case("verwalter-32")
 def test_a_condition_runs_its_commands_only_if_the_directory_changed(machine: Machine, tmp_path: Path) -> None:
     condition = f"!Condition {{dirs-changed: [{machine.out}], commands: [!Sh 'echo x >> {tmp_path}/ran']}}"
     machine.commands(copy(machine), condition)
@@ -310,7 +305,6 @@ def test_bad_limits_are_status_3(machine: Machine, text: str, told: str) -> None
     assert told in said
 
 
-@pytest.mark.case("verwalter-90")
 def test_who_became_root_by_sudo_is_bound_by_roots_own_files(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -96,7 +96,6 @@ def test_what_a_scheduler_keeps_for_itself_and_says_of_instances_is_its_own_matt
     assert [(one["node"], one["port"]) for one in found["instances"]["site"]["web"]] == [("a", 80)]
 
 
-@pytest.mark.case("verwalter-13")
 @pytest.mark.parametrize(
     "files",
     [
@@ -109,7 +108,6 @@ def test_no_code_can_catch_the_end_of_its_time(files: dict[str, str]) -> None:
         run(files, timeout=0.5)
 
 
-@pytest.mark.case("verwalter-14")
 @pytest.mark.parametrize("name", ["io.open", "os.time", "load", "package.loaded", "debug.getinfo", "collectgarbage"])
 def test_lua_has_no_way_out(name: str) -> None:
     with pytest.raises(SchedulerFailed, match=r"main\.lua:1: attempt to .*nil") as caught:
@@ -117,7 +115,6 @@ def test_lua_has_no_way_out(name: str) -> None:
     assert name.partition(".")[0] in str(caught.value) or "nil" in str(caught.value)
 
 
-@pytest.mark.case("verwalter-14")
 @pytest.mark.parametrize(
     "files",
     [
@@ -130,7 +127,6 @@ def test_no_code_takes_more_memory_than_it_may(files: dict[str, str]) -> None:
         run(files, memory=256 << 20, timeout=60.0)
 
 
-@pytest.mark.case("verwalter-15")
 def test_lua_gives_the_same_bytes_in_every_process() -> None:
     text = "local drawn = math.random(1000000) " + ENTRY % (
         "local t, names = {}, {} for i = 1, 50 do t['key' .. i * 7919 % 997] = i end "

@@ -34,7 +34,6 @@ EVENTS = """
 """
 
 
-@pytest.mark.case("verwalter-57")
 def test_a_hundred_rounds_made_again_elsewhere_are_the_same(tmp_path: Path) -> None:
     text, rounds = site(6), list[Round]()
     play = simulate(text, events=EVENTS)
@@ -69,7 +68,6 @@ def test_a_hundred_rounds_made_again_elsewhere_are_the_same(tmp_path: Path) -> N
     assert len(history.ids()) < 50, "a round that decides nothing is not written"
 
 
-@pytest.mark.case("verwalter-73")
 def test_every_missing_instance_is_explained() -> None:
     cluster = CLUSTER.replace(
         "nodes: {n: {count: 3}}", "nodes: {a: {labels: {web: true}}, b: {labels: {web: true}}, c: {}}"
@@ -101,7 +99,6 @@ def test_an_update_says_what_it_waits_for() -> None:
     assert text == "v1 -> v2, share 50%; waits for hold until `proceed`"
 
 
-@pytest.mark.case("verwalter-74")
 def test_a_policy_is_played_alike_each_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "v1").mkdir()
     (tmp_path / "v1/roles.yaml").write_text(site(6))
@@ -201,7 +198,6 @@ def test_rerender_reaches_all_nodes_that_have_the_role(capsys: pytest.CaptureFix
         rerender(session, Namespace(roles=["nginx"], node=None))
 
 
-@pytest.mark.case("verwalter-58")
 @pytest.mark.system
 def test_the_command_shows_a_running_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = ALONE + "scheduler: {shadow: [v2]}\n"

@@ -245,7 +245,6 @@ def test_a_lock_stops_the_users_until_its_lease_expires(play):
     assert "is used by site/db" in volume_action(play, "forget_volume")["error"]
 
 
-@pytest.mark.case("svc-07")
 def test_a_dead_node_that_returns_does_not_take_a_restored_volume_back(play, disks):
     settle(play)
     play.machines["n2"].off_since = play.now

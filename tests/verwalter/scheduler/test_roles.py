@@ -31,7 +31,6 @@ from tests.verwalter.scheduler.simulated_cluster import (
 )
 
 
-@pytest.mark.case("verwalter-46")
 def test_instances_are_spread_and_move_only_when_a_node_is_dead() -> None:
     play = simulate(site(5), events="- {at: 30s, kill: n2}\n- {at: 90s, back: n2}\n")
     first = play.round()
@@ -93,7 +92,6 @@ def test_a_process_is_configured_by_the_file_of_its_name() -> None:
     }
 
 
-@pytest.mark.case("verwalter-47")
 def test_autoscale_as_worked_in_the_documents() -> None:
     def steps(options: Autoscale, count: int, load: float | None, seconds: int) -> list[tuple[int, int]]:
         state, found = Scaling(count=count), []
@@ -134,7 +132,6 @@ def test_who_gives_the_count_back_to_the_metric_loses_no_instance_at_once() -> N
     assert total(after(play, 3)) == 3
 
 
-@pytest.mark.case("verwalter-48")
 def test_a_rolling_update_keeps_its_promises() -> None:
     play = simulate(
         site(10, update="{batch: 2, max-surge: 1}"), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
@@ -153,7 +150,6 @@ def test_a_rolling_update_keeps_its_promises() -> None:
     assert seen == set(range(1, 11)), "one more than wanted is the most, so they come one by one"
 
 
-@pytest.mark.case("verwalter-49")
 def test_a_canary_that_fails_is_taken_back_and_not_tried_again() -> None:
     health = "health: {metric: 'errors{process=~\"$new\"}', max: 3}"
     update = f"{{steps: [{{share: 5%, hold: 1m}}], {health}}}"
@@ -171,7 +167,6 @@ def test_a_canary_that_fails_is_taken_back_and_not_tried_again() -> None:
     assert "update" not in role(round), "auto-update does not try it again"
 
 
-@pytest.mark.case("verwalter-50")
 def test_blue_green_switches_at_once_and_back() -> None:
     play = simulate(
         site(4, update="{strategy: blue-green}"), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
@@ -195,7 +190,6 @@ def test_blue_green_switches_at_once_and_back() -> None:
     assert sum("web-a" in name for _, name in new) == 4
 
 
-@pytest.mark.case("verwalter-51")
 def test_a_long_pause_ends_by_going_back() -> None:
     play = simulate(
         site(4, update="{pause-limit: 5m}"), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n"
@@ -210,7 +204,6 @@ def test_a_long_pause_ends_by_going_back() -> None:
     assert total(done, "-a") == 4
 
 
-@pytest.mark.case("verwalter-70")
 def test_a_version_that_never_comes_up_is_turned_back() -> None:
     play = simulate(site(8), events="- {at: 20s, version: {role: site, name: v2, like: v1, broken: true}}\n")
     after(play, 0.4)
@@ -272,7 +265,6 @@ def test_the_way_back_to_a_version_that_never_came_up_is_no_trap() -> None:
     assert role(after(play, 2))["version"] == "v4"
 
 
-@pytest.mark.case("verwalter-92")
 def test_steps_run_commands_and_wait_for_people() -> None:
     update = "{steps: [{run: migrate}, {share: 20%, hold: manual}]}"
     play = simulate(site(5, update=update), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
@@ -308,7 +300,6 @@ def test_first_commands_that_fail_are_tried_again_soon_at_first() -> None:
     assert pauses == [2, 4, 8, 10]
 
 
-@pytest.mark.case("verwalter-93")
 def test_a_changed_variable_rolls_out_as_a_version_does() -> None:
     play = simulate(site(6))
     after(play, 0.3)
@@ -337,7 +328,6 @@ def test_a_changed_template_goes_from_node_to_node() -> None:
     assert not any("template" in node["roles"]["site"] for node in play.round().outcome.data["nodes"].values())
 
 
-@pytest.mark.case("verwalter-94")
 def test_nodes_without_the_image_get_nothing_new() -> None:
     play = simulate(site(6), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
     after(play, 0.4)
@@ -353,7 +343,6 @@ def test_nodes_without_the_image_get_nothing_new() -> None:
     assert "web-b" not in counts(play.round()).get("n3", {})
 
 
-@pytest.mark.case("verwalter-53")
 def test_a_node_is_drained_without_gaps() -> None:
     play = simulate(site(9, update="{batch: 1}"))
     after(play, 0.3)
@@ -368,7 +357,6 @@ def test_a_node_is_drained_without_gaps() -> None:
     assert counts(round)["n2"] == {}
 
 
-@pytest.mark.case("verwalter-54")
 def test_instances_with_ports_of_their_own() -> None:
     cluster = CLUSTER.replace("count: 3", "count: 1")
     play = simulate(site(4, "ports: {port: 10000-10002}").replace('variables: {port: "8080"}, ', ""), cluster)
@@ -384,7 +372,6 @@ def test_instances_with_ports_of_their_own() -> None:
     assert reasons["excluded"] == {"n1": "no-port"}
 
 
-@pytest.mark.case("verwalter-55")
 def test_each_due_time_of_a_command_runs_once() -> None:
     text = site(3).replace("commands: {migrate: {}}", 'commands: {migrate: {schedule: "*/5 * * * *"}}')
     play = simulate(text)
@@ -399,7 +386,6 @@ def test_each_due_time_of_a_command_runs_once() -> None:
     assert all(second % 300 == 0 for second in seconds)
 
 
-@pytest.mark.case("verwalter-95")
 def test_a_minority_moves_nothing_but_asks_who_is_left() -> None:
     cluster = CLUSTER.replace("count: 3", "count: 5")
     play = simulate(site(5), cluster, events="- {at: 10s, cut: [n3, n4, n5]}\n- {at: 60s, kill: n2}\n")
@@ -411,7 +397,6 @@ def test_a_minority_moves_nothing_but_asks_who_is_left() -> None:
     assert ready == {"n1"}
 
 
-@pytest.mark.case("verwalter-56")
 def test_two_histories_become_one_whatever_their_order() -> None:
     play = simulate(site(3), events="- {at: 20s, version: {role: site, name: v2, like: v1}}\n")
     after(play, 0.4)
