@@ -1,5 +1,6 @@
 """What `manor node` and `manor setup --remove` refuse, ask and say, before they change anything."""
 
+from argparse import Namespace
 from types import SimpleNamespace
 
 import msgspec
@@ -7,6 +8,9 @@ import pytest
 
 from manor.cli.doctor.cluster import check_size
 from manor.cli.node_removal import NodeRemoval
+from manor.cli.volume_transfer import Transfer
+from manor.cli.volumes import Volumes
+from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client, Refused
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -110,3 +114,12 @@ def test_doctor_states_the_limits_of_a_small_cluster(tmp_path, count, text):
     hosts = tuple(Host(login=f"n{number}", name=f"n{number}", address=f"10.0.0.{number}") for number in range(count))
     findings = list(check_size(Cluster("c", tmp_path, ClusterFile(hosts=hosts)), []))
     assert [text in finding.text for finding in findings] == ([True] if text else [])
+
+
+def test_a_node_that_was_just_forgotten_is_not_asked_for_its_volume():
+    cluster = {"forgotten": {"a": 1}, "volumes": pinned("a")}
+    nodes = {"a": {"state": "suspect", "report": None}, "b": {"state": "alive", "report": None}}
+    responses = {"/v1/schedule": {"data": {"state": {"_cluster": cluster}}}, "/v1/nodes": nodes}
+    volumes = Volumes(Transfer(None, SimpleNamespace(get=responses.get), print))
+    with pytest.raises(ManorError, match="is on a, which is dead"):
+        volumes.move(Namespace(name="shop/data", node="b"))

@@ -46,6 +46,8 @@ class Volumes:
 
     def __init__(self, transfer: Transfer) -> None:
         self._transfer, self._schedule, nodes = transfer, transfer.schedule(), transfer.agent.get("/v1/nodes")
+        forgotten = msgspec.convert(found_at(self._schedule, "state", "_cluster", "forgotten") or {}, dict[str, int])
+        nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
         self._alive = {host for host, node in nodes.items() if node["state"] != "dead"}
         self._all = {key: VolumeInfo(key, pin.host, backups=pin.backups) for key, pin in transfer.pins().items()}
         for host, node in nodes.items():
