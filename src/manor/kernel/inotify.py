@@ -11,6 +11,7 @@ from manor.kernel import syscalls
 
 # sys/inotify.h
 MODIFY: Final = 0x0000_0002
+CREATE: Final = 0x0000_0100
 ONESHOT: Final = 0x8000_0000
 _IGNORED: Final = 0x0000_8000
 _FLAGS: Final = os.O_CLOEXEC | os.O_NONBLOCK

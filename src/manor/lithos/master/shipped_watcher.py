@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from pathlib import Path
 from typing import Final
 
+from manor.kernel import inotify
 from manor.lithos.instance.shipped_volumes import check_shipped_volumes
 from manor.lithos.master.threads import in_thread
 
@@ -22,6 +24,23 @@ async def watch_shipped_volumes(watched: Path) -> None:
         check_shipped_volumes(watched)
         return time.thread_time() - began
 
+    with contextlib.suppress(OSError):  # without inotify, poll from the start
+        await _wait_until_created(watched)
     while True:
         cpu_s = await in_thread(check) if watched.exists() else 0.0
         await asyncio.sleep(max(CHECK_EVERY_S, cpu_s / CPU_SHARE_MAX))
+
+
+async def _wait_until_created(path: Path) -> None:
+    """A node that has never had such a volume polls nothing. Raises OSError."""
+    loop, changed = asyncio.get_running_loop(), asyncio.Event()
+    with contextlib.closing(inotify.Watches()) as watches:
+        watches.add(path.parent, inotify.CREATE)
+        loop.add_reader(watches.fd, changed.set)
+        try:
+            while not path.exists():
+                await changed.wait()
+                changed.clear()
+                watches.read()
+        finally:
+            loop.remove_reader(watches.fd)
