@@ -1,7 +1,6 @@
 """Delivery to real daemons that crash and restart in the middle of it."""
 
 import contextlib
-from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +9,8 @@ from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
 from manor.deployment import upload
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import Release
 from manor.http.client import Client, NoConnection
 from manor.trust.keys import generate_key
 from tests.delivery.test_push import make_image
@@ -132,10 +133,8 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
 
     monkeypatch.setattr(upload, "open_upload_channel", open_channel)
     agent = Restarting(f"{cluster.address[entry]}:{cluster.port}")
-    release = SimpleNamespace(
-        name="site", sandbox="site", version="v21", image=image, image_name="v21", other_images={"v21.other": other},
-        metadata={"daemons": {}},
-    )  # fmt: skip
+    release = Release("site", ProjectRole(image="v21"), image, "v21", {"daemons": {}}, "v21")
+    release.other_images["v21.other"] = other
     assert isinstance(CachedReads(agent).get("/v1/roles"), dict)
     upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")
