@@ -86,6 +86,14 @@ class Project:
     def problems(self):
         return "\n".join(problem["message"] for problem in self.agent.get("/v1/problems")["problems"])
 
+    def wait_for_problem(self, text):
+        def is_reported():
+            if text not in (problems := self.problems()):
+                raise ValueError(f"the problems are: {problems}")
+            return True
+
+        wait_until(f"a problem with `{text}`", is_reported, within_s=180)
+
     def read(self, path):
         """A file of the database, once that is up."""
         return wait_until("the database responds", lambda: self.client("node1", "db", 5432)(path), within_s=180)[0]
@@ -219,11 +227,7 @@ def test_a_volume_moves_with_every_row_and_survives_the_death_of_its_node(projec
     assert committed and committed <= set(rows.split()) and project.holders() == [target]
 
     project.cluster.kill_node(target)
-    wait_until(
-        "the problem names the node",
-        lambda: f"`data` is on {target}, which is dead" in project.problems(),
-        within_s=180,
-    )
+    project.wait_for_problem(f"`data` is on {target}, which is dead")
     assert project.holders() == []
     project.cluster.start_node(target)
     assert project.read("/rows") == rows and project.holders() == [target]
@@ -240,7 +244,7 @@ def test_volume_backups_reach_a_second_node_and_restore_after_the_project_was_re
         return next((one for one in pin.get("backups", ()) if one["file"].endswith(suffix) and one["hosts"][1:]), None)
 
     declare("[/bin/sh, -c, 'echo disk full >&2; exit 3']")
-    wait_until("the failure is a problem", lambda: "disk full" in project.problems(), within_s=180)
+    project.wait_for_problem("disk full")
     declare("[/bin/busybox, seq, 500000]")
     backup, _ = wait_until("a dump is copied", lambda: copied(".dump"), within_s=180)
     project.volumes("save", "data", tmp_path / "dump")

@@ -43,6 +43,18 @@ def test_a_copy_that_is_left_of_a_deleted_volume_is_not_used(play, disks):
     assert settle(play).ready["site/db"] == 1
 
 
+def test_a_node_that_dies_before_it_reports_a_moved_volume_has_not_lost_it(play, disks):
+    settle(play)
+    volume_action(play, "lock_volume")
+    after(play, 0.5)
+    disks["n2"].clear()
+    play.machines["n1"].off_since = play.now
+    assert volume_action(play, "unlock_volume", node="n1")["ok"]
+    assert role(after(play, 2))["volume_waits"]["db"]["cause"] == "node_dead"
+    play.machines["n1"].off_since = None
+    assert role(after(play, 1))["volume_waits"]["db"]["cause"] == "gone"  # it has returned without the data
+
+
 def test_restoring_a_schedule_does_not_return_to_a_stale_copy(play, disks):
     earlier = settle(play).outcome.data
     volume_action(play, "lock_volume")

@@ -59,12 +59,12 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
     if pin.lock is not None:
         return waiting("locked", f"is locked for {pin.lock.reason}")
     load = f"`manor volumes load {key} FILE --node NODE`"
+    if pin.host in this.nodes and this.nodes[pin.host].state == "dead":  # its last report may predate a move
+        remedy = f"wait for it, or restore a backup elsewhere with {load}"
+        return waiting("node_dead", f"is on {pin.host}, which is dead; {remedy}")
     if is_gone(key, pin, this.nodes):
         remedy = f"repeat an interrupted `manor volumes move`, or restore it with {load}"
         return waiting("gone", f"was on {pin.host} and is gone; {remedy}")
-    if this.nodes[pin.host].state == "dead":
-        remedy = f"wait for it, or restore a backup elsewhere with {load}"
-        return waiting("node_dead", f"is on {pin.host}, which is dead; {remedy}")
     return None
 
 
