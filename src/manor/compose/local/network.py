@@ -165,7 +165,7 @@ def _start_gateway(pid: int, held: contextlib.ExitStack) -> bool:
             pass_fds=[signals_ready], start_new_session=True,
         )  # fmt: skip
         held.enter_context(process)
-    except FileNotFoundError:
+    except (FileNotFoundError, PermissionError):  # the latter if PATH also has a directory that is closed to the user
         cause = "install the package `slirp4netns`"
     os.close(signals_ready)
     with open(ready, "rb", buffering=0) as pipe:
