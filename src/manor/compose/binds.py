@@ -115,7 +115,7 @@ class Binds:
 
     def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> Tagged:
         needed = Allowances(readonly_paths=(str(path),)) if read_only else Allowances(writable_paths=(str(path),))
-        self._service.require_sandbox(key, f"the host path {path}", needed, "use a named volume")
+        self._service.require_allowance(key, f"the host path {path}", needed, "use a named volume")
         return Tagged("Readonly", str(path)) if read_only else Tagged("Persistent", {"path": str(path)})
 
     def _copy(self, source: Source, real: Path) -> str:

@@ -93,12 +93,12 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
 def _check_sandbox(service: Service) -> None:
     spec, limits = service.spec, service.spec.limits
     if added := tuple(sorted(set(_capabilities(spec.cap_add)) - set(OWN_ROOT_CAPABILITIES))):
-        service.require_sandbox(("cap_add",), f"adding {', '.join(added)}", Allowances(capabilities=added))
+        service.require_allowance(("cap_add",), f"adding {', '.join(added)}", Allowances(capabilities=added))
     for key, is_short, what, needed in (
         ("mem_limit", spec.mem_limit, "this much memory", Allowances(memory=limits.memory)),
         ("pids_limit", spec.pids_limit, "this many processes", Allowances(pids=limits.pids)),
     ):
-        service.require_sandbox((key,) if is_short else ("deploy", "resources", "limits"), what, needed, "lower it")
+        service.require_allowance((key,) if is_short else ("deploy", "resources", "limits"), what, needed, "lower it")
 
 
 def extension_command(value: Any) -> list[str]:

@@ -123,7 +123,7 @@ def shared_networks(service: Service) -> list[str]:
         network = declared.get(key, {})
         if network.get("external"):
             shared.append(name := network["name"])
-            service.require_sandbox(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
+            service.require_allowance(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
         for option in network.keys() - {"name", "external", "attachable", "internal"}:
             if network[option] and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
                 warning = f"`{option}` is ignored; manor assigns the IPv4 addresses, so use the services' names"

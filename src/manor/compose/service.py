@@ -80,9 +80,18 @@ class Service:
     def warn(self, path: KeyPath, text: str) -> None:
         self.diagnostics.warn(self.project.at("services", self.name, *path), text)
 
-    def require_sandbox(self, path: KeyPath, what: str, needed: Allowances, alternative: str = "remove it") -> None:
+    def require_allowance(self, path: KeyPath, what: str, needed: Allowances, alternative: str = "remove it") -> None:
         """Refuse something that the project's sandbox does not allow, and name the command that would allow it."""
         allowed = self.target.allowances or (None if self.target.own_sandbox else Allowances())
         if allowed is not None and not allowed.covers(needed):
             remedy = f"have an administrator run `{allowed.missing(needed).command(self.project.name)}`"
             self.error(path, f"the project's sandbox does not allow {what}; {alternative}, or {remedy}")
+
+    def require_sandbox(self, path: KeyPath, what: str, line: str, alternative: str = "remove it") -> None:
+        """Refuse something that the default sandbox does not allow. Superseded by `require_allowance`."""
+        if not self.target.own_sandbox:
+            self.error(
+                path,
+                f"{what} is not allowed in the default sandbox; {alternative}, or have an administrator copy "
+                f"/etc/lithos/default-sandbox.yaml to sandboxes/{self.project.name}.yaml and add `{line}`",
+            )
