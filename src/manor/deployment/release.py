@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.config import nodes
-from manor.config.dialect import LITHOS, VERWALTER
+from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError
-from manor.config.loader import load, parse
+from manor.config.loader import parse
 from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
 from manor.delivery.push import read_release
@@ -190,8 +190,7 @@ def declare_role(agent: Client | CachedReads, release: Release, present: Mapping
         raise DeployFailed(f"{name}: only a role in roles.yaml may use another sandbox; remove `sandbox` from {FILE}")
     if not declares:
         release.metadata["role"] = {}
-    if default.config is not None and name not in default.own_sandboxes:
-        sandbox = load(default.config.encode(), "default-sandbox.yaml", SandboxConfig, LITHOS).value
+    if name not in default.own_sandboxes and (sandbox := default.parse_config()) is not None:
         check_sandbox(release, sandbox.for_role(name), display)
 
 

@@ -23,11 +23,17 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     own_sandboxes: list[str] = []  # those that have a file
     allowances: dict[str, Allowances] = {}  # of those whose file is valid
 
+    def parse_config(self) -> lithos.SandboxConfig | None:
+        """Raises ConfigError."""
+        if self.config is None:
+            return None
+        return load(self.config.encode(), "default-sandbox.yaml", lithos.SandboxConfig, LITHOS).value
+
     def allowances_of(self, role: str) -> Allowances | None:
         """What a role's sandbox allows; None if it has none, or the node does not say. Raises ConfigError."""
-        if role in self.own_sandboxes or self.config is None:
+        if role in self.own_sandboxes or (sandbox := self.parse_config()) is None:
             return self.allowances.get(role)
-        return Allowances.of(load(self.config.encode(), "default-sandbox.yaml", lithos.SandboxConfig, LITHOS).value)
+        return Allowances.of(sandbox)
 
 
 def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
