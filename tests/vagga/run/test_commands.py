@@ -347,7 +347,8 @@ def build_server(root: Path) -> None:
 
 
 def test_an_isolated_network_has_only_a_loopback_that_is_up(tiny: Tiny) -> None:
-    look = "cat /proc/net/dev; echo ----; cat /proc/net/fib_trie"
+    look = "cat /proc/net/dev; echo ----; cat /proc/net/fib_trie; ls -l /proc/self/ns/net"
+    here = os.readlink("/proc/self/ns/net")
 
     def devices(shown: str) -> set[str]:
         return {line.partition(":")[0].strip() for line in shown.partition("----")[0].splitlines() if ":" in line}
@@ -364,8 +365,8 @@ def test_an_isolated_network_has_only_a_loopback_that_is_up(tiny: Tiny) -> None:
         shown = project.out(*call)
         assert devices(shown) == {"lo"}
         assert "127.0.0.1" in shown  # the address is there only once the device is up
-    here = {name for _, name in socket.if_nameindex()}
-    assert here <= devices(project.out("open"))
+        assert here not in shown
+    assert here in project.out("open")
 
 
 def test_prerequisites_run_before_what_needs_them_each_once(tiny: Tiny) -> None:
