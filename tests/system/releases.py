@@ -28,9 +28,13 @@ mkdir src/manor/pages && touch src/manor/pages/index.html
 }
 
 
-def check_out(commit, directory):
+def require(commit):
     if subprocess.run(["git", "-C", SHARE, "cat-file", "-e", commit]).returncode != 0:
         pytest.skip(f"this clone lacks commit {commit}")
+
+
+def check_out(commit, directory):
+    require(commit)
     directory.mkdir()
     uv = Path(sys.executable).with_name("uv")
     variables = [f"CHECKOUT={SHARE}", f"COMMIT={commit}", f"UV={uv}", f"PYTHON={sys.executable}"]
