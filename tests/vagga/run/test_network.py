@@ -63,7 +63,7 @@ def test_a_bridge_command_that_reads_no_answer_ends_nobody(tmp_path: Path, monke
 def test_a_port_is_forwarded_again_when_there_were_too_many_connections() -> None:
     program = """if True:
         import os, resource, sys, time
-        from manor.vagga.run import network
+        from manor.vagga.run import bridge
 
         def tell_and_wait(seconds, wait=time.sleep):
             print("full", flush=True)
@@ -73,7 +73,7 @@ def test_a_port_is_forwarded_again_when_there_were_too_many_connections() -> Non
         free = os.dup(0)
         os.close(free)
         resource.setrlimit(resource.RLIMIT_NOFILE, (free + 1, 100))  # it listens with the last one
-        network.forward_port(int(sys.argv[1]), "127.0.0.1", int(sys.argv[2]))
+        bridge.forward_port(int(sys.argv[1]), "127.0.0.1", int(sys.argv[2]))
         """
     with socket.create_server(("127.0.0.1", 0)) as front, socket.create_server(("127.0.0.1", 0)) as node:
         ports = [server.getsockname()[1] for server in (front, node)]

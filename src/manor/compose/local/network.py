@@ -1,6 +1,6 @@
-"""The rootless network of `manor up`: one namespace per service on a bridge, held by a helper process.
+"""The rootless network of `manor up`: one namespace per service on vagga's bridge.
 
-The helper forwards published TCP ports and serves DNS. slirp4netns, attached to the bridge, is the gateway and the
+The bridge's helper process also serves DNS. slirp4netns, attached to the bridge, is the gateway and the
 upstream DNS server. Routes in each namespace keep separate networks apart.
 """
 
@@ -9,13 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import signal
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple
 
 from manor.compose.local.resolvers import Reach, plan_reach, start_resolvers
 from manor.compose.networks import extra_hosts
@@ -25,12 +24,12 @@ from manor.kernel import namespaces, netlink
 from manor.lithos.formats.field_types import HOST_GATEWAY
 from manor.lithos.network import dns
 from manor.lithos.network.links import allow_unprivileged_sockets
-from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.id_ranges import Maps
-from manor.vagga.project.config import BRIDGE, NETWORK
-from manor.vagga.run.network import forward_port
+from manor.vagga.project.config import NETWORK
+from manor.vagga.run.bridge import Bridge, Forward, Gateway, with_bridge
 
 GATEWAY, NAME_SERVER = NETWORK[2], NETWORK[3]  # fixed by slirp4netns; the gateway's address reaches the host
+GATEWAY_DEVICE: Final = "tap0"
 FIRST_ADDRESS: Final = 20
 LOW_PORT_OFFSET: Final = 8000  # for ports that only root may open: 80 becomes 8080
 
@@ -106,49 +105,24 @@ def with_network(
     plans: Mapping[str, Reach] = {},
 ) -> int:
     """Create the network, call `run` in this process, and tear the network down."""
+    internal = {name for name, plan in plans.items() if plan.is_internal}
 
-    def hold(call_parent: CallParent) -> Any:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, signal.SIG_IGN)  # services need the network while they stop
-        namespaces.unshare(namespaces.NEWNET)
-        netlink.create_bridge("bridge", f"{BRIDGE}/{NETWORK.prefixlen}", mac="02:00:00:00:00:fe")
-        if has_gateway := call_parent([os.getpid(), None]):
-            netlink.set_master("tap0", "bridge")
-            netlink.set_up("tap0")
-        created = {}
-        for index, (name, address) in enumerate(addresses.items()):
-            created[str(name)] = fd = namespaces.new_network_namespace()
-            netlink.create_veth(f"service{index}", "eth0", fd, "bridge")
-            _configure(fd, address, plans.get(name), has_gateway=has_gateway)
-        start_resolvers({created[name]: plan for name, plan in plans.items()})
-        for listener, name, target in ports:
-            threading.Thread(
-                target=forward_port, args=(listener.fileno(), addresses[name], target), daemon=True
-            ).start()
-        return call_parent([os.getpid(), created])
+    def prepare(networks: Mapping[str, int]) -> None:
+        for name, namespace in networks.items():
+            blocked = plans[name].blocked if name in plans else []
+            _configure(namespace, [*blocked, str(GATEWAY), str(NAME_SERVER)] if name in internal else blocked)
+        start_resolvers({networks[name]: plan for name, plan in plans.items()})
 
-    def respond(request: Any) -> int:
-        pid, created = request
-        if created is None:
-            return _start_gateway(pid, held)
+    def run_on(bridge: Bridge) -> int:
+        return run(Namespaces(bridge.user, bridge.nodes))
 
-        def opened(name: str) -> int:
-            held.callback(os.close, fd := os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC))
-            return fd
-
-        return run(Namespaces(opened("ns/user"), {name: opened(f"fd/{fd}") for name, fd in created.items()}))
-
+    forwards = [Forward(port.listener.fileno(), port.service, port.target) for port in ports]
     with contextlib.ExitStack() as held:
-        return int(run_in_user_namespace(maps, hold, respond))
+        gateway = Gateway(partial(_start_gateway, held=held), GATEWAY_DEVICE, str(GATEWAY), addresses.keys() - internal)
+        return with_bridge(maps, addresses, forwards, run_on, gateway=gateway, prepare=prepare)
 
 
-def _configure(namespace: int, address: str, plan: Reach | None, *, has_gateway: bool) -> None:
-    blocked = [] if plan is None else plan.blocked
-    if plan is not None and plan.is_internal:
-        blocked, has_gateway = [*blocked, str(GATEWAY), str(NAME_SERVER)], False
-    netlink.configure(
-        namespace, "eth0", f"{address}/{NETWORK.prefixlen}", gateway=str(GATEWAY) if has_gateway else None
-    )
+def _configure(namespace: int, blocked: Sequence[str]) -> None:
     namespaces.in_network_namespace(namespace, allow_unprivileged_sockets)
     if blocked:
         namespaces.in_network_namespace(namespace, lambda: netlink.make_unreachable(blocked))
@@ -157,7 +131,8 @@ def _configure(namespace: int, address: str, plan: Reach | None, *, has_gateway:
 def _start_gateway(pid: int, held: contextlib.ExitStack) -> bool:
     """Start slirp4netns in the helper's namespace. It exits when its stdin closes, so also if this process dies."""
     ready, signals_ready = os.pipe()
-    words = ["slirp4netns", f"--cidr={NETWORK}", f"--ready-fd={signals_ready}", "--exit-fd=0", str(pid), "tap0"]
+    words = ["slirp4netns", f"--cidr={NETWORK}", f"--ready-fd={signals_ready}", "--exit-fd=0", str(pid)]
+    words.append(GATEWAY_DEVICE)
     cause = "slirp4netns failed; check that you can open /dev/net/tun"
     try:
         process = subprocess.Popen(

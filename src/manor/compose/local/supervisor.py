@@ -1,6 +1,6 @@
 """Run local services in dependency order, with health checks, restart policies, prefixed logs and graceful shutdown.
 
-Each service is one task that starts its container and awaits its exit. Dependents wait on futures for Compose's three
+This is Compose's policy for vagga's foreground supervisor. Dependents wait on futures for Compose's three
 conditions. Shutdown goes in reverse order: a service is signalled once its dependents have stopped.
 """
 
@@ -20,10 +20,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from manor.compose.local.network import Namespaces
-from manor.container.launch import WITH_INIT, LaunchFailed, LaunchOptions, end_holders, launch, send_signal
+from manor.container.launch import WITH_INIT, LaunchFailed, LaunchOptions
 from manor.container.pid_one import discards_signal
 from manor.kernel.process import children
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
+from manor.vagga.run.supervisor import NOT_STARTED, Child, ForegroundSupervisor
 from manor.vagga.warm_start import runner
 
 if TYPE_CHECKING:
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
 
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 UNMET: Final = {STARTED: "did not start", HEALTHY: "is not healthy", COMPLETED: "did not complete successfully"}
-NOT_STARTED: Final = 127
 RESTART_DELAY_MAX_S: Final = 10.0
 LINE_BYTES_MAX: Final = 1 << 16
 
@@ -73,66 +73,63 @@ class Process:
         return policy in ("always", "unless-stopped")
 
 
-class Supervisor:
+class Supervisor(ForegroundSupervisor):
     """Runs processes until all have exited, a dependency fails or a signal arrives. `scratch` holds their sockets."""
 
+    line_bytes_max = LINE_BYTES_MAX
+
     def __init__(self, processes: Sequence[Process], namespaces: Namespaces, scratch: Path) -> None:
-        self._processes, self._namespaces, self._scratch = processes, namespaces, scratch
-        self._width = max(len(process.name) for process in processes)
+        super().__init__([process.name for process in processes])
+        self._processes = {process.name: process for process in processes}
+        self._namespaces, self._scratch = namespaces, scratch
+        self._width = max(map(len, self._processes))
         self._conditions: dict[tuple[str, str], asyncio.Future[bool]] = {}
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._pidfds: dict[str, int] = {}
-        self._stopping = asyncio.Event()
-        self._status = 0
 
     async def run(self) -> int:
         """Return 0, 1 if a service failed, or 128 + N after signal N."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) != signal.SIG_IGN:
-                loop.add_signal_handler(number, self._on_signal, number)
-        self._conditions = {(one.name, name): loop.create_future() for one in self._processes for name in UNMET}
-        self._tasks = {one.name: asyncio.create_task(self._supervise(one)) for one in self._processes}
-        await asyncio.gather(*self._tasks.values())
-        return self._status
+        self._conditions = {(name, condition): loop.create_future() for name in self._processes for condition in UNMET}
+        return await super().run()
 
-    def _on_signal(self, number: int) -> None:
-        if not self._stopping.is_set():
-            self._stop(128 + number, "stopping; press Ctrl-C again to kill the services")
+    def on_signal(self, number: int) -> None:
+        if not self.stopping.is_set():
+            self.stop(128 + number, "stopping; press Ctrl-C again to kill the services")
         elif number == signal.SIGINT:
-            for name in self._pidfds:
-                self._signal(name, signal.SIGKILL)
+            self.send(signal.SIGKILL)
 
-    def _stop(self, status: int, reason: str) -> None:
-        if not self._stopping.is_set():
-            self._status = status
-            self._stopping.set()
+    def stop(self, status: int, reason: str = "") -> None:
+        if not self.stopping.is_set():
+            super().stop(status)
             _report(reason)
             for name, condition in self._conditions:
                 self._settle(name, condition, met=False)
+
+    async def shut_down(self) -> None:
+        await asyncio.gather(*map(self._stop_in_order, self._processes.values()))
 
     def _settle(self, name: str, condition: str, *, met: bool) -> None:
         if not (future := self._conditions[name, condition]).done():
             future.set_result(met)
 
-    async def _supervise(self, process: Process) -> None:
+    async def supervise(self, name: str) -> None:
+        process = self._processes[name]
         for other, condition in process.depends_on.items():
             if not await self._conditions[other, condition] and other not in process.optional:
-                self._stop(1, f"cannot start {process.name}: {other} {UNMET[condition]}")
+                self.stop(1, f"cannot start {process.name}: {other} {UNMET[condition]}")
         status, count = NOT_STARTED, 0
-        while not self._stopping.is_set():
+        while not self.stopping.is_set():
             try:
                 status = await self._run_container(process)
             except (LaunchFailed, OSError) as error:
-                self._stop(1, f"{process.name}: {runner.explain_launch_error(error, [process.plan])}")
+                self.stop(1, f"{process.name}: {runner.explain_launch_error(error, [process.plan])}")
                 break
             _report(f"{process.name} exited with status {status}")
             if not process.restarts(status, count):
                 break
             count += 1
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), min(count / 2, RESTART_DELAY_MAX_S))
-        self._status = self._status or int(status != 0)
+                await asyncio.wait_for(self.stopping.wait(), min(count / 2, RESTART_DELAY_MAX_S))
+        self.status = self.status or int(status != 0)
         for condition in UNMET:
             self._settle(process.name, condition, met=condition == COMPLETED and status == 0)
 
@@ -142,31 +139,16 @@ class Supervisor:
         container["environment"] = [f"{key}={value}" for key, value in runner.environment(plan, {}).items()]
         container["umask"] = 0o022
         container["argv"] = [*(WITH_INIT if process.init else ()), *container["argv"]]
+        prefix = f"{name:{self._width}} | "
         with contextlib.ExitStack() as held:
-            for view in runner.make_views(plan, container):
-                held.callback(runner.remove_view, *view)
             with contextlib.ExitStack() as passed:
-                (line, lifeline), (output, writer) = os.pipe(), os.pipe()
-                for stack, fd in ((passed, line), (passed, writer), (held, lifeline), (held, output)):
-                    stack.callback(os.close, fd)
-                os.fchmod(writer, 0o622)  # any user in the container may reopen /dev/stdout
-                around = LaunchOptions(
-                    line=line, joins=self._namespaces.user, network=self._namespaces.networks[process.service],
-                    control=self._listen(name, passed), adopts=False,
-                )  # fmt: skip
-                started = launch(container, (None, writer, writer), around)
-            self._pidfds[name] = started.pidfd
-            held.callback(lambda: os.close(self._pidfds.pop(name)))
-            held.callback(os.close, exited := os.pidfd_open(started.pid))
+                network, control = self._namespaces.networks[process.service], self._listen(name, passed)
+                options = LaunchOptions(joins=self._namespaces.user, network=network, control=control)
+                child = Child(name=name, plan=plan, container=container, options=options, prefix=prefix)
+                exited = held.enter_context(self.start(child))
             self._settle(name, STARTED, met=True)
-            logs = asyncio.create_task(self._print_logs(name, output))
-            for helper in (self._check_health(process), self._stop_in_order(process, started.pid)):
-                held.callback(asyncio.create_task(helper).cancel)
-            await _readable(exited)
-            if (status := os.waitstatus_to_exitcode(os.waitpid(started.pid, 0)[1])) < 0:
-                end_holders(lifeline)
-            await logs
-        return status if status >= 0 else 128 - status
+            held.callback(asyncio.create_task(self._check_health(process)).cancel)
+            return await exited
 
     def _listen(self, name: str, stack: contextlib.ExitStack) -> int:
         """Create the socket on which the container's init accepts exec requests."""
@@ -209,38 +191,18 @@ class Supervisor:
             return (await asyncio.wait_for(response, check.timeout_s)).strip() == b"0"
         return False
 
-    async def _stop_in_order(self, process: Process, bubblewrap: int) -> None:
-        await self._stopping.wait()
+    async def _stop_in_order(self, process: Process) -> None:
         dependents = {process.name}
-        for other in self._processes:  # in dependency order, so this also finds indirect ones
+        for other in self._processes.values():  # in dependency order, so this also finds indirect ones
             if dependents & other.depends_on.keys():
                 dependents.add(other.name)
-                await asyncio.wait([self._tasks[other.name]])
-        if not (process.kill_if_unhandled and _is_deaf(bubblewrap, process.stop_signal)):
-            self._signal(process.name, process.stop_signal)
+                await asyncio.wait([self.tasks[other.name]])
+        if (container := self.running.get(process.name)) is None:
+            return
+        if not (process.kill_if_unhandled and _is_deaf(container.pid, process.stop_signal)):
+            self.send(process.stop_signal, process.name)
             await asyncio.sleep(process.grace_s)
-        self._signal(process.name, signal.SIGKILL)
-
-    def _signal(self, name: str, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            send_signal(self._pidfds[name], number)
-
-    async def _print_logs(self, name: str, output: int) -> None:
-        prefix, rest = f"{name:{self._width}} | ".encode(), b""
-        while True:
-            await _readable(output)
-            block = os.read(output, LINE_BYTES_MAX)
-            *lines, rest = (rest + block).split(b"\n")
-            if rest and (not block or len(rest) >= LINE_BYTES_MAX):
-                lines, rest = [*lines, rest], b""
-            text = b"".join(prefix + line + b"\n" for line in lines)
-            try:
-                while text:
-                    text = text[os.write(1, text) :]
-            except OSError:
-                self._stop(128 + signal.SIGPIPE, "stopping, because the output is closed")
-            if not block:
-                return
+        self.send(signal.SIGKILL, process.name)
 
 
 def _is_deaf(bubblewrap: int, number: int) -> bool:
@@ -249,15 +211,6 @@ def _is_deaf(bubblewrap: int, number: int) -> bool:
         return any(discards_signal(pid, number) for init in children(bubblewrap) for pid in children(init))
     except OSError:  # it has just exited
         return False
-
-
-async def _readable(fd: int) -> None:
-    loop, event = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(fd, event.set)
-    try:
-        await event.wait()
-    finally:
-        loop.remove_reader(fd)
 
 
 def _report(text: str) -> None:

@@ -20,7 +20,6 @@ from manor.vagga.project.volumes import Persistent
 from manor.vagga.run.arguments import Call, parse_arguments
 from manor.vagga.run.invocation import plan_for, run_one
 from manor.vagga.run.planner import make_volume, needed_images
-from manor.vagga.run.supervise import supervise
 from manor.vagga.session import Flags, Session
 from manor.vagga.warm_start import plan_cache, runner
 
@@ -57,6 +56,8 @@ def _run_here(session: Session, calls: Sequence[Call]) -> int:
     status = 0
     for call in calls:
         if isinstance(call.command, Supervise):
+            from manor.vagga.run.supervise import supervise  # asyncio is slow to import
+
             status = supervise(session, call)
         else:
             status = run_one(session, plan_for(session, call), call.words)

@@ -1,42 +1,34 @@
 """The rootless private network of a `!Supervise`, with simulated network partitions.
 
-A helper process owns a user namespace, a bridge and one network namespace per node. Containers join them before they
-drop privileges. Connectivity is one nftables table on the bridge, replaced atomically, so a partition also affects open
+Connectivity is one nftables table on the bridge of `bridge.py`, replaced atomically, so a partition also affects open
 connections. Bridge commands send requests through a FIFO that only they can see, which needs only a shell.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
-import signal
-import socket
 import subprocess
 import tempfile
-import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from manor.config.errors import ManorError
 from manor.container.launch import INIT, LaunchOptions
 from manor.container.plan import Plan
-from manor.kernel import namespaces, netlink
 from manor.kernel.files import remove_tree
-from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.errors import PreparationError
 from manor.vagga.id_ranges import Maps
-from manor.vagga.project.config import BRIDGE, NETWORK, Command
+from manor.vagga.project.config import Command
+from manor.vagga.run.bridge import Bridge, Forward, port_name, with_bridge
 from manor.vagga.run.invocation import listen
 
 NFT: Final = "/usr/sbin/nft"
 NFT_TIMEOUT_S: Final = 30.0
 BLOCK_BYTES: Final = 65536
 ANSWERS_BYTES: Final = 1 << 20  # more than a pipe holds
-ACCEPT_AGAIN_S: Final = 0.1
 TOOLS: Final = "/run/vagga"  # in bridge commands
 OWN_HOST: Final = "127.0.0.1 localhost\n"
 
@@ -157,7 +149,7 @@ class Network:
                 os.write(self.answer, answer)
 
     def _apply(self, allowed: Pairs) -> None:
-        ports = {name: f"node{number}" for number, name in enumerate(self.nodes)}
+        ports = {name: port_name(number) for number, name in enumerate(self.nodes)}
         result = subprocess.run(
             [INIT, "--before", "--join", str(self.user), "--network", str(self.bridge), "--", NFT, "-f", "-"],
             input=ruleset(ports, allowed).encode(),
@@ -177,72 +169,24 @@ class Network:
 def with_network(maps: Maps, children: Mapping[str, Command], run: Callable[[Network], int]) -> int:
     """Create the network for the children that have an address, call `run`, and tear it down."""
     nodes = {name: child.network for name, child in children.items() if child.network is not None}
-    ports = [(listen(str(out)), node.ip, inner) for node in nodes.values() for out, inner in node.ports.items()]
+    ports = [
+        Forward(listen(str(out)), name, inner) for name, node in nodes.items() for out, inner in node.ports.items()
+    ]
     hosts = OWN_HOST + "".join(f"{node.ip} {node.hostname or name}\n" for name, node in nodes.items())
     directory = Path(tempfile.mkdtemp(prefix="vagga-network-"))
 
-    def hold(ask: CallParent) -> Any:
-        """Create the namespaces, and keep them alive until the parent responds."""
-        for ending in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            signal.signal(ending, signal.SIG_IGN)
-        namespaces.unshare(namespaces.NEWNET)
-        netlink.set_up("lo")
-        netlink.create_bridge("bridge", f"{BRIDGE}/{NETWORK.prefixlen}")
-        made = {}
-        for number, (name, node) in enumerate(nodes.items()):
-            made[name] = fd = namespaces.new_network_namespace()
-            netlink.create_veth(f"node{number}", "eth0", fd, "bridge")
-            netlink.configure(fd, "eth0", f"{node.ip}/{NETWORK.prefixlen}")
-        for listening, address, port in ports:
-            threading.Thread(target=forward_port, args=(listening, address, port), daemon=True).start()
-        return ask([os.getpid(), made])
-
-    def answer(question: Any) -> int:
-        pid, made = question
-        with contextlib.ExitStack() as held:
-
-            def opened(name: str) -> int:
-                fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)
-                held.callback(os.close, fd)
-                return fd
-
-            inner = {name: opened(f"fd/{fd}") for name, fd in made.items()}
-            network = Network(opened("ns/user"), opened("ns/net"), inner, directory, hosts)
-            network.open()
-            held.callback(os.close, network.question)
-            held.callback(os.close, network.answer)
+    def run_on(bridge: Bridge) -> int:
+        network = Network(bridge.user, bridge.network, bridge.nodes, directory, hosts)
+        network.open()
+        try:
             return run(network)
+        finally:
+            os.close(network.question)
+            os.close(network.answer)
 
     try:
-        return int(run_in_user_namespace(maps, hold, answer))
+        return with_bridge(maps, {name: node.ip for name, node in nodes.items()}, ports, run_on)
     finally:
         remove_tree(directory)
-        for listening, _, _ in ports:
-            os.close(listening)
-
-
-def forward_port(listening: int, address: str, port: int) -> None:
-    """Forward connections from a listening socket on the host to a node's port."""
-    with socket.socket(fileno=os.dup(listening)) as server:
-        while True:
-            try:
-                outer, _ = server.accept()
-            except OSError:  # such as too many connections; some will end
-                time.sleep(ACCEPT_AGAIN_S)
-                continue
-            threading.Thread(target=_connect, args=(outer, address, port), daemon=True).start()
-
-
-def _connect(outer: socket.socket, address: str, port: int) -> None:
-    with outer, contextlib.suppress(OSError), socket.create_connection((address, port)) as inner:
-        back = threading.Thread(target=_pump, args=(inner, outer), daemon=True)
-        back.start()
-        _pump(outer, inner)
-        back.join()
-
-
-def _pump(source: socket.socket, target: socket.socket) -> None:
-    with contextlib.suppress(OSError):
-        while block := source.recv(BLOCK_BYTES):
-            target.sendall(block)
-        target.shutdown(socket.SHUT_WR)
+        for port in ports:
+            os.close(port.listener)
