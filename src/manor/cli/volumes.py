@@ -12,7 +12,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Final
 
@@ -25,49 +24,21 @@ from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago, print_table
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Places, Slot, StoredBackup
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
+from manor.verwalter.projects.volumes import take_inventory
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
-
-
-@dataclass
-class VolumeInfo:
-    name: str  # SANDBOX/NAME
-    node: str | None = None  # to which it is pinned
-    copies: list[str] = field(default_factory=list)  # other nodes that have it: stale, or of a `per-node` daemon
-    users: list[str] = field(default_factory=list)
-    backups: list[StoredBackup] = field(default_factory=list)
-    size: int | None = None  # bytes on disk
 
 
 class Volumes:
     """The subcommands. They raise ManorError."""
 
     def __init__(self, transfer: Transfer) -> None:
-        self._transfer, self._schedule, nodes = transfer, transfer.schedule(), transfer.agent.get("/v1/nodes")
-        forgotten = msgspec.convert(found_at(self._schedule, "state", "_cluster", "forgotten") or {}, dict[str, int])
-        nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
-        self._alive = {host for host, node in nodes.items() if node["state"] != "dead"}
-        self._all = {key: VolumeInfo(key, pin.host, backups=pin.backups) for key, pin in transfer.pins().items()}
-        for host, node in nodes.items():
-            for sandbox, facts in ((node["report"] or {}).get("sandboxes") or {}).items():
-                for key in (f"{sandbox}/{name}" for name in facts.get("volumes") or ()):
-                    volume = self._all.setdefault(key, VolumeInfo(key))
-                    volume.copies += [host] if host != volume.node else []
-        self._unwritten: dict[str, set[str]] = {}  # volumes with shipped files -> the nodes of their users
-        for role, part in (self._schedule.get("roles") or {}).items():
-            self._add_users(role, part.get("sandbox"))
-
-    def _add_users(self, role: str, sandbox: str) -> None:
-        slots = msgspec.convert(found_at(self._schedule, "state", role, "slots") or {}, dict[str, Slot])
-        for user, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
-            for name in (*setup.volumes, *setup.shipped_volumes):
-                if (key := f"{sandbox}/{name}") in self._all:
-                    self._all[key].users = sorted({*self._all[key].users, f"{role}/{user}"})
-                elif name in setup.shipped_volumes:
-                    places = msgspec.convert(found_at(self._schedule, "state", role, "place") or {}, Places)
-                    self._unwritten.setdefault(key, set()).update(*places.get(user, {}).values())
+        self._transfer, self._schedule = transfer, transfer.schedule()
+        nodes = msgspec.convert(transfer.agent.get("/v1/nodes"), dict[str, NodeInfo])
+        inventory = take_inventory(self._schedule, nodes)
+        self._all, self._alive, self._unwritten = inventory.volumes, inventory.live_nodes, inventory.unwritten
 
     def _find(self, name: str) -> VolumeInfo:
         found = [one for key, one in self._all.items() if name in (key, key.partition("/")[2])]

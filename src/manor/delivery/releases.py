@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -15,6 +16,7 @@ from manor.delivery.origin import Origin, origin_of, without_origin
 from manor.kernel.files import write_whole
 
 METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime files
+RELEASES_CACHED: Final = 8
 ORIGINS_CACHED: Final = 4096  # parsing a long history of releases takes seconds
 
 
@@ -67,8 +69,19 @@ class Releases:
         paths = sorted((self._directory / role).glob("v[0-9]*.yaml")) if role in self.versions() else []
         return {path.stem: _read_origin(path, path.stat().st_mtime_ns) for path in paths}
 
+    def metadata(self, role: str, version: str) -> Mapping[str, Any]:
+        """A parsed release, cached. Raises OSError, ConfigError, BadUsage."""
+        check_role_version(role, version)
+        path = self._directory / role / f"{version}.yaml"
+        return _read_metadata(path, path.stat().st_mtime_ns)
+
     def has(self, role: str, version: str) -> bool:
         return (self._directory / role / f"{version}.yaml").exists()
+
+
+@lru_cache(RELEASES_CACHED)
+def _read_metadata(path: Path, _changed_at: int) -> dict[str, Any]:
+    return check_metadata(path.read_bytes(), str(path))
 
 
 @lru_cache(ORIGINS_CACHED)

@@ -27,6 +27,7 @@ from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
+from manor.deployment.image_sources import record_image_sources
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
@@ -103,6 +104,7 @@ class ComposeDeployment:
         native.release["encrypted"] = encryptor.used
         native.release[FORMAT_KEY] = CONTAINER_FORMAT
         record_hostnames(native.release, self.project.spec, facts.kept_hostnames)
+        record_image_sources(native.release, self.project)
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)

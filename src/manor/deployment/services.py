@@ -1,62 +1,18 @@
-"""The services of deployed projects, derived from the schedule and the nodes' reports."""
+"""Fetch the services of deployed projects. `verwalter/projects/services.py` derives their states."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from dataclasses import dataclass
-from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
-import msgspec
-
-from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
-from manor.verwalter.ingress.routes import scheduled_routes
-from manor.verwalter.models import InstanceInfo, JobInfo, NodeInfo, RoleInfo
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Override, RoleState, VolumePin
-from manor.verwalter.views import describe_roles, list_instances
-
-ServiceState = Literal[
-    "running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "completed", "job"
-]
-
-
-class NotDeployed(ManorError):
-    """The cluster does not run the project or service."""
-
-
-class ServiceStatus(msgspec.Struct, kw_only=True):
-    """One service of `manor ps`."""
-
-    project: str
-    service: str
-    state: ServiceState
-    ready: int = 0
-    wanted: int = 0
-    manual_count: int | None = None  # set by `manor scale` or `manor stop`; it overrides the file
-    scaled_by: str | None = None
-    error: str | None = None
-    published: list[str] = []  # domains and ports
-    instances: list[InstanceInfo] = []
-    job: JobInfo | None = None
-
-
-def role_state(schedule: Mapping[str, Any], project: str) -> RoleState | None:
-    """The built-in scheduler's state of a project; None with a custom scheduler."""
-    try:
-        return msgspec.convert(found_at(schedule, "state", project), RoleState)
-    except msgspec.ValidationError:
-        return None
-
-
-def manual_counts(schedule: Mapping[str, Any], project: str) -> dict[str, Override]:
-    """The services whose instance count an operator has set."""
-    state = role_state(schedule, project)
-    overrides = state.overrides if state is not None else {}
-    return {service: override for service, override in overrides.items() if override.count is not None}
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.services import ClusterServices
+from manor.verwalter.projects.services import NotDeployed as NotDeployed
+from manor.verwalter.projects.services import ServiceStatus as ServiceStatus
+from manor.verwalter.projects.services import manual_counts as manual_counts
+from manor.verwalter.projects.services import role_state as role_state
 
 
 def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -64,96 +20,13 @@ def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
     return envelope.get("schedule") or envelope.get("data") or {}
 
 
-@dataclass(frozen=True)
-class ClusterView:
-    """What the cluster schedules and what its nodes report, at one moment."""
-
-    schedule: Mapping[str, Any]
-    nodes: Mapping[str, NodeInfo]
+class ClusterView(ClusterServices):
+    """The cluster as a client reads it, from routes that older nodes have too."""
 
     @classmethod
     def fetch(cls, agent: Client) -> ClusterView:
         schedule = schedule_of(retrying(lambda: agent.get("/v1/schedule")))
         return cls(schedule, retrying(lambda: agent.get("/v1/nodes", dict[str, NodeInfo])))
-
-    @cached_property
-    def instances(self) -> list[InstanceInfo]:
-        return list_instances(dict(self.schedule), self.nodes)
-
-    @cached_property
-    def projects(self) -> dict[str, RoleInfo]:
-        """The deployed projects. A removed one stays in the schedule, without a version."""
-        roles = describe_roles(dict(self.schedule), self.nodes, self.instances)
-        return {name: role for name, role in roles.items() if role.version is not None or role.wanted}
-
-    def project(self, name: str) -> RoleInfo:
-        """Raises NotDeployed."""
-        if name not in self.projects:
-            known = ", ".join(self.projects) or "none"
-            raise NotDeployed(f"the project `{name}` is not deployed; run `manor deploy`, or choose with -p: {known}")
-        return self.projects[name]
-
-    def volume_pin(self, project: str, volume: str) -> VolumePin | None:
-        key = f"{self.project(project).sandbox}/{volume}"
-        return msgspec.convert(found_at(self.schedule, "state", "_cluster", "volumes", key), VolumePin | None)
-
-    def services(self, project: str) -> dict[str, ServiceStatus]:
-        """A project's long-running services, then its jobs. Raises NotDeployed."""
-        role, state = self.project(project), role_state(self.schedule, project)
-        slots = state.slots.values() if state is not None else ()
-        names = {one.daemon for one in self.instances if one.role == project}
-        names.update(name for slot in slots for name in slot.daemons)
-        services = {name: self._service(project, name) for name in sorted(names)}
-        for name in sorted({name for slot in slots for name in slot.commands} - names):
-            services[name] = ServiceStatus(project=project, service=name, state="job", job=role.jobs.get(name))
-        return services
-
-    def _service(self, project: str, name: str) -> ServiceStatus:
-        role = self.projects[project]
-        instances = [one for one in self.instances if (one.role, one.daemon) == (project, name)]
-        states, unplaced = {one.state for one in instances}, role.unplaced.get(name, 0)
-        manual = manual_counts(self.schedule, project).get(name)
-        error = next((one.error for one in instances if one.error and one.state != "ready"), None)
-        state: ServiceState = "running" if instances else "stopped"
-        if "failing" in states:
-            state = "failing"
-        elif unplaced:
-            state, error = "unplaced", role.unplaced_reasons.get(name)
-        elif "unknown" in states:
-            state = "unknown"
-        elif states - {"ready"}:
-            state = "starting"
-        elif instances and all(instance.exited for instance in instances):
-            state = "completed"
-        elif self._has_surplus(role, name, instances):
-            state = "stopping"
-        elif not instances and role.waits_for and not (manual and manual.count == 0):
-            state, error = "starting", f"waits for {role.waits_for}"
-        routes = [route for route in scheduled_routes(self.schedule) if route.service == f"{project}/{name}"]
-        return ServiceStatus(
-            project=project,
-            service=name,
-            state=state,
-            ready=sum(one.state == "ready" for one in instances),
-            wanted=len(instances) + unplaced,
-            manual_count=manual.count if manual else None,
-            scaled_by=(manual.by or None) if manual else None,
-            error=error,
-            published=[route.domain or f"{route.port}->{route.target}{'/udp' * route.udp}" for route in routes],
-            instances=instances,
-        )
-
-    def _has_surplus(self, role: RoleInfo, service: str, scheduled: list[InstanceInfo]) -> bool:
-        """Whether a node still reports an instance of the service that is no longer scheduled."""
-        pattern = re.compile(re.escape(f"{role.sandbox}/{service}") + r"-[ab](-\d+)?\.\d+")
-        reported = {
-            (host, name)
-            for host, node in self.nodes.items()
-            if node.state != "dead" and node.report is not None
-            for name in node.report.instances or ()
-            if pattern.fullmatch(name)
-        }
-        return bool(reported - {(one.node, one.name) for one in scheduled})
 
 
 def pick_services(services: Mapping[str, ServiceStatus], names: list[str], project: str) -> list[ServiceStatus]:

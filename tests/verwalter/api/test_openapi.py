@@ -35,7 +35,8 @@ def test_responses_have_exactly_their_declared_fields(tmp_path):
         document = cluster.ask("alpha", "openapi.json")[1]
         assert document["paths"]["/v1/restore"]["post"]["security"] == [{"token": ["admin"]}]
         for pattern, methods in document["paths"].items():
-            if "get" in methods and OPERATIONS[pattern].response is not str:
+            is_covered_elsewhere = pattern == "/v1/projects/{project}"  # by test_projects.py
+            if "get" in methods and OPERATIONS[pattern].response is not str and not is_covered_elsewhere:
                 path = pattern.removeprefix("/v1/").format(id="last", role="site", name="v1")
                 _, sent = until(lambda path=path: (found := cluster.ask("alpha", path))[0] == 200 and found, path)
                 typed = msgspec.json.decode(msgspec.json.encode(sent), type=OPERATIONS[pattern].response)

@@ -7,6 +7,8 @@ export type Responses = {
   "/v1/status": Status
   "/v1/nodes": Record<string, NodeInfo>
   "/v1/roles": Record<string, RoleInfo>
+  "/v1/projects": Record<string, ProjectSummary>
+  "/v1/projects/{project}": Project
   "/v1/releases/{role}": Record<string, Origin | null>
   "/v1/instances": Array<InstanceInfo>
   "/v1/election": Election
@@ -172,6 +174,16 @@ export type ElectionEvent = {
   reason: string
 }
 
+export type Endpoint = {
+  service: string
+  target: number
+  domain?: string | null
+  url?: string | null
+  port?: number | null
+  udp?: boolean
+  loopback?: boolean
+}
+
 export type Envelope = {
   hash: string
   timestamp: number
@@ -216,6 +228,11 @@ export type FailedVersion = {
   reason: string
   entries: Array<string>
   manual?: boolean
+}
+
+export type ImageSource = {
+  image?: string | null
+  build?: string | null
 }
 
 export type Instance = {
@@ -376,6 +393,27 @@ export type Problems = {
   problems: Array<Problem>
 }
 
+export type Project = {
+  endpoints: Array<Endpoint>
+  role: RoleInfo
+  services: Array<ServiceStatus>
+  images: Record<string, ImageSource>
+  volumes: Array<VolumeInfo>
+  releases: Array<ReleaseInfo>
+}
+
+export type ProjectSummary = {
+  endpoints: Array<Endpoint>
+}
+
+export type ReleaseInfo = {
+  version: string
+  result: "current" | "deploying" | "failed" | "inactive" | "refused" | "replaced" | "rolled back"
+  reason?: string | null
+  origin?: Origin | null
+  kept?: boolean
+}
+
 export type Replay = {
   same: boolean
   error: string | null
@@ -465,6 +503,20 @@ export type SchedulerStatus = {
   shadows: Record<string, ShadowStatus>
 }
 
+export type ServiceStatus = {
+  project: string
+  service: string
+  state: "completed" | "failing" | "job" | "running" | "starting" | "stopped" | "stopping" | "unknown" | "unplaced"
+  ready?: number
+  wanted?: number
+  manual_count?: number | null
+  scaled_by?: string | null
+  error?: string | null
+  published?: Array<string>
+  instances?: Array<InstanceInfo>
+  job?: JobInfo | null
+}
+
 export type ShadowResult = {
   schedule: Record<string, unknown> | null
   error: string | null
@@ -499,6 +551,12 @@ export type Status = {
   errors: Record<string, string>
 }
 
+export type StoredBackup = {
+  ts: number
+  file: string
+  hosts: Array<string>
+}
+
 export type StoredSchedule = {
   hash: string
   timestamp: number
@@ -520,6 +578,15 @@ export type Update = {
   reason?: string | null
   percent?: number | null
   rollback?: boolean
+}
+
+export type VolumeInfo = {
+  name: string
+  node?: string | null
+  copies?: Array<string>
+  users?: Array<string>
+  backups?: Array<StoredBackup>
+  size?: number | null
 }
 
 export type VolumeWait = {

@@ -78,12 +78,15 @@ class CertificateHandlers:
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
         """`add` is never forwarded: that would send the private key between nodes unencrypted."""
         return (
-            Route("GET", "/v1/certificates", forwarding.by_leader_if_any(lambda _request: self._service.describe())),
+            Route("GET", "/v1/certificates", forwarding.by_leader_if_any(lambda _request: self.describe())),
             Route("POST", "/v1/certificates/add", self.add, "a"),
             Route("POST", "/v1/certificates/remove", self.remove, "a"),
             Route("POST", "/v1/certificates/renew", forwarding.by_leader(self.renew), "a"),
             Route("POST", SYNC_PATH, self.sync, "c", body_bytes_max=SYNC_BYTES_MAX, json_body=False, changes=False),
         )
+
+    def describe(self) -> list[CertificateInfo]:
+        return self._service.describe()
 
     async def add(self, request: Request) -> list[CertificateInfo]:
         # Key and chain in one text. The audit log hides fields with "secret" in their name.

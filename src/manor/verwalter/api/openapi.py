@@ -14,6 +14,7 @@ from manor.http.routes import Route
 from manor.verwalter import models
 from manor.verwalter.api.output_page import OutputPage
 from manor.verwalter.default_sandbox import DefaultSandbox
+from manor.verwalter.projects.overview import Project, ProjectSummary
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import Round
 
@@ -35,6 +36,8 @@ OPERATIONS: Final = {
     "/v1/status": Operation("State of one verwalter", models.Status, "node"),
     "/v1/nodes": Operation("All nodes with their reports", dict[str, models.NodeInfo], "brief"),
     "/v1/roles": Operation("All roles with versions, rollouts and jobs", dict[str, models.RoleInfo]),
+    "/v1/projects": Operation("The deployed Compose projects, with their URLs", dict[str, ProjectSummary]),
+    "/v1/projects/{project}": Operation("URLs, services, volumes and releases of a Compose project", Project),
     "/v1/releases/{role}": Operation("Where each release of a role came from", dict[str, Origin | None], "node"),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
     "/v1/election": Operation("State of the leader election", models.Election, "node"),

@@ -128,16 +128,16 @@ class QueryHandlers:
         return self._nodes(without=("sandboxes", "instances", "roles", "jobs"))
 
     def _nodes(self, without: Collection[str] = ()) -> dict[str, models.NodeInfo]:
-        return describe_nodes(nodes_document(self._node, self._rounds.reports), self._schedule_or_empty(), without)
+        return describe_nodes(nodes_document(self._node, self._rounds.reports), self.schedule_or_empty(), without)
 
     def roles(self, _request: Request) -> dict[str, models.RoleInfo]:
         schedule, nodes = self._known_schedule().data, self._nodes(without=["sandboxes"])
         return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)
 
     async def instances(self, leader_nodes: Mapping[str, models.NodeInfo] | None) -> list[models.InstanceInfo]:
-        return list_instances(self._schedule_or_empty(), leader_nodes or self._nodes(without=["sandboxes"]))
+        return list_instances(self.schedule_or_empty(), leader_nodes or self._nodes(without=["sandboxes"]))
 
-    def _schedule_or_empty(self) -> ScheduleData:
+    def schedule_or_empty(self) -> ScheduleData:
         envelope = self._node.transport.stable or self._node.transport.last_known
         return {} if envelope is None else envelope.data
 

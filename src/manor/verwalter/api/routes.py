@@ -22,6 +22,7 @@ from manor.verwalter.api.history import HistoryHandlers
 from manor.verwalter.api.log_access import within_token_limits
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.openapi import build_document
+from manor.verwalter.api.projects import ProjectHandlers
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
 from manor.verwalter.decision_log import DecisionLog
@@ -64,6 +65,8 @@ def routes(
     cantal = CantalProxy(parts.session, parts.cantal_url)
     monitor = monitor or HealthMonitor(node, rounds.reports, queries.status, parts.cantal_url)
     history = HistoryHandlers(node, DecisionLog(storage.directory / "history", node.identity.hostname), forwarding)
+    known_certificates = list if certificates is None else certificates.describe
+    projects = ProjectHandlers(forwarding, queries.schedule_or_empty, queries.nodes, known_certificates, parts.releases)
 
     def origins(request: Request) -> dict[str, Origin | None]:
         return {} if parts.releases is None else parts.releases.origins(request.parameters["role"])
@@ -75,6 +78,8 @@ def routes(
         Route("GET", "/v1/status", here(queries.status)),
         Route("GET", "/v1/nodes", leader_if_any(queries.nodes)),
         Route("GET", "/v1/roles", leader_if_any(queries.roles)),
+        Route("GET", "/v1/projects", projects.projects),
+        Route("GET", "/v1/projects/{project}", projects.project),
         Route("GET", "/v1/releases/{role}", here(blocking(origins))),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", here(queries.election)),

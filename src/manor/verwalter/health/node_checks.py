@@ -64,7 +64,7 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
             nodes=dead,
             since=min(died, default=None),
             remedy="Start the machine or repair its network. Forget a node only if it is gone for good.",
-            command=("verwalter-ctl", "node", dead[0], "forget") if snapshot.from_leader else (),
+            command=("manor", "node", "forget", dead[0]) if snapshot.from_leader else (),
         )
     if forgotten := status.forgotten_nodes:
         yield snapshot.problem(
@@ -224,7 +224,7 @@ def _drained(snapshot: Snapshot) -> Iterator[Problem]:
             nodes=overdue,
             since=min(overdue.values()),
             remedy="Activate the node again, or remove it from the cluster.",
-            command=("verwalter-ctl", "node", min(overdue), "active"),
+            command=("manor", "node", "activate", min(overdue)),
         )
 
 

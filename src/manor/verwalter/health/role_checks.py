@@ -8,6 +8,7 @@ from typing import Final
 
 from manor.verwalter.health.snapshot import Snapshot, name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo, Severity
+from manor.verwalter.projects.compose import is_compose_project
 from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
 
 START_GRACE_MS: Final = 30_000
@@ -33,6 +34,18 @@ def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
     for (name, daemon), instances in by_daemon.items():
         yield from _crash_loop(snapshot, name, daemon, instances)
         yield from _availability(snapshot, name, daemon, instances)
+
+
+def _explain_command(snapshot: Snapshot, name: str) -> Sequence[str]:
+    if is_compose_project(snapshot.schedule, name):
+        return "manor", "ps", "-p", name
+    return "verwalter-ctl", "explain", name
+
+
+def _logs_command(snapshot: Snapshot, name: str, *services: str) -> Sequence[str]:
+    if is_compose_project(snapshot.schedule, name):
+        return "manor", "logs", "-p", name, *services
+    return "manor", "logs", name
 
 
 def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
@@ -62,7 +75,7 @@ def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem
             role.error,
             role=name,
             remedy="Find the cause in its output.",
-            command=("manor", "logs", name),
+            command=_logs_command(snapshot, name),
         )
     elif role.error is not None and not awaits_first_release:
         yield snapshot.problem(
@@ -81,14 +94,18 @@ def _rendering(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Proble
         if host not in snapshot.nodes or snapshot.nodes[host].state != "dead"
     }
     if errors:
+        remedy = "Fix the template, sandbox or release; the node retries by itself."
+        command: Sequence[str] = ("verwalter-ctl", "deployments", name, "--node", min(errors))
+        if is_compose_project(snapshot.schedule, name):
+            remedy, command = "Fix what the error names, on the node or in the Compose file; the node retries.", ()
         yield snapshot.problem(
             Kind.RENDER_FAILED,
             "critical",
             f"its configuration cannot be applied on {name_nodes(errors)}: {errors[min(errors)]}",
             role=name,
             errors=errors,
-            remedy="Fix the template, sandbox or release; the node retries by itself.",
-            command=("verwalter-ctl", "deployments", name, "--node", min(errors)),
+            remedy=remedy,
+            command=command,
         )
 
 
@@ -109,7 +126,7 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
             instances=looping,
             since=min(snapshot.history[one.node, one.name].restarted_at[0] for one in looping),
             remedy="Read its last output. If a release caused this, roll back.",
-            command=("manor", "logs", name),
+            command=_logs_command(snapshot, name, daemon),
         )
 
 
@@ -122,7 +139,7 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
     severity: Severity = "critical" if is_down else "warning"
     if unplaced:
         reason = role.unplaced_reasons.get(daemon)
-        remedy, command = _placement_remedy(name, role.volume_waits.get(daemon))
+        remedy, command = _placement_remedy(snapshot, name, role.volume_waits.get(daemon))
         yield snapshot.problem(
             Kind.UNPLACEABLE,
             severity,
@@ -154,14 +171,16 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
             instances=late,
             since=min(map(unready_since, late)),
             remedy="Check what the instances are waiting for, and their output.",
-            command=("verwalter-ctl", "explain", name),
+            command=_explain_command(snapshot, name),
         )
 
 
-def _placement_remedy(role: str, wait: VolumeWait | None) -> tuple[str, Sequence[str]]:
+def _placement_remedy(snapshot: Snapshot, role: str, wait: VolumeWait | None) -> tuple[str, Sequence[str]]:
     if wait is None:
         remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
-        return remedy, ("verwalter-ctl", "explain", role)
+        if is_compose_project(snapshot.schedule, role):
+            remedy = "Add or activate a node, or relax the service's `deploy.placement` or `deploy.resources`."
+        return remedy, _explain_command(snapshot, role)
     remedy = VOLUME_REMEDIES[wait.cause].format(node=wait.node)
     if wait.stale and wait.cause != "locked":
         promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
@@ -192,7 +211,7 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
             subject=version,
             since=snapshot.state_time(name, "failed", version, "ts"),
             remedy="Find the cause in its output, then deploy a fixed release.",
-            command=("manor", "logs", name),
+            command=_logs_command(snapshot, name),
         )
 
 
@@ -223,7 +242,7 @@ def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
         role=name,
         since=since,
         remedy="Remove the obstacle and let the update continue, or roll back.",
-        command=("verwalter-ctl", "explain", name),
+        command=_explain_command(snapshot, name),
     )
 
 
@@ -244,5 +263,5 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
             nodes=[run.node],
             since=run.ended,
             remedy="Find the cause in its output; the next successful run clears this.",
-            command=("manor", "logs", name),
+            command=_logs_command(snapshot, name),
         )

@@ -1,0 +1,56 @@
+"""Handlers of `/v1/projects`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from manor.config.errors import ManorError
+from manor.delivery.releases import Releases
+from manor.http.errors import HttpProblem
+from manor.http.message import Request
+from manor.verwalter.api.forwarding import Forwarding, call
+from manor.verwalter.models import CertificateInfo, NodeInfo
+from manor.verwalter.projects.overview import Project, ProjectSummary, describe_project, list_projects, project_names
+from manor.verwalter.projects.services import ClusterServices
+from manor.verwalter.views import ScheduleData
+
+
+class ProjectHandlers:
+    def __init__(
+        self,
+        forwarding: Forwarding,
+        schedule: Callable[[], ScheduleData],
+        nodes: Callable[[], Mapping[str, NodeInfo]],
+        certificates: Callable[[], list[CertificateInfo]],
+        releases: Releases | None,
+    ) -> None:
+        self._forwarding, self._schedule, self._nodes = forwarding, schedule, nodes
+        self._certificates, self._releases = certificates, releases
+
+    def projects(self, _request: Request) -> dict[str, ProjectSummary]:
+        """Needs no node reports, so it is never forwarded to a leader, which may be older."""
+        return list_projects(self._schedule(), self._certificates())
+
+    async def project(self, request: Request) -> Any:
+        describe = partial(self._describe, request.parameters["project"])
+        return await call(self._forwarding.with_leader_view(describe), request)
+
+    async def _describe(self, name: str, leader_nodes: Mapping[str, NodeInfo] | None) -> Project:
+        schedule = self._schedule()
+        if name not in (names := project_names(schedule)):
+            raise HttpProblem(404, f"no Compose project `{name}` is deployed; there are {', '.join(names) or 'none'}")
+        cluster = ClusterServices(schedule, leader_nodes or self._nodes())
+        return await asyncio.to_thread(self._with_releases, name, cluster, self._certificates())
+
+    def _with_releases(self, name: str, cluster: ClusterServices, certificates: list[CertificateInfo]) -> Project:
+        origins = {}
+        release: Mapping[str, Any] = {}
+        if self._releases is not None:
+            origins = self._releases.origins(name)
+            with contextlib.suppress(ManorError, OSError):  # a node that has just joined lacks it
+                release = self._releases.metadata(name, cluster.project(name).version or "")
+        return describe_project(name, cluster, certificates, origins, release)

@@ -1,0 +1,84 @@
+"""The responses of `/v1/projects`: the deployed Compose projects, and everything about one of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from manor.delivery.origin import Origin
+from manor.verwalter.ingress.routes import scheduled_routes
+from manor.verwalter.models import CertificateInfo, RoleInfo
+from manor.verwalter.projects.compose import ImageSource, image_sources, is_compose_project
+from manor.verwalter.projects.releases import ReleaseInfo, list_releases
+from manor.verwalter.projects.services import ClusterServices, ServiceStatus, role_state
+from manor.verwalter.projects.volumes import VolumeInfo, take_inventory
+from manor.verwalter.views import ScheduleData
+
+
+class Endpoint(msgspec.Struct, kw_only=True):
+    """A domain or a published port. Every node serves it."""
+
+    service: str
+    target: int  # the container's port
+    domain: str | None = None
+    url: str | None = None  # of a domain without a wildcard
+    port: int | None = None  # published, if there is no domain
+    udp: bool = False
+    loopback: bool = False
+
+
+class ProjectSummary(msgspec.Struct, kw_only=True):
+    endpoints: list[Endpoint]
+
+
+class Project(ProjectSummary, kw_only=True):
+    """A Compose project. The lists are those of `manor ps`, `manor volumes` (without sizes) and `manor releases`."""
+
+    role: RoleInfo
+    services: list[ServiceStatus]
+    images: dict[str, ImageSource]  # by service
+    volumes: list[VolumeInfo]
+    releases: list[ReleaseInfo]
+
+
+def project_names(schedule: ScheduleData) -> list[str]:
+    """A removed project stays in the schedule, without a version."""
+    roles = schedule.get("roles") or {}
+    return sorted(name for name, part in roles.items() if is_compose_project(schedule, name) and part.get("version"))
+
+
+def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo]) -> dict[str, ProjectSummary]:
+    projects = {name: ProjectSummary(endpoints=[]) for name in project_names(schedule)}
+    plain = {certificate.domain for certificate in certificates if certificate.source is None}
+    for route in scheduled_routes(schedule):
+        if route.role not in projects:
+            continue
+        endpoint = Endpoint(service=route.service.partition("/")[2], target=route.target, domain=route.domain)
+        if route.domain is None:
+            endpoint.port, endpoint.udp, endpoint.loopback = route.port, route.udp, route.loopback
+        elif "*" not in route.domain:
+            endpoint.url = f"{'http' if route.domain in plain else 'https'}://{route.domain}"
+        projects[route.role].endpoints.append(endpoint)
+    return projects
+
+
+def describe_project(
+    name: str,
+    cluster: ClusterServices,
+    certificates: Iterable[CertificateInfo],
+    origins: Mapping[str, Origin | None],
+    release: Mapping[str, Any],
+) -> Project:
+    """`name` is one of `project_names`, and `release` the metadata of its current version."""
+    role = cluster.project(name)
+    volumes = take_inventory(cluster.schedule, cluster.nodes).volumes
+    return Project(
+        endpoints=list_projects(cluster.schedule, certificates)[name].endpoints,
+        role=role,
+        services=list(cluster.services(name).values()),
+        images=image_sources(release),
+        volumes=[volumes[key] for key in sorted(volumes) if key.startswith(f"{role.sandbox}/")],
+        releases=list_releases(role, role_state(cluster.schedule, name), origins),
+    )

@@ -1,0 +1,62 @@
+"""Named volumes: where each is, who uses it, and its backups."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import msgspec
+
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.state import Places, Slot, StoredBackup, VolumePin
+from manor.verwalter.views import ScheduleData
+
+
+@dataclass
+class VolumeInfo:
+    name: str  # SANDBOX/NAME
+    node: str | None = None  # to which it is pinned
+    copies: list[str] = field(default_factory=list)  # other nodes that have it: stale, or of a `per-node` daemon
+    users: list[str] = field(default_factory=list)
+    backups: list[StoredBackup] = field(default_factory=list)
+    size: int | None = None  # bytes on disk
+
+
+@dataclass
+class Inventory:
+    """All volumes of a cluster, by `SANDBOX/NAME`. Sizes are not set: only root can measure them."""
+
+    volumes: dict[str, VolumeInfo]
+    live_nodes: set[str]
+    unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their users
+
+
+def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inventory:
+    forgotten = msgspec.convert(found_at(schedule, "state", "_cluster", "forgotten") or {}, dict[str, int])
+    pins = msgspec.convert(found_at(schedule, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+    nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
+    inventory = Inventory(
+        volumes={key: VolumeInfo(key, pin.host, backups=pin.backups) for key, pin in pins.items()},
+        live_nodes={host for host, node in nodes.items() if node.state != "dead"},
+    )
+    for host, node in nodes.items():
+        for sandbox, facts in node.report.sandboxes.items() if node.report is not None else ():
+            for key in (f"{sandbox}/{name}" for name in facts.volumes or ()):
+                volume = inventory.volumes.setdefault(key, VolumeInfo(key))
+                if host != volume.node:
+                    volume.copies.append(host)
+    for role, part in (schedule.get("roles") or {}).items():
+        _add_users(inventory, schedule, role, part.get("sandbox"))
+    return inventory
+
+
+def _add_users(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:
+    slots = msgspec.convert(found_at(schedule, "state", role, "slots") or {}, dict[str, Slot])
+    for user, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
+        for name in (*setup.volumes, *setup.shipped_volumes):
+            if volume := inventory.volumes.get(key := f"{sandbox}/{name}"):
+                volume.users = sorted({*volume.users, f"{role}/{user}"})
+            elif name in setup.shipped_volumes:
+                places = msgspec.convert(found_at(schedule, "state", role, "place") or {}, Places)
+                inventory.unwritten.setdefault(key, set()).update(*places.get(user, {}).values())
