@@ -1,4 +1,4 @@
-"""Updates with instances that complete, that fail for good, or that fill a new volume."""
+"""Updates with instances that complete, that fail for good, or that start on a volume."""
 
 import pytest
 
@@ -14,7 +14,13 @@ def states():
 
 
 @pytest.fixture
-def play(states):
+def restarts():
+    """Image -> how often its instances have been restarted."""
+    return {}
+
+
+@pytest.fixture
+def play(states, restarts):
     play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
     play._versions["slow"] = NewVersion(role="site", name="", like="", broken=True)
 
@@ -24,6 +30,7 @@ def play(states):
                 sandbox.update(volumes=["data"] if node["id"] == "n1" else [], free_gib=10)
             for instance in node["report"]["instances"].values():
                 instance["state"] = states.get(instance["image"], instance["state"])
+                instance["restarts"] = restarts.get(instance["image"], 0)
 
     edit_input(play, report)
     play.runtime["site"] = {"v1": release()}
@@ -69,6 +76,25 @@ def test_a_first_start_on_a_new_volume_is_never_rolled_back(play, states):
     states["slow"] = "ready"
     assert role(after(play, 1))["version"] == "v2"
 
-    states["broken"] = "starting"
-    update(play, "v3", db=database | {"image": "broken"})
-    assert "no progress" in role(after(play, 3))["failed_versions"]["v3"]["reason"], "its volume is not new"
+
+def test_a_long_upgrade_on_an_existing_volume_ends_only_at_an_operators_request(play, states):
+    database = {"image": "db1", "named_volumes": ["data"], "patient": True}
+    update(play, "v2", db=database)
+    settle(play)
+    states["db2"] = "starting"
+    update(play, "v3", db=database | {"image": "db2"})
+    waiting = role(after(play, 20))["update"]
+    assert waiting["direction"] == "forward" and "db2" in images(play)
+    assert "`manor rollback -p site` aborts" in waiting["waits_for"]
+    answer_to(play, role="site", action="rollback", version="v2")
+    assert role(settle(play))["version"] == "v2" and "db1" in images(play)
+
+
+@pytest.mark.parametrize(
+    ("options", "count", "is_awaited"),
+    [({}, 1, True), ({}, 3, False), ({"patient": False}, 0, False), ({"named_volumes": []}, 0, False)],
+)
+def test_which_starts_outlast_the_time_limit(play, states, restarts, options, count, is_awaited):
+    states["db"], restarts["db"] = "starting", count
+    update(play, "v2", db={"image": "db", "named_volumes": ["data"], "patient": True} | options)
+    assert ("v2" not in role(after(play, 5)).get("failed_versions", {})) == is_awaited

@@ -43,7 +43,10 @@ def advance(this: RoleRound) -> None:
             return
         revert_update(this, "it was paused for too long")
     if (daemon := initializing_daemon(this)) is not None:
-        this.waits_for = f"the first start of {daemon} on its new volume, which has no time limit"
+        this.waits_for = (
+            f"{daemon} to become ready, with no time limit because it may be upgrading the data in its volume;"
+            f" `manor rollback -p {this.name}` aborts"
+        )
         if this.now - update.goal_ts >= settings.up_timeout * 500:  # what follows keeps at least half of its time
             update.goal_ts = this.now
         this.wake(update.goal_ts + int(settings.up_timeout * 500) + 1)

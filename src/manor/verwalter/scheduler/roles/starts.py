@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from manor.verwalter.scheduler.roles.role import RoleRound
+from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
+
+RESTARTS_MAX: Final = 2  # it may have started before its database; more is a crash loop
 
 
 def final_failure(this: RoleRound, slot: str) -> str | None:
@@ -18,17 +21,19 @@ def final_failure(this: RoleRound, slot: str) -> str | None:
 
 
 def initializing_daemon(this: RoleRound) -> str | None:
-    """Return a daemon that is filling a new volume. A rollback must not stop it: half an import looks complete."""
+    """Return a daemon that is starting on a volume.
+
+    A rollback must not stop it: half an import looks complete, and half an upgrade suits neither version.
+    """
     update, slots = this.state.update, this.state.slots
     if update is None or update.backward:
         return None
     release = this.versions.usable.get(slots[update.target].version)
-    in_use = {volume for setup in slots[update.source].daemons.values() for volume in setup.volumes}
-    for daemon, setup in slots[update.target].daemons.items():
+    for daemon in this.changed_daemons(update.target):
         is_patient = release is not None and daemon in release.daemons and release.daemons[daemon].patient
-        if is_patient and not in_use.issuperset(setup.volumes):
+        if is_patient and binding_volumes(this, slots[update.target].daemons[daemon]):
             instances = (instance for _, instance in _instances(this, daemon, update.target))
-            if any(one["state"] == "starting" and not one.get("restarts") for one in instances):
+            if any(one["state"] == "starting" and (one.get("restarts") or 0) <= RESTARTS_MAX for one in instances):
                 return daemon
     return None
 
