@@ -64,3 +64,12 @@ def test_the_rest_of_a_sandbox_file_is_kept(text):
     assert Allowances.of(config(widened)).ports == ((80, 80), (90, 95), (25, 25))
     assert (config(widened).network, config(widened).allow_networks) == ("routed", ("data",))
     assert "# the reason" in widened and widen(widened, "shop.yaml", needed) == widened
+
+
+def test_grants_of_the_nodes_network_are_written_once():
+    needed = Allowances(host_ports=(5432,), host_network=True, direct_ports=True)
+    assert needed.command("shop") == "manor sandbox allow shop --host-port 5432 --host-network --direct-ports"
+    widened = widen("network: routed\nallow-host-ports: [25]\nallow-host-network: false\n", "shop.yaml", needed)
+    sandbox = config(widened)
+    assert (sandbox.allow_host_ports, sandbox.allow_host_network, sandbox.direct_ports) == ((25, 5432), True, True)
+    assert sandbox.network == "routed" and widen(widened, "shop.yaml", needed) == widened

@@ -12,11 +12,13 @@ from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
+from manor.deployment.formats import require_current_nodes
 from manor.deployment.release import ENABLE, fetch_default_sandbox
 from manor.lithos.process_config import is_plain_name
 from manor.provision.members import refresh_members
 from manor.provision.sandboxes import allow
 from manor.verwalter.allowances import Allowances
+from manor.verwalter.models import NodeInfo
 
 
 def _name(text: str) -> str:
@@ -30,6 +32,12 @@ def _ports(text: str) -> tuple[int, int]:
     if found is None or not 1 <= int(found[1]) <= int(found[2] or found[1]) <= 65_535:
         raise argparse.ArgumentTypeError("write a port, or a range such as 5000-5100")
     return int(found[1]), int(found[2] or found[1])
+
+
+def _port(text: str) -> int:
+    if not re.fullmatch("[0-9]{1,5}", text) or not 1 <= int(text) <= 65_535:
+        raise argparse.ArgumentTypeError("write one port, such as 5432")
+    return int(text)
 
 
 def _capability(text: str) -> str:
@@ -59,6 +67,7 @@ def _allow_arguments(parser: Parser) -> None:
     _project_argument(parser)
     for flag, metavar, convert, text in (
         ("--port", "PORT[-PORT]", _ports, "publish these ports"),
+        ("--host-port", "PORT", _port, "connect to this port of the nodes, as with host-gateway"),
         ("--capability", "NAME", _capability, "keep this Linux capability"),
         ("--network", "NAME", _name, "join this external network"),
         ("--read-path", "PATH", _path, "mount this path of the nodes read-only"),
@@ -67,6 +76,11 @@ def _allow_arguments(parser: Parser) -> None:
         parser.add_argument(flag, metavar=metavar, type=convert, action="append", default=[], help=text)
     parser.add_argument("--memory", metavar="SIZE", type=_size, help="use this much memory per instance, such as 8Gi")
     parser.add_argument("--pids", metavar="N", type=int, help="run this many processes per instance")
+    for flag, text in (
+        ("--host-network", "use a node's own network, which reaches all projects and the node's loopback"),
+        ("--direct-ports", "let published ports pass ufw and keep the client's address"),
+    ):
+        parser.add_argument(flag, action="store_true", help=text)
 
 
 def _allow(context: Context) -> None:
@@ -79,9 +93,14 @@ def _allow(context: Context) -> None:
         writable_paths=tuple(options.write_path),
         memory=options.memory,
         pids=options.pids,
+        host_ports=tuple(options.host_port),
+        host_network=options.host_network,
+        direct_ports=options.direct_ports,
     )
     if needed == Allowances():
         context.usage_error("name what to allow, for example `--port 25`")
+    if needed.host_ports or needed.host_network or needed.direct_ports:  # an older node would reject the whole sandbox
+        require_current_nodes(context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
     refresh_members(context.cluster)
     allow(context.cluster, options.name, needed, print)
 
@@ -90,7 +109,7 @@ def _show(context: Context) -> None:
     allowed = fetch_default_sandbox(context.agent).allowances_of(context.options.name)
     if allowed is None:
         raise ManorError(f"the node cannot describe this sandbox; see `manor status`, or add one with `{ENABLE}`")
-    rows = [(flag.removeprefix("--"), value) for flag, value in allowed.options()]
+    rows = [(flag.removeprefix("--"), value or "yes") for flag, value in allowed.options()]
     context.print_listing(msgspec.to_builtins(allowed), ("ALLOWED", "VALUE"), rows)
 
 

@@ -30,6 +30,7 @@ from manor.kernel.rooted_paths import read_inside
 from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
 from manor.lithos.formats.container import ContainerConfig, SecretEnviron
 from manor.lithos.formats.field_types import InstanceName, is_plain_name, is_process_name
+from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
 from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
@@ -63,6 +64,7 @@ __all__ = [
     "DEFAULT_SANDBOX_PUBLIC_KEY",
     "DEFAULT_SANDBOX_TEXT",
     "HOST_NAME",
+    "INGRESS_PORTS_FILE",
     "NODE_PORTS",
     "OWN_IDS_COUNT",
     "PARTS_MAX",
@@ -73,6 +75,7 @@ __all__ = [
     "ClusterNode",
     "ConfigError",
     "ContainerConfig",
+    "IngressPort",
     "InstanceName",
     "InstanceStatus",
     "Line",

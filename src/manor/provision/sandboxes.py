@@ -81,6 +81,9 @@ def widen(text: str, file: str, needed: Allowances) -> str:
         "writable-paths": _with_paths(sandbox.writable_paths, missing.writable_paths),
         "memory-limit": missing.memory and format_memory(missing.memory),
         "pids-limit": missing.pids,
+        "allow-host-ports": missing.host_ports and [*present.host_ports, *missing.host_ports],
+        "allow-host-network": missing.host_network,
+        "direct-ports": missing.direct_ports,
     }
     for option, value in changes.items():
         if value:

@@ -21,6 +21,9 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
     writable_paths: tuple[str, ...] = ()
     memory: int | None = None
     pids: int | None = None
+    host_ports: tuple[int, ...] = ()  # of the nodes, that it may connect to
+    host_network: bool = False
+    direct_ports: bool = False
 
     @classmethod
     def of(cls, sandbox: lithos.SandboxConfig) -> Allowances:
@@ -32,6 +35,9 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             writable_paths=tuple(sandbox.writable_paths),
             memory=sandbox.memory_limit,
             pids=sandbox.pids_limit,
+            host_ports=sandbox.allow_host_ports,
+            host_network=sandbox.allow_host_network,
+            direct_ports=sandbox.direct_ports,
         )
 
     def missing(self, needed: Allowances) -> Allowances:
@@ -44,13 +50,16 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             writable_paths=_outside(needed.writable_paths, self.writable_paths),
             memory=_above(needed.memory, self.memory),
             pids=_above(needed.pids, self.pids),
+            host_ports=tuple(port for port in needed.host_ports if port not in self.host_ports),
+            host_network=needed.host_network and not self.host_network,
+            direct_ports=needed.direct_ports and not self.direct_ports,
         )
 
     def covers(self, needed: Allowances) -> bool:
         return self.missing(needed) == Allowances()
 
     def options(self) -> list[tuple[str, str]]:
-        """The options of `manor sandbox allow` that grant this."""
+        """The options of `manor sandbox allow` that grant this. A flag's value is empty."""
         return [
             *(("--port", format_ports(span)) for span in self.ports),
             *(("--capability", name) for name in self.capabilities),
@@ -59,10 +68,14 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             *(("--write-path", path) for path in self.writable_paths),
             *([("--memory", format_memory(self.memory))] if self.memory else ()),
             *([("--pids", str(self.pids))] if self.pids else ()),
+            *(("--host-port", str(port)) for port in self.host_ports),
+            *([("--host-network", "")] if self.host_network else ()),
+            *([("--direct-ports", "")] if self.direct_ports else ()),
         ]
 
     def command(self, role: str) -> str:
-        return shlex.join(["manor", "sandbox", "allow", role, *(word for pair in self.options() for word in pair)])
+        words = (word for pair in self.options() for word in pair if word)
+        return shlex.join(["manor", "sandbox", "allow", role, *words])
 
     def _has_ports(self, low: int, high: int) -> bool:
         for first, last in sorted(self.ports):

@@ -11,6 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
 
+from manor.lithos.formats.ingress_ports import read_ingress_ports
 from manor.verwalter.ingress.routes import declared_routes
 from tests.lithos.machine import PATIENCE_S, wait_until
 from tests.verwalter.ingress.nginx import Ingress
@@ -113,3 +114,17 @@ def test_published_ports_work_although_one_is_in_use(ingress):
             server.sendto(*server.recvfrom(10))
             assert client.recv(10) == b"ping"
     wait_until(lambda: ingress.request("any", port=82)[0] == 200 and ingress.problems() == [])
+
+
+def test_it_lists_only_the_public_ports_that_it_holds(ingress):
+    published = ["25:2525", "53:53/udp", "127.0.0.1:8080:8000", "5432:5432"]
+    with ingress.network.call(socket.create_server, ("", 5432)):
+        ingress.serve([*SHOP, *declared_routes("shop/mail", {"publish": published})])
+        wait_until(ingress.problems)
+        ports = read_ingress_ports(ingress.directory / "ports.json")
+    assert {(port.protocol, port.port): port.target for port in ports} == {
+        ("tcp", 80): None,
+        ("tcp", 443): None,
+        ("tcp", 25): 2525,
+        ("udp", 53): 53,
+    }

@@ -358,6 +358,8 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     add_capabilities: tuple[Capability, ...] = ()
     networks: tuple[HostName, ...] = ()
     internal: bool = False
+    shared_network: HostName | None = None
+    host_network: bool = False
     extra_hosts: dict[HostName, HostAddress] = {}
     dns: tuple[IpAddress, ...] = ()
     dns_search: tuple[HostName, ...] = ()
@@ -391,6 +393,10 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
             yield ("init",), "without `pid-1` the process already has an init; remove `init`, or add `pid-1: true`"
         if self.internal and not self.networks:
             yield ("internal",), "an `internal` container reaches only its networks; list them in `networks`"
+        if self.shared_network and not self.networks:
+            yield ("shared_network",), "`shared-network` needs `networks`; give all its containers the same list"
+        if self.host_network and self.networks:
+            yield ("host_network",), "`host-network` and `networks` exclude each other; remove one of the two"
         seen: set[str] = set()
         for path in self.volumes:
             if normal(path) in seen:

@@ -69,6 +69,7 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
     service_addresses: Annotated[str, Check(_service_range_problem)] = "10.213.0.0/16"
     overlay_addresses: Annotated[str, Check(_overlay_range_problem)] = "10.216.0.0/13"
     services_file: AbsolutePath = "/var/lib/verwalter/services.json"
+    ingress_ports_file: AbsolutePath = "/run/manor-ingress/ports.json"
     open_host_ports: PortRanges = (Span(53, 53), Span(80, 80), Span(443, 443))
     open_link_local_ports: PortRanges = (Span(53, 53),)  # some clouds serve DNS there
     open_firewall: bool = True

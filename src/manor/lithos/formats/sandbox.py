@@ -38,6 +38,8 @@ own-ids: true
 network: routed
 # Every port but those of SSH, WireGuard and manor's own traffic
 allow-published-ports: [1-21, 23-51820, 51822-61000]
+# As in Docker, published ports pass ufw, and a server sees its client's address
+direct-ports: true
 secrets-private-key: {DEFAULT_SANDBOX_KEY}
 role-bound-secrets: true
 # Limits of each instance
@@ -68,7 +70,10 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     allow_tcp_ports: PortRanges = ()
     network: Literal["host", "bridged", "routed"] = "host"
     allow_published_ports: PortRanges = ()
+    direct_ports: bool = False
     allow_networks: tuple[str, ...] = ()
+    allow_host_network: bool = False
+    allow_host_ports: tuple[Annotated[int, Range(1, 65_535)], ...] = ()
     resolv_conf: AbsolutePath = "/etc/resolv.conf"
     hosts_file: AbsolutePath = "/etc/hosts"
     additional_hosts: dict[Annotated[str, Pattern(r"\S+", "write a host name without blanks")], IpAddress] = {}

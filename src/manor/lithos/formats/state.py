@@ -77,6 +77,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     link_group: int | None = None  # with `network: routed`: identifies its access rights to nftables
     networks: tuple[str, ...] = ()
     internal: bool = False
+    shared_network: str | None = None
     hostname: str | None = None  # of a routed container; None: the node's
     cgroup: str = ""
     output: str | None = None

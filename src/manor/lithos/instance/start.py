@@ -25,6 +25,7 @@ from manor.container.launch import Container, LaunchFailed, LaunchOptions
 from manor.container.launch import launch as launch_container
 from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import remove_tree
+from manor.kernel.low_ports import allow_low_ports
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secrets, Statedir
@@ -113,6 +114,8 @@ def start(request: Request, host: Host) -> Started:
             image = resolve_image(instance.image) if instance.limits.own_ids else instance.image.resolve()
             record = msgspec.structs.replace(record, image=str(image))
             lacking, groups, born_in = opened.enter_context(_group(instance, record.cgroup, host))
+            if instance.container.host_network and instance.limits.allow_host_network:
+                _allow_low_ports(instance, born_in)
             record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=host.layout))
             prepared = _prepare(request, record, host)
             around = LaunchOptions(
@@ -192,10 +195,23 @@ def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int |
     router = Router(host.config, host.places)
     if instance.limits.network == "routed":
         config = instance.container
-        record = msgspec.structs.replace(record, networks=config.networks, internal=config.internal)
+        record = msgspec.structs.replace(
+            record, networks=config.networks, internal=config.internal, shared_network=config.shared_network
+        )
         return router.connect(record, hostname_of(instance))
     router.add_names(record)
     return None, record
+
+
+def _allow_low_ports(instance: Instance, cgroup: int | None) -> None:
+    """A container that binds none of them works without this."""
+    cause: str | None = "cgroup v2 is not mounted"
+    if cgroup is not None:
+        try:
+            return allow_low_ports(cgroup)
+        except OSError as error:
+            cause = error.strerror
+    log.warning("%s cannot bind ports below 1024: %s; that needs Linux 5.12 with cgroup BPF", instance.name, cause)
 
 
 def remove(record: Record, host: Host, *, retired: bool) -> None:

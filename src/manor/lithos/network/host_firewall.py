@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from manor.lithos.log import log
@@ -16,29 +16,39 @@ from manor.lithos.network.ruleset import LINK_PREFIX
 
 TIMEOUT_S: Final = 30.0
 PROGRAMS: Final = ("iptables", "iptables-legacy")
+IPV6_PROGRAMS: Final = ("ip6tables", "ip6tables-legacy")  # only published ports use IPv6
 _ACCEPT: Final = "-m comment --comment manor -j ACCEPT"
 
 
 def wanted_rules(saved: str, tunnel_port: int | None) -> Iterator[str]:
     """`CHAIN RULE` as `iptables-save` prints it. `saved`: that program's filter table."""
     links = f"{LINK_PREFIX}+"
-    tunnel = [] if tunnel_port is None else [f"-p udp -m udp --dport {tunnel_port}"]
-    for chain, matches in (("FORWARD", [f"-i {links}", f"-o {links}"]), ("INPUT", [f"-i {links}", *tunnel])):
-        if f"-A {chain} -j {(ufw := f'ufw-after-{chain.lower()}')}\n" in saved:  # ufw logs and rejects after this one
-            yield from (f"{ufw} {match} {_ACCEPT}" for match in matches)
-        elif f":{chain} DROP" in saved:
-            yield from (f"{chain} {match} {_ACCEPT}" for match in matches)
+    tunnel = [] if tunnel_port is None else [_port_match("udp", tunnel_port)]
+    yield from _accept(saved, "FORWARD", [f"-i {links}", f"-o {links}"])
+    yield from _accept(saved, "INPUT", [f"-i {links}", *tunnel])
 
 
-def open_firewall(tunnel_port: int | None) -> None:
+def _port_match(protocol: str, port: int) -> str:
+    return f"-p {protocol} -m {protocol} --dport {port}"
+
+
+def _accept(saved: str, chain: str, matches: Iterable[str]) -> list[str]:
+    if ufw := re.search(rf"(?m)^-A {chain} -j (ufw6?-after-{chain.lower()})$", saved):  # it rejects after this one
+        return [f"{ufw[1]} {match} {_ACCEPT}" for match in matches]
+    return [f"{chain} {match} {_ACCEPT}" for match in matches] if f":{chain} DROP" in saved else []
+
+
+def open_firewall(tunnel_port: int | None, published: Iterable[tuple[str, int]] = ()) -> None:
     """Add the missing rules, and delete those that are no longer needed. Failures are logged."""
-    for program in PROGRAMS:
+    ports = [_port_match(protocol, port) for protocol, port in published]
+    for program in (*PROGRAMS, *IPV6_PROGRAMS):
         saved = _filter_table(program)
-        _change(program, _own_rules(saved), list(wanted_rules(saved, tunnel_port)))
+        for_containers = wanted_rules(saved, tunnel_port) if program in PROGRAMS else ()
+        _change(program, _own_rules(saved), [*for_containers, *_accept(saved, "INPUT", ports)])
 
 
 def close_firewall() -> None:
-    for program in PROGRAMS:
+    for program in (*PROGRAMS, *IPV6_PROGRAMS):
         _change(program, _own_rules(_filter_table(program)), [])
 
 

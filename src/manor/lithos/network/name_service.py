@@ -65,7 +65,7 @@ class NameService:
     def __init__(self, directory: Path, parent_cgroup: str) -> None:
         self._directory, self._cgroup = directory, f"/{parent_cgroup}/lithos-dns"
 
-    def add(self, files: Path, namespace: int) -> None:
+    def add(self, files: Path, namespace: int, *, shared: bool = False) -> None:
         """Serve a container that is about to start, and point its resolv.conf at the server."""
         upstreams: list[str] = []
         with contextlib.suppress(FileNotFoundError):  # an image without that file
@@ -73,7 +73,7 @@ class NameService:
             (files / "resolv.conf").write_text(text, "latin-1")
         write_whole(files / name_server.UPSTREAMS_FILE, " ".join(upstreams).encode(), mode=0o600)
         namespaces.in_network_namespace(namespace, resolver.redirect_queries)
-        self._hand_over(files, namespace)
+        self._hand_over(files, namespace, shared=shared)
 
     def restore(self, files: Path, record: Record) -> None:
         """Serve a running container again, if the server that had it is gone."""
@@ -84,7 +84,7 @@ class NameService:
             open(f"/proc/{record.init_pid}/ns/net", "rb") as namespace,
         ):
             if process.start_time(record.init_pid) == record.init_start_time:
-                self._hand_over(files, namespace.fileno())
+                self._hand_over(files, namespace.fileno(), shared=record.shared_network is not None)
 
     def is_running(self) -> bool:
         with contextlib.suppress(OSError), self._connect():
@@ -108,7 +108,7 @@ class NameService:
                 exited.register(server, select.POLLIN)
                 exited.poll(TIMEOUT_S * 1000)
 
-    def _hand_over(self, files: Path, namespace: int) -> None:
+    def _hand_over(self, files: Path, namespace: int, *, shared: bool) -> None:
         if not self.is_running():
             self._start()
         with open(files / name_server.UPSTREAMS_FILE, "rb") as lock:
@@ -116,7 +116,7 @@ class NameService:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
-            udp, tcp = namespaces.in_network_namespace(namespace, resolver.listen)
+            udp, tcp = namespaces.in_network_namespace(namespace, lambda: resolver.listen(shared=shared))
             with udp, tcp, self._connect() as control:
                 socket.send_fds(control, [os.fsencode(files)], [namespace, udp.fileno(), tcp.fileno(), lock.fileno()])
 

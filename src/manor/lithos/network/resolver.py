@@ -21,6 +21,8 @@ IDLE_TIMEOUT_S: Final = 10.0
 PENDING_MAX: Final = 256  # forwarded queries and TCP connections of one container
 
 _REDIRECT: Final = f"""\
+add table ip resolver
+flush table ip resolver
 table ip resolver {{
     chain output {{
         type nat hook output priority -100
@@ -35,12 +37,16 @@ def redirect_queries() -> None:
     nftables.run(_REDIRECT)
 
 
-def listen(port: int = LISTEN_PORT) -> tuple[socket.socket, socket.socket]:
-    """Return a UDP and a TCP socket in this thread's network namespace. Raises OSError."""
+def listen(port: int = LISTEN_PORT, *, shared: bool = False) -> tuple[socket.socket, socket.socket]:
+    """Return a UDP and a TCP socket in this thread's network namespace. Raises OSError.
+
+    Containers in a `shared` namespace each have their own pair, and a query reaches any of them.
+    """
     with contextlib.ExitStack() as on_error:
         udp = on_error.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
         udp.bind((dns.ADDRESS, port))
-        tcp = socket.create_server((dns.ADDRESS, port))
+        tcp = socket.create_server((dns.ADDRESS, port), reuse_port=shared)
         on_error.pop_all()
     return udp, tcp
 

@@ -13,6 +13,7 @@ import itertools
 import os
 import shutil
 import socket
+import time
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
@@ -20,12 +21,15 @@ from typing import Final
 
 import msgspec
 
+from manor.config.dialect import LITHOS
+from manor.config.loader import ConfigError, load_file
 from manor.kernel import conntrack, netlink, process
 from manor.kernel.files import write_whole
-from manor.lithos import process_config
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import InstanceName
+from manor.lithos.formats.ingress_ports import read_ingress_ports
 from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.services import ServiceMap, read_service_map, standby_path
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
@@ -36,10 +40,14 @@ from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
 from manor.lithos.network.listeners import Listeners, find_listeners
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
+from manor.lithos.network.published_ports import plan_published_ports
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import TABLE, Ruleset, build_ruleset, update_commands
+from manor.lithos.network.shared_namespace import MemberIsStarting, open_shared_namespace
 
 FIRST_LINK_GROUP: Final = 0x4C00_0000  # far from the small numbers that administrators use
+JOIN_WITHIN_S: Final = 30.0  # for the start of the container that creates a shared namespace
+JOIN_POLL_S: Final = 0.1
 
 
 class _Applied(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +63,7 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
     udp: set[str] = set()  # every UDP frontend with each of its endpoints, and every pool with each target
     overlay: Overlay | None = None
     overlay_error: str = ""
+    published: list[tuple[str, int]] = []
 
 
 class Router:
@@ -82,17 +91,27 @@ class Router:
 
     def map_stamp(self) -> str:
         """A text that changes whenever the service map does; empty if there is no map."""
-        try:
-            found = os.stat(self._map_file())
-        except OSError:
-            return ""
-        return f"{found.st_ino}:{found.st_mtime_ns}:{found.st_size}"
+        return _file_stamp(self._map_file())
+
+    def ingress_stamp(self) -> str:
+        """The same for the ports of the ingress."""
+        return _file_stamp(Path(self._config.ingress_ports_file))
 
     def connect(self, record: Record, hostname: str | None = None) -> tuple[int, Record]:
         """Create the network namespace of a routed container, with its firewall rules and names already in place.
 
         Returns the namespace's descriptor and the updated record. Also raises StartRefused.
         """
+        deadline = time.monotonic() + JOIN_WITHIN_S
+        while True:
+            try:
+                return self._connect(record, hostname)
+            except MemberIsStarting as member:
+                if time.monotonic() > deadline:
+                    raise StartRefused(f"it shares the network of {member}, which is still starting") from None
+            time.sleep(JOIN_POLL_S)
+
+    def _connect(self, record: Record, hostname: str | None) -> tuple[int, Record]:
         key = Access.of(record).key
         with self._locked():
             applied = self._read_applied()
@@ -112,11 +131,15 @@ class Router:
                 prepare_hosts(self._hosts_of(record), own, zone.hosts)
                 if record.networks:
                     write_zone(self._places.files_of(record.id), zone)
-                    self._name_service.add(self._places.files_of(record.id), namespace)
+                    self._name_service.add(
+                        self._places.files_of(record.id), namespace, shared=record.shared_network is not None
+                    )
                 on_error.pop_all()
         return namespace, record
 
     def _create_namespace(self, record: Record, group: int, applied: _Applied) -> tuple[int, str]:
+        if record.shared_network and (shared := open_shared_namespace(record, self._live_records())):
+            return shared
         if record.networks and applied.overlay_error:
             if error := self._reconcile(applied, verify=True)[0].overlay_error:
                 raise StartRefused(error)
@@ -176,8 +199,9 @@ class Router:
             if verify or new.overlay != old.overlay:
                 new = msgspec.structs.replace(new, overlay_error=self._connect_nodes(old, new.overlay))
             is_first = not old.ruleset.rules
-            if self._config.open_firewall and (verify or is_first or _tunnel_port(new) != _tunnel_port(old)):
-                host_firewall.open_firewall(_tunnel_port(new))
+            has_other_ports = (_tunnel_port(new), new.published) != (_tunnel_port(old), old.published)
+            if self._config.open_firewall and (verify or is_first or has_other_ports):
+                host_firewall.open_firewall(_tunnel_port(new), new.published)
             self._update_names(records, old, new)
             if is_first or old.udp - new.udp or set(new.dead) - set(old.dead):
                 _delete_stale_flows(routes)
@@ -197,6 +221,9 @@ class Router:
         routes.held_back = {record.name for record in records if record.id in listeners.held_back}
         routes.expected = listeners.expected
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
+        routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}
+        ingress_ports = read_ingress_ports(Path(self._config.ingress_ports_file))
+        routes.published = plan_published_ports(self._config, services, routes, ingress_ports, self._sandbox)
         names = {
             access.key: visible_names(self._config, services, access.sandbox, joined, access.networks)
             for access in set(map(Access.of, records))
@@ -216,6 +243,7 @@ class Router:
             udp=udp,
             overlay=plan_overlay(self._config, services),
             overlay_error=old.overlay_error,
+            published=sorted(routes.published),
         )
         return new, routes
 
@@ -269,14 +297,15 @@ class Router:
         """The networks that each sandbox asks for and is allowed to join."""
         joined = {}
         for sandbox, wanted in services.networks.items():
-            try:
-                allowed = process_config.sandbox_of(self._places, sandbox).value.allow_networks
-            except process_config.ConfigError:
-                allowed = ()
-            joined[sandbox] = set(wanted).intersection(allowed)
+            joined[sandbox] = set(wanted).intersection(self._sandbox(sandbox).allow_networks)
             for network in sorted(set(wanted) - joined[sandbox]):
                 _warn_not_allowed(sandbox, network)
         return joined
+
+    def _sandbox(self, name: str) -> SandboxConfig:
+        """One that is missing or invalid allows nothing. Its paths are of no use: many roles may share the file."""
+        path = self._places.effective_sandbox_file(name)
+        return _read_sandbox(path, _file_stamp(path))
 
     def _service_map(self, stamp: str) -> ServiceMap:
         return _read_last_good(self._map_file(), self._directory / "services.json", stamp)
@@ -300,6 +329,14 @@ class Router:
         finally:
             fcntl.flock(fd, fcntl.LOCK_UN)  # a child forked by another thread may share the descriptor
             os.close(fd)
+
+
+def _file_stamp(path: Path) -> str:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return ""
+    return f"{found.st_ino}:{found.st_mtime_ns}:{found.st_size}"
 
 
 def _sandbox_of(record: Record) -> str:
@@ -338,6 +375,14 @@ def _read_last_good(path: Path, copy: Path, _stamp: str) -> ServiceMap:
         return read_service_map(copy)
     write_whole(copy, msgspec.json.encode(services))
     return services
+
+
+@lru_cache(maxsize=1024)
+def _read_sandbox(path: Path, _stamp: str) -> SandboxConfig:
+    try:
+        return load_file(path, SandboxConfig, LITHOS, warn=lambda _: None).value
+    except ConfigError:
+        return SandboxConfig()
 
 
 @lru_cache(maxsize=1024)  # once, not at every update

@@ -58,6 +58,9 @@ class Routes:
         listening, held_back: the names of local instances; see `listeners.py`.
         expected: the containers that may still open a port.
         subnets: those of the overlay network.
+        container_addresses: of the local routed containers.
+        published: see `published_ports.py`.
+        host_ports: link group -> the ports of the nodes that its sandbox opens.
     """
 
     node_address: str | None
@@ -73,6 +76,9 @@ class Routes:
     subnets: list[str] = field(default_factory=list)
     dead_subnets: list[ipaddress.IPv4Network] = field(default_factory=list)
     tunnel_port: int | None = None
+    container_addresses: set[str] = field(default_factory=set)
+    published: dict[tuple[str, int], list[Endpoint]] = field(default_factory=dict)
+    host_ports: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
     def is_stale(self, flow: Flow) -> bool:
         """Whether to forget a tracked flow. TCP may finish on a removed instance; UDP would stick to it for ever."""
@@ -147,6 +153,7 @@ def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Re
     for record in records:
         if record.address is not None and record.link_group is not None:
             routed[InstanceName.parse(record.name).entry].append(record)
+            routes.container_addresses.add(record.address)
             if record.networks:
                 routes.overlay_addresses[record.name] = record.address
     for service in services.services.values():

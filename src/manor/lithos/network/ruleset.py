@@ -43,6 +43,10 @@ table {table} {{
     map pools {{ type ipv4_addr : verdict; }}
     map starting_pools {{ type ipv4_addr : verdict; }}
     map instances {{ typeof ip daddr . numgen random mod 2 : ip daddr; }}
+    set host_ports {{ type devgroup . inet_service; }}
+    set published {{ type inet_proto . inet_service; }}
+    map direct {{ type inet_service : verdict; }}
+    map direct_endpoints {{ typeof tcp dport . numgen random mod 2 : ip daddr . th dport; }}
 {balancers}
     chain refuse {{
         ct state invalid drop
@@ -73,6 +77,7 @@ table {table} {{
         type nat hook prerouting priority -105
         iifname {links} iifgroup . ip daddr @allowed goto translate
         ip saddr @members ip daddr {node} fib saddr . iif oif exists {frontend} vmap @frontends
+        iifname != {links} fib daddr type local tcp dport vmap @direct
     }}
     chain nat_output {{
         type nat hook output priority -105
@@ -126,6 +131,8 @@ table {table} {{
         iifgroup @internal goto refuse
         meta l4proto . th dport @node_ports goto refuse
         meta l4proto icmp accept
+        meta l4proto . th dport @published accept
+        meta l4proto {{ tcp, udp }} iifgroup . th dport @host_ports accept
 {open_ports}
         goto refuse
     }}
@@ -194,6 +201,7 @@ def build_ruleset(
         },
     }
     elements |= _overlay_elements(routes, allowed) | {"internal": dict.fromkeys(map(str, internal), "")}
+    elements |= _host_elements(routes)
     elements["hairpin"] |= {f"{address} . {address}": "" for address in routes.overlay_addresses.values()}
     if routes.tunnel_port is not None:
         elements["node_ports"][f"udp . {routes.tunnel_port}"] = ""
@@ -228,6 +236,20 @@ def _overlay_elements(routes: Routes, allowed: Mapping[int, Iterable[str]]) -> d
     }
 
 
+def _host_elements(routes: Routes) -> dict[str, dict[str, str]]:
+    direct = {port: endpoints for (_, port), endpoints in routes.published.items() if endpoints}
+    return {
+        "host_ports": {f"{group} . {port}": "" for group, ports in routes.host_ports.items() for port in ports},
+        "published": {f"{protocol} . {port}": "" for protocol, port in routes.published},
+        "direct": {str(port): f"goto direct_{len(endpoints)}" for port, endpoints in direct.items()},
+        "direct_endpoints": {
+            f"{port} . {index}": f"{address} . {target}"
+            for port, endpoints in direct.items()
+            for index, (address, target) in enumerate(endpoints)
+        },
+    }
+
+
 def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[int]) -> str:
     gateway = gateway_address(config)
     return _RULES.format(
@@ -244,6 +266,7 @@ def _rules(config: MasterConfig, node_address: str | None, balancers: Iterable[i
         open_link_local_ports=_accept(config.open_link_local_ports),
         balancers="\n".join(
             f"chain balance_{count} {{ dnat ip to {_FRONTEND} . numgen random mod {count} map @endpoints; }}\n"
+            f"chain direct_{count} {{ dnat ip to tcp dport . numgen random mod {count} map @direct_endpoints; }}\n"
             f"chain pick_{count} {{ dnat ip to ip daddr . numgen random mod {count} map @instances; }}"
             for count in balancers
         ),

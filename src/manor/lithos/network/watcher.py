@@ -22,6 +22,7 @@ from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
 
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
+INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it cannot be watched
 BATCH_S: Final = 0.02  # between two updates
 _WRITTEN_OR_REMOVED: Final = 0x8 | 0x40 | 0x80 | 0x200  # sys/inotify.h: CLOSE_WRITE, MOVED_FROM, MOVED_TO, DELETE
 
@@ -38,7 +39,7 @@ class NetworkWatcher:
         self._wake = asyncio.Event()
         self._routes = Routes(None, [], [])  # as last applied
         self._unrouted: dict[str, Record] = {}  # by name: ready, but not yet in the table
-        self._stamp = ""
+        self._stamp = self._ingress_stamp = ""
         self._verify = False
         self._error: str | None = None
         if self._router.in_use:
@@ -89,9 +90,12 @@ class NetworkWatcher:
 
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
+            idle_s = INGRESS_POLL_S if self._routes.frontends else None
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL_S if poll or self._routes.overlay_addresses else None):
+                async with asyncio.timeout(POLL_INTERVAL_S if poll or self._routes.overlay_addresses else idle_s):
                     await self._wake.wait()
+            if self._routes.frontends and self._router.ingress_stamp() != self._ingress_stamp:
+                break
             if self._error is not None or (self._routes.overlay_addresses and await self._has_unannounced_change()):
                 break
         self._wake.clear()
@@ -105,7 +109,7 @@ class NetworkWatcher:
         return bool(expected) and await asyncio.to_thread(any, changes)
 
     def _reconcile(self, *, verify: bool) -> None:
-        self._stamp = self._router.map_stamp()
+        self._stamp, self._ingress_stamp = self._router.map_stamp(), self._router.ingress_stamp()
         try:
             self._routes = self._router.reconcile(verify=verify or self._error is not None)
             self._error = None

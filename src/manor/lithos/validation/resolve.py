@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from manor.kernel.sysctls import is_network_sysctl
 from manor.lithos.formats.container import (
     ContainerConfig,
@@ -61,6 +63,8 @@ def resolve_instance(
     """One instance, with warnings; or None, with at least one error."""
     entry_name = name.process.removeprefix(COMMAND_PREFIX)  # a daemon's name never has this prefix
     fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
+    if config.host_network and limits.allow_host_network:
+        limits = msgspec.structs.replace(limits, network="host")
     findings = [
         *_kind_findings(entry, config),
         *variables.value_findings(config, entry.variables, entry_name),
@@ -187,6 +191,10 @@ def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[
     for option in ("writable_root", "pid_1"):
         if getattr(config, option) and not limits.own_ids:
             yield container(option, f"`{option.replace('_', '-')}` needs `own-ids: true` in the sandbox; add it there")
+    if config.host_network and limits.network != "host":
+        yield container("host_network", "the sandbox does not allow this; set `allow-host-network: true` there")
+    if config.shared_network and limits.network == "bridged":
+        yield container("shared_network", "`shared-network` needs `network: routed` in the sandbox; set it there")
     for name in filter(is_network_sysctl, config.sysctls) if limits.network == "host" else ():
         yield container(("sysctls", name), f"the sandbox uses the node's network, so set `{name}` on the node")
     allowed = {*limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if limits.own_ids else ())}

@@ -12,6 +12,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from manor.lithos.process_config import IngressPort
 from manor.verwalter.ingress.routes import Route
 
 PLAN_FILE: Final = "plan.json"
@@ -44,6 +45,22 @@ def listeners_of(route: Route) -> list[Listener]:
     return [
         Listener(one, port, route.udp) for port in ((80, 443) if route.domain else (route.port,)) for one in addresses
     ]
+
+
+def public_ports(plan: IngressPlan, available: Collection[Listener]) -> list[IngressPort]:
+    """The ports that nginx holds on all addresses, for lithos to open in the firewall."""
+    ports = (
+        IngressPort(
+            service=route.service,
+            protocol="udp" if route.udp else "tcp",
+            port=listener.port,
+            target=None if route.is_http else route.target,
+        )
+        for route in plan.routes
+        for listener in listeners_of(route)
+        if listener.address == "0.0.0.0" and listener in available
+    )
+    return list(dict.fromkeys(ports))
 
 
 _MAIN: Final = """\

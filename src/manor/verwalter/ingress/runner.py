@@ -28,6 +28,7 @@ import msgspec
 from manor.kernel import pidfds
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
+from manor.lithos.process_config import INGRESS_PORTS_FILE
 from manor.verwalter.ingress.metrics import count_requests
 from manor.verwalter.ingress.nginx import (
     PLAN_FILE,
@@ -36,6 +37,7 @@ from manor.verwalter.ingress.nginx import (
     IngressPlan,
     Listener,
     listeners_of,
+    public_ports,
     render,
 )
 
@@ -113,6 +115,7 @@ class Nginx:
         self._master: int | None = None  # a pidfd
         self._config = ""
         self._bound: set[Listener] = set()
+        self._half_taken: set[Listener] = set()  # another program has the port on IPv6
 
     @property
     def has_exited(self) -> bool:
@@ -166,6 +169,8 @@ class Nginx:
                 if path.name not in config and path.name not in self._config:
                     path.unlink()
             self._config, self._bound = config, available
+        ports = public_ports(plan, available - self._half_taken)
+        write_whole(self._directory / INGRESS_PORTS_FILE, msgspec.json.encode(ports))
         return list(dict.fromkeys(problems))
 
     def close(self) -> None:
@@ -186,7 +191,7 @@ class Nginx:
             time.sleep(0.01)
 
     def _available_listeners(self, plan: IngressPlan, problems: list[str]) -> set[Listener]:
-        available = set()
+        available, self._half_taken = set(), set()
         wanted = {one: route for route in plan.routes for one in listeners_of(route)}
         for listener, route in wanted.items():
             try:
@@ -195,6 +200,7 @@ class Nginx:
                 available.add(listener)
             except OSError as error:
                 if listener.address != "::" or error.errno == errno.EADDRINUSE:  # otherwise there is no IPv6
+                    self._half_taken.add(listener._replace(address="0.0.0.0"))
                     remedy = "stop the program that uses it, or publish another"
                     problems.append(f"{route.service}: cannot open port {listener.port}: {error.strerror}; {remedy}")
         return available

@@ -1,0 +1,134 @@
+"""Shared network namespaces, the host's network, ports of the node and direct published ports, on real containers."""
+
+import json
+import os
+import signal
+import socket
+
+import pytest
+
+from manor.kernel.files import write_whole
+from tests.lithos.machine import SLEEPER, wait_until
+from tests.lithos.network.lan import CONFIGS, Lan
+from tests.lithos.network.test_overlay import service, settle, start
+
+pytestmark = pytest.mark.system
+
+FRONT = {"networks": ["front"], "extra-hosts": {"gateway": "host-gateway"}}
+POD = {**FRONT, "shared-network": "app"}
+MEMBERS = {
+    "owner": {**CONFIGS["server"], **POD},
+    "sidecar": {"executable": "/bin/guest", "arguments": ["listen", "81"], "readiness": {"tcp": "81"}, **POD},
+    "client": {**SLEEPER, **FRONT},
+    "mail": {**CONFIGS["server"], **FRONT},
+    "outside": {**CONFIGS["server"], "host-network": True},
+}
+UFW = """
+for program in iptables:ufw ip6tables:ufw6; do
+    chain=${program#*:}-after-input program=${program%:*}
+    $program -P INPUT DROP; $program -P FORWARD DROP; $program -N $chain
+    $program -A INPUT -m state --state ESTABLISHED -j ACCEPT; $program -A INPUT -i lo -j ACCEPT
+    $program -A INPUT -j $chain; $program -A INPUT -j REJECT
+done
+"""
+
+
+@pytest.fixture
+def lan(guest):
+    with Lan(guest) as lan:
+        yield lan
+
+
+def is_open(client, address, port):
+    with client.socket() as connection:
+        return connection.connect_ex((address, port)) == 0
+
+
+def test_a_shared_network_outlives_each_member(lan):
+    a = lan.node("a", MEMBERS)
+    lan.schedule["roles"] = {"shop": {"services": {name: service("front") for name in ("app", "side", "client")}}}
+    lan.place(a, "shop", app="owner", side="sidecar", client="client")
+    lan.place(a, "blog", app="owner")
+    start(lan, a)
+    app, side, client = (settle(lan, a, f"shop/{name}.0") for name in ("app", "side", "client"))
+    assert (side.fetch("127.0.0.1"), app.fetch("127.0.0.1", 81)) == ("shop/app.0", "shop/side.0")
+    assert client.fetch(client.resolve("app"), 81) == "shop/side.0"
+    assert side.fetch(side.resolve("app")) == "shop/app.0"
+    assert a.container("blog/app.0").fetch("127.0.0.1", 81) == "refused", "another sandbox has its own"
+
+    for name, port, other in (("shop/app.0", 80, "shop/side.0"), ("shop/side.0", 81, "shop/app.0")):
+        survivor = a.container(other)
+        os.kill(a.machine.pid(name), signal.SIGKILL)
+        wait_until(lambda name=name: a.machine.instances()[name].restarts == 1, a.machine.describe)
+        assert a.container(name).address == app.address
+        assert survivor.fetch("127.0.0.1", port) == name
+    assert len(survivor.run("nft", "list table ip resolver").split("dnat")) == 2
+    expected = [survivor.resolve("client")]
+
+    wait_until(lambda: survivor.run("ss", "-Hlun").count("127.0.0.11") == 2, "the exited members' DNS sockets to close")
+    assert survivor.lookup("client") == expected
+
+
+def test_only_the_sandbox_opens_the_node(lan):
+    a, outsider = lan.node("a", MEMBERS), lan.host("outsider")
+    lan.schedule["roles"] = {role: {"services": {"client": service("front")}} for role in ("shop", "blog")}
+    lan.place(a, "shop", client="client", proxy="outside")
+    lan.place(a, "blog", client="client")
+    start(lan, a)
+    shop, blog = settle(lan, a, "shop/client.0"), settle(lan, a, "blog/client.0")
+    lan.enter_context(a.call(socket.create_server, ("", 5432)))
+    gateway = shop.resolve("gateway")
+    assert not is_open(shop, gateway, 5432) and outsider.fetch(a.address) == "refused"
+    assert "set `allow-host-network: true`" in (a.machine.log_dir / "master.log").read_text() + a.machine.describe()
+
+    a.machine.sandbox("shop", network="routed", **{"allow-host-network": True, "allow-host-ports": [5432]})
+    a.machine.signal(signal.SIGHUP)
+    a.container("shop/proxy.0")
+    assert outsider.fetch(a.address) == "shop/proxy.0", "an unprivileged user binds port 80"
+    assert a.run("cat", "/proc/sys/net/ipv4/ip_unprivileged_port_start") == "1024\n"
+    wait_until(lambda: is_open(shop, gateway, 5432), a.machine.describe)
+    assert not is_open(blog, gateway, 5432)
+
+
+def test_direct_ports_pass_the_firewall_and_keep_the_address(lan, tmp_path):
+    ports_file = tmp_path / "ports.json"
+    a, b = lan.node("a", MEMBERS, **{"ingress-ports-file": str(ports_file)}), lan.node("b", MEMBERS)
+    outsider = lan.host("outsider")
+    a.machine.sandbox("shop", network="routed", **{"allow-published-ports": ["25-26"], "direct-ports": True})
+    a.machine.sandbox("blog", network="routed", **{"allow-published-ports": [27]})
+    lan.schedule["roles"] = {
+        role: {"services": {"mail": service("front", listen=[80, 25])}} for role in ("shop", "blog")
+    }
+    for role in ("shop", "blog"):
+        lan.place(a, role, mail="mail")
+    lan.place(b, "shop")
+    a.run("sh", "-ec", UFW)
+    start(lan, a, b)
+    mail, blog = settle(lan, a, "shop/mail.0"), settle(lan, a, "blog/mail.0")
+    ingress = {port: lan.enter_context(a.call(socket.create_server, ("", port))) for port in (25, 26, 27, 28)}
+    server = lan.enter_context(mail.call(socket.create_server, ("", 25)))
+    assert not is_open(outsider, a.address, 25)
+
+    ports = [("shop", 25, 25), ("shop", 26, None), ("blog", 27, 80), ("shop", 28, 80)]
+    listed = [{"service": f"{role}/mail", "protocol": "tcp", "port": port, "target": to} for role, port, to in ports]
+    write_whole(ports_file, json.dumps(listed).encode())
+    wait_until(lambda: "--dport 26" in a.run("ip6tables-save"), a.machine.describe)
+    assert [port for port in ingress if is_open(outsider, a.address, port)] == [25, 26]
+    assert [port for port in ingress if is_open(blog, a.address, port)] == [25, 26]
+
+    def client_of(listener):
+        listener.settimeout(60)
+        connection, (address, _) = listener.accept()
+        connection.close()
+        return address
+
+    assert (client_of(server), client_of(ingress[25])) == (outsider.address, blog.address)
+
+    lan.place(b, "shop", mail="mail")  # now the ingress must balance over both nodes
+    b.machine.signal(signal.SIGHUP)
+    settle(lan, b, "shop/mail.0")
+    assert is_open(outsider, a.address, 25) and client_of(ingress[25]) == outsider.address
+
+    ports_file.unlink()  # the ingress has stopped
+    wait_until(lambda: "--dport 26" not in a.run("iptables-save"), a.machine.describe)
+    assert not is_open(outsider, a.address, 26)
