@@ -39,3 +39,29 @@ def test_only_services_with_a_common_network_know_each_other(project, prepare):
     assert said["proxy"] == ["0", "1"], result.stderr
     assert said["db"] == ["0"], "an internal network has no gateway"
     assert said["app"][0].startswith("Address: 172.23.") and said["app"][1:] == ["hello"]
+
+
+MODES = """\
+x-service: &service { image: "oci:image", restart: "no" }
+services:
+  app:
+    <<: *service
+    ports: ["127.0.0.1:8080:81"]
+    command: sh -c 'echo app | busybox nc -l -p 80'
+  sidecar:
+    <<: *service
+    network_mode: service:app
+    command: |
+      sh -c 'until word=$$(busybox nc 127.0.0.1 80 2>/dev/null); do sleep 0.1; done
+      echo "$$word through sidecar" | busybox nc -l -p 81'
+  proxy:
+    <<: *service
+    network_mode: host
+    command: sh -c 'until busybox nc 127.0.0.1 8080 | busybox grep app; do sleep 0.1; done'
+"""
+
+
+@pytest.mark.system
+def test_services_share_a_network_or_use_the_machines(project, prepare):
+    result = manor(prepare(project, MODES), "up")
+    assert "| app through sidecar" in result.stdout, result.stderr

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.compose.network_mode import anchor_volume, network_owner
 from manor.compose.networks import network_options
 from manor.compose.parser.model import Data
 from manor.compose.ports import listening_ports
@@ -78,9 +79,9 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
         "drop-capabilities": _capabilities(spec.cap_drop),
         "add-capabilities": _capabilities(spec.cap_add),
         **network_options(service),
-        "dns": spec.dns,
-        "dns-search": spec.dns_search,
-        "volumes": dict(sorted(volumes.items())),
+        "dns": network_owner(service).spec.dns,
+        "dns-search": network_owner(service).spec.dns_search,
+        "volumes": dict(sorted((volumes | anchor_volume(service)).items())),
         # lithos strips one trailing newline from a decrypted variable
         "secret-environ": {
             name: service.target.encrypt(name, os.fsencode(f"{value}\n")) for name, value in environment

@@ -59,6 +59,7 @@ _SUPPORTED: Final = {
     "networks links hostname container_name": (
         "[names, and who reaches whom](networking.md). An external network connects projects whose sandboxes allow it."
     ),
+    "network_mode": "see [Network modes](#network-modes)",
     "extra_hosts dns dns_search": "as in Docker; `host-gateway` has the node's [open ports](networking.md#isolation)",
     "volumes tmpfs shm_size": "see [Volumes](#volumes)",
     "scale deploy.mode deploy.replicas": "instance count; `global` is one per node",
@@ -98,7 +99,6 @@ _WARNED: Final = {
     "domainname dns_opt mac_address": "services are addressed by their names",
 }
 _REFUSED: Final = {
-    "network_mode": "publish what must be reachable with `ports`, and reach other services by name",
     "privileged pid ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
     "devices gpus deploy.resources.reservations.devices": "containers get no devices, so run it outside manor",
     "volumes_from": "mount the same named volume in both services",

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
+from manor.compose.network_mode import is_on_host_network
 from manor.compose.networks import is_internal
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.service import KeyPath, Service, Target
@@ -64,7 +65,7 @@ def published_ports(service: Service) -> list[str]:
 
 def _published_ports(service: Service) -> dict[KeyPath, str]:
     found: dict[KeyPath, str] = {}
-    for index, port in enumerate(service.spec.ports[:PORTS_MAX]):
+    for index, port in enumerate([] if is_on_host_network(service) else service.spec.ports[:PORTS_MAX]):
         path, target = ("ports", index), port.target
         published, address = port.published.partition("-")[0], port.host_ip or "0.0.0.0"
         if is_internal(service):

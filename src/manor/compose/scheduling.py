@@ -9,6 +9,7 @@ from typing import Any, Final
 from manor.compose import ports
 from manor.compose.container import extension_command
 from manor.compose.mounts import volume_name
+from manor.compose.network_mode import is_on_host_network, network_owner, shares_network
 from manor.compose.networks import network_names
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Service, Target
@@ -20,12 +21,13 @@ UP_TIMEOUT_S: Final = 120
 
 def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
     reserved = service.spec.reservations
+    has_fixed_ports = is_on_host_network(service) or shares_network(service)  # a second instance could not bind them
     options = {
         "instances": _instances(service),
         "after": awaited_daemons(service, services),
         "placement": _placement(service),
         "resources": given({"cpu": reserved.cpus, "memory": reserved.memory}),
-        "update-order": service.spec.deploy.update_config.order,
+        "update-order": "stop-first" if has_fixed_ports else service.spec.deploy.update_config.order,
         "aliases": ports.aliases(service),
         "networks": network_names(service),
         "publish": ports.published_ports(service),
@@ -51,7 +53,9 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
 
 
 def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
-    names = service.spec.depends_on
+    names, owner = dict(service.spec.depends_on), network_owner(service).name
+    if not service.is_command and owner in names and names[owner].condition == "service_started":
+        del names[owner]  # it may become ready only through a port that this service opens in its network
     return sorted(name for name in names if name in services and not services[name].is_command)
 
 
@@ -139,5 +143,5 @@ def _placement(service: Service) -> Data:
         else:
             service.error(path, "unsupported constraint; write `node.labels.NAME == VALUE` or `node.hostname == NAME`")
     spread = [one.spread.removeprefix("node.labels.") for one in placement.preferences if one.spread]
-    per_node = placement.max_replicas_per_node or None
+    per_node = 1 if is_on_host_network(service) else placement.max_replicas_per_node or None
     return given({"require": require, "spread": spread and [*spread, "host"], "max-per-node": per_node})

@@ -6,6 +6,7 @@ import re
 from typing import Any, Final
 
 from manor.compose.keys import KEYS, Treatment, keys_treated
+from manor.compose.network_mode import check_network_mode
 from manor.compose.parser.readers import suggest
 from manor.compose.service import KeyPath, Service
 
@@ -16,7 +17,6 @@ REMEDIES: Final = keys_treated(Treatment.REFUSED)
 EXTENSIONS: Final = ("autoscale", "before-deploy", "domains", "keep-image-volumes", "schedule")
 
 _ALREADY_SO: Final = {
-    "network_mode": ("bridge", "default", "none"),
     "ipc": ("private", "shareable"),
     "cgroup": ("private",),
     "runtime": ("runc", "crun"),
@@ -29,6 +29,8 @@ _SECTIONS: Final = {key.rsplit(".", depth)[0] for key in KEYS for depth in range
 
 def check_keys(service: Service, section: KeyPath = ()) -> None:
     """Report each key that would otherwise be dropped."""
+    if not section:
+        check_network_mode(service)
     values = service.get(".".join(map(str, section))) if section else service.data
     for name, value in values.items():
         path = (*section, name)

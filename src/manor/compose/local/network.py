@@ -17,8 +17,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from manor.compose.local.resolvers import Reach, plan_reach, start_resolvers
+from manor.compose.network_mode import is_on_host_network, network_owner
 from manor.compose.networks import extra_hosts
 from manor.compose.parser.short_syntax import parse_port_range
+from manor.compose.process import default_hostname, hostname
 from manor.compose.service import Service
 from manor.kernel import namespaces, netlink
 from manor.lithos.formats.field_types import HOST_GATEWAY
@@ -29,13 +31,14 @@ from manor.vagga.project.config import NETWORK
 from manor.vagga.run.bridge import Bridge, Forward, Gateway, with_bridge
 
 GATEWAY, NAME_SERVER = NETWORK[2], NETWORK[3]  # fixed by slirp4netns; the gateway's address reaches the host
+LOOPBACK: Final = "127.0.0.1"
 GATEWAY_DEVICE: Final = "tap0"
 FIRST_ADDRESS: Final = 20
 LOW_PORT_OFFSET: Final = 8000  # for ports that only root may open: 80 becomes 8080
 
 
 class Namespaces(NamedTuple):
-    """Descriptors of the shared user namespace and of each service's network namespace."""
+    """Descriptors of the shared user namespace and of each service's network namespace, if it has its own."""
 
     user: int
     networks: dict[str, int]
@@ -48,7 +51,9 @@ class PublishedPort(NamedTuple):
 
 
 def assign_addresses(services: Sequence[Service]) -> dict[str, str]:
-    return {service.name: str(NETWORK[FIRST_ADDRESS + number]) for number, service in enumerate(services)}
+    """The address of each service that has a network namespace of its own."""
+    owners = [one.name for one in services if network_owner(one).name == one.name and not is_on_host_network(one)]
+    return {name: str(NETWORK[FIRST_ADDRESS + number]) for number, name in enumerate(owners)}
 
 
 def plan_network(service: Service, services: Sequence[Service]) -> Reach:
@@ -57,15 +62,21 @@ def plan_network(service: Service, services: Sequence[Service]) -> Reach:
 
 def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, str]:
     """Return a service's /etc/hosts and /etc/resolv.conf."""
-    reach = plan_network(service, services)
-    hosts = [("localhost", "127.0.0.1"), *extra_hosts(service).items(), *reach.zone.hosts.items()]
+    owner = network_owner(service)
+    if is_on_host_network(service):
+        names = {hostname(service) or default_hostname(service): LOOPBACK}
+        gateway, servers = LOOPBACK, owner.spec.dns or _machine_name_servers()
+    else:
+        reach = plan_network(owner, services)
+        names, gateway = reach.zone.hosts, str(GATEWAY)
+        servers = [dns.ADDRESS] if reach.has_resolver else reach.upstreams
+    hosts = [("localhost", LOOPBACK), *extra_hosts(service).items(), *names.items()]
     hosts.append(("host.docker.internal", HOST_GATEWAY))
-    servers = [dns.ADDRESS] if reach.has_resolver else reach.upstreams
     resolver: list[tuple[str, ...]] = [("nameserver", server) for server in servers]
-    resolver += [("search", *domains)] if (domains := service.spec.dns_search) else []
+    resolver += [("search", *domains)] if (domains := owner.spec.dns_search) else []
     resolver.append(("options", "ndots:0"))
     entries: list[tuple[str, ...]] = [
-        (str(GATEWAY) if address == HOST_GATEWAY else address, name) for name, address in hosts
+        (gateway if address == HOST_GATEWAY else address, name) for name, address in hosts
     ]
     for word in (word for row in (*entries, *resolver) for word in row if not re.fullmatch(r"[\w.:-]+", word)):
         service.error((), f"{word!r} is not a host name or address; use letters, digits, `.` and `-`")
@@ -73,13 +84,19 @@ def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, s
     return {path: "".join(f"{' '.join(row)}\n" for row in rows) for path, rows in files.items()}
 
 
+def _machine_name_servers() -> list[str]:
+    with contextlib.suppress(OSError), open("/etc/resolv.conf", encoding="latin-1") as file:
+        return re.findall(r"(?m)^nameserver[ \t]+([0-9A-Fa-f.:]+)\s*$", file.read())
+    return []
+
+
 def publish_ports(service: Service) -> Iterator[PublishedPort]:
     """Open the service's ports, on loopback unless the file names an address."""
-    for index, port in enumerate(service.spec.ports):
+    for index, port in enumerate([] if is_on_host_network(service) else service.spec.ports):
         if port.protocol != "tcp":
             service.warn(("ports", index), "`manor up` publishes only TCP ports; other services can reach this one")
             continue
-        host, published = port.host_ip or "127.0.0.1", port.published or "0"
+        host, published = port.host_ip or LOOPBACK, port.published or "0"
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             number = parse_port_range(published)[0]

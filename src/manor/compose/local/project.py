@@ -23,6 +23,7 @@ from manor.compose.keys import Treatment, keys_treated
 from manor.compose.local.network import assign_addresses, plan_network, publish_ports, resolver_files, with_network
 from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Process, Supervisor
 from manor.compose.local.volumes import LocalMounts, volume_directory
+from manor.compose.network_mode import network_owner
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.parser.readers import suggest
 from manor.compose.process import default_hostname, hostname, restart_policy, sysctls
@@ -70,7 +71,9 @@ def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics
         built = build(images, sorted(set(containers.values())), BuildOptions(refresh_before=time.time() * pull))
         addresses, processes = assign_addresses(services), list[Process]()
         for service, its_mounts in zip(services, mounts, strict=True):
-            processes += _plan(service, images, built[containers[service.name]], its_mounts, set(addresses))
+            processes += _plan(
+                service, images, built[containers[service.name]], its_mounts, {one.name for one in services}
+            )
         diagnostics.raise_errors()
         for listener, name, target in ports:
             host, port, *_ = listener.getsockname()
@@ -81,7 +84,7 @@ def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics
                 addresses,
                 ports,
                 lambda net: asyncio.run(Supervisor(processes, net, scratch).run()),
-                {service.name: plan_network(service, services) for service in services},
+                {service.name: plan_network(service, services) for service in services if service.name in addresses},
             )
         finally:
             remove_paths(images, images.store.leftovers(recent=True))  # what other users wrote to the roots
@@ -117,7 +120,7 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
     while pending:
         if (name := pending.pop()) not in graph:
             graph[name] = [other for other in known[name].spec.depends_on if other in known]
-            pending += graph[name]
+            pending += [*graph[name], network_owner(known[name]).name]
     if not 1 <= len(graph) <= SERVICES_MAX:
         raise ManorError(f"{len(graph)} services are selected, and 1 to {SERVICES_MAX} can run; check `--profile`")
     services = [known[name] for name in graphlib.TopologicalSorter(graph).static_order()]
@@ -191,7 +194,7 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
         name = f"{service.name}:before"
         yield Process(
             name=name,
-            service=service.name,
+            service=network_owner(service).name,
             plan=first,
             depends_on=depends_on,
             optional=optional,
@@ -201,7 +204,7 @@ def _plan(service: Service, images: Images, image: Image, mounts: LocalMounts, s
     grace_s = service.spec.stop_grace_period
     yield Process(
         name=service.name,
-        service=service.name,
+        service=network_owner(service).name,
         plan=plan(config),
         depends_on=depends_on,
         optional=optional,

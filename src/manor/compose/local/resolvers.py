@@ -9,6 +9,7 @@ from functools import partial
 from threading import Thread
 from typing import NamedTuple
 
+from manor.compose.network_mode import network_owner
 from manor.compose.networks import is_internal, network_names
 from manor.compose.service import Service
 from manor.kernel import namespaces
@@ -37,14 +38,16 @@ def plan_reach(service: Service, services: Sequence[Service], addresses: Mapping
     hosts: dict[str, str] = {}
     blocked = []
     for other in services:
+        if (address := addresses.get(network_owner(other).name)) is None:  # it is on the machine's network
+            continue
         if own_networks.isdisjoint(network_names(other)):
-            blocked.append(addresses[other.name])
+            blocked += [address] if other.name in addresses else []
             continue
         aliases = [alias for attachment in other.spec.networks.values() for alias in attachment.aliases]
         links = [link.partition(":")[2] for link in service.spec.links if link.startswith(f"{other.name}:")]
         for name in filter(None, [other.spec.hostname, other.spec.container_name, *aliases, *links]):
-            hosts.setdefault(name, addresses[other.name])
-        hosts[other.name] = addresses[other.name]
+            hosts.setdefault(name, address)
+        hosts[other.name] = address
     zone = dns.Zone(hosts, {f"tasks.{name}": [address] for name, address in hosts.items()})
     ports = [*(str(port.target) for port in service.spec.ports), *(text.split("/")[0] for text in service.spec.expose)]
     return Reach(zone, blocked, is_internal(service), service.spec.dns or [name_server], str(dns.PORT) not in ports)

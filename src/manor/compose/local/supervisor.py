@@ -51,7 +51,10 @@ class HealthCheck:
 
 @dataclass(frozen=True, kw_only=True)
 class Process:
-    """A container to run in the network of `service`. `depends_on` maps other processes to conditions."""
+    """A container to run in the network of `service`, or the machine's if that has none.
+
+    `depends_on` maps other processes to conditions.
+    """
 
     name: str
     service: str
@@ -142,7 +145,7 @@ class Supervisor(ForegroundSupervisor):
         prefix = f"{name:{self._width}} | "
         with contextlib.ExitStack() as held:
             with contextlib.ExitStack() as passed:
-                network, control = self._namespaces.networks[process.service], self._listen(name, passed)
+                network, control = self._namespaces.networks.get(process.service), self._listen(name, passed)
                 options = LaunchOptions(joins=self._namespaces.user, network=network, control=control)
                 child = Child(name=name, plan=plan, container=container, options=options, prefix=prefix)
                 exited = held.enter_context(self.start(child))
