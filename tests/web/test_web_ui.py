@@ -28,6 +28,11 @@ def test_the_pages_in_a_browser() -> None:
 
 
 @pytest.mark.alone("browser")
+def test_the_page_of_a_compose_project() -> None:
+    run("--test", "web/tests/project.test.ts")
+
+
+@pytest.mark.alone("browser")
 def test_a_page_of_another_site_can_change_nothing(tmp_path: Path) -> None:
     with one_machine(tmp_path) as agents:
         run("--test", "web/tests/csrf.test.ts", AGENTS=" ".join(agents))

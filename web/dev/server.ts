@@ -8,10 +8,11 @@ import { createServer, type IncomingMessage, type Server, type ServerResponse } 
 import type { AddressInfo } from "node:net"
 import { extname, join } from "node:path"
 import { parseArgs } from "node:util"
-import type { Caller, Decisions, Explanation, OutputLine, OutputPage, Round } from "../src/api/types.ts"
+import type { Caller, Decisions, Explanation, OutputLine, OutputPage, Project, Round } from "../src/api/types.ts"
 import { METRICS, sample, series } from "./metrics.ts"
 import { Playground } from "./playground.ts"
-import { HOSTILE, World, idOf } from "./world.ts"
+import { describeProject, listProjects } from "./project.ts"
+import { HOSTILE, PROJECT, SERVICES, World, idOf } from "./world.ts"
 
 const BUILT = join(import.meta.dirname, "../../src/manor/pages")
 const TYPES: Record<string, string> = {
@@ -36,7 +37,15 @@ class Refused extends Error {
 type Request = { params: URLSearchParams; body: any }
 type Route = [method: string, path: RegExp, answer: (request: Request, ...parts: string[]) => unknown]
 
-export type Setting = { world: World; playground?: boolean; alone?: boolean; token?: string; viewer?: boolean }
+/** `limitedTo` is the only role on which the token acts, and whose logs it reads. */
+export type Setting = {
+  world: World
+  playground?: boolean
+  alone?: boolean
+  token?: string
+  viewer?: boolean
+  limitedTo?: string
+}
 
 const isWithin = (at: number, params: URLSearchParams) =>
   at >= Number(params.get("since")) && at <= Number(params.get("until") ?? Infinity)
@@ -142,6 +151,8 @@ export class MockServer {
     ["GET", /^\/v1\/nodes$/, () => this.world.nodeInfos()],
     ["GET", /^\/v1\/health$/, () => ({ ok: true })],
     ["GET", /^\/v1\/roles$/, () => this.world.roleInfos()],
+    ["GET", /^\/v1\/projects$/, () => listProjects(this.world)],
+    ["GET", /^\/v1\/projects\/(.+)$/, (_, name) => this.project(name!)],
     ["GET", /^\/v1\/instances$/, () => this.world.instances()],
     ["GET", /^\/v1\/problems$/, () => ({ at: Date.now(), problems: this.world.problems })],
     ["POST", /^\/v1\/action$/, ({ body }) => this.world.act(body)],
@@ -181,14 +192,14 @@ export class MockServer {
       /^\/v1\/explain\/(.+)$/,
       (_, role) => {
         const mine = this.world.placed.filter((one) => one.role === role)
+        const explain = (daemon: string) => {
+          const wanted = mine.filter((one) => one.daemon === daemon).length
+          return [daemon, { wanted, why: "214 requests/s, 50 for one instance", versions: { "v1.2": wanted } }]
+        }
         return {
-          daemons: {
-            [mine[0]?.daemon ?? "web"]: {
-              wanted: mine.length,
-              why: "214 requests/s, 50 for one instance",
-              versions: { "v1.2": mine.length },
-            },
-          },
+          daemons: Object.fromEntries(
+            (role === PROJECT ? Object.keys(SERVICES) : [mine[0]?.daemon ?? "web"]).map(explain),
+          ),
           instances: this.world
             .instances()
             .filter((one) => one.role === role)
@@ -233,8 +244,13 @@ export class MockServer {
     return {
       name: this.setting.token || this.setting.viewer ? "ann" : "anonymous",
       role,
-      acts_on: this.setting.viewer ? [] : ["*"],
+      acts_on: this.setting.viewer ? [] : [this.setting.limitedTo ?? "*"],
     }
+  }
+
+  private project(name: string): Project {
+    if (!Object.hasOwn(listProjects(this.world), name)) throw new Refused(404, `no Compose project ${name} is deployed`)
+    return describeProject(this.world)
   }
 
   private decisions(params: URLSearchParams): Decisions {
@@ -248,6 +264,7 @@ export class MockServer {
   /** Every instance logs a request every three seconds. */
   private output(role: string, params: URLSearchParams): OutputPage {
     const node = params.get("node")!
+    if (role !== (this.setting.limitedTo ?? role)) throw new Refused(403, `ann may not read the logs of ${role}`)
     if (this.world.off.has(node)) throw new Refused(503, `${node} does not respond`)
     const now = Date.now()
     const [from = now - 60_000, seen = 0] = params.get("after")?.split("-").map(Number) ?? []
@@ -264,6 +281,7 @@ export class MockServer {
     const matches = (one: OutputLine) =>
       isWithin(one.at, params) &&
       one.text.includes(params.get("grep") ?? "") &&
+      one.instance.includes(`/${params.get("process") ?? ""}`) &&
       one.instance.endsWith(params.get("instance") ?? "")
     const [found, last] = [lines.filter(matches).sort((a, b) => a.at - b.at), Number(params.get("last"))]
     return {
@@ -396,6 +414,7 @@ if (import.meta.main) {
     nodes: Number(values.nodes ?? 3),
     processes: Number(values.processes ?? 60),
     hostile: values.hostile ?? false,
+    project: true,
   })
   const server = await new MockServer({ world, alone: values.cantal ?? false }).start(Number(values.port ?? 8300))
   console.log(`${server.url}${values.hostile ? `  with a node called ${JSON.stringify(HOSTILE)}` : ""}`)

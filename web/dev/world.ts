@@ -25,7 +25,10 @@ type Role = {
   failed: RoleInfo["failed_versions"]
   update: { to: string; began: number; back: boolean } | null
 }
-export type Options = { nodes?: number; processes?: number; hostile?: boolean }
+export type Options = { nodes?: number; processes?: number; hostile?: boolean; project?: boolean }
+
+export const PROJECT = "shop"
+export const SERVICES: Record<string, number> = { db: 1, seed: 1, web: 3 }
 
 const STARTS_MS = 1500
 const STEP_MS = 1200 // an update replaces one instance in this time
@@ -48,6 +51,8 @@ export class World {
   readonly off = new Map<string, number>() // since when
   readonly modes = new Map<string, string>()
   readonly roles = new Map<string, Role>()
+  readonly removed = new Set<string>()
+  readonly manualCounts = new Map<string, number>() // by ROLE/DAEMON
   readonly actions: Action[] = []
   placed: Placed[] = []
   unplaced: Record<string, Record<string, number>> = {} // role -> daemon -> count
@@ -57,7 +62,7 @@ export class World {
   changed = Date.now() - 200_000
   decisions: Decision[] = []
   problems: Problem[] = [] // set by tests: only verwalter computes them
-  private readonly options: Options
+  readonly options: Options
 
   constructor(options: Options = {}) {
     this.options = options
@@ -68,6 +73,8 @@ export class World {
     for (const [name, title, daemon, instances] of count > 10 ? [...USUAL, ...MORE] : USUAL)
       this.add(name, title, daemon, instances)
     if (options.hostile === true) this.add(HOSTILE, HOSTILE, HOSTILE, 2)
+    if (options.project === true)
+      for (const [service, count] of Object.entries(SERVICES)) this.add(PROJECT, PROJECT, service, count)
     const told = [
       "site: version v1.1",
       "site: web 2 -> 4 (by ann)",
@@ -83,13 +90,13 @@ export class World {
 
   private add(name: string, title: string, daemon: string, count: number | "each"): void {
     const version = name === "site" ? "v1.2" : "v3"
-    const versions = name === "site" ? ["v1.3", "v1.2", "v1.1"] : ["v3", "v2"]
+    const versions = name === "site" ? ["v1.3", "v1.2", "v1.1"] : name === PROJECT ? ["v3", "v2", "v1"] : ["v3", "v2"]
     this.roles.set(name, {
       title,
       daemon,
       version,
       versions,
-      previous: versions.at(-1)!,
+      previous: versions[versions.indexOf(version) + 1]!,
       failed: {},
       update: null,
     })
@@ -220,7 +227,7 @@ export class World {
       const n = counters.get(key) ?? 0
       counters.set(key, n + 1)
       const state = this.off.has(one.node) ? "unknown" : Date.now() - one.since < STARTS_MS ? "starting" : "ready"
-      return { ...one, name: `${one.role}/${process}.${n}`, process, state, exited: false }
+      return { ...one, name: `${one.role}/${process}.${n}`, process, state, exited: one.daemon === "seed" }
     })
   }
 
@@ -240,7 +247,7 @@ export class World {
       const own = byRole.get(name) ?? []
       return {
         title,
-        version,
+        version: this.removed.has(name) ? null : version,
         versions,
         sandbox: name,
         nodes: [...new Set(own.map((one) => one.node))],
@@ -249,7 +256,7 @@ export class World {
         rollback_to: update === null ? previous : version,
         failed_versions: failed,
         unplaced: this.unplaced[name] ?? {},
-        jobs: name === "site" ? { clean } : {},
+        jobs: name === "site" || name === PROJECT ? { clean } : {},
         update: update && {
           from: version,
           to: update.to,
@@ -269,9 +276,9 @@ export class World {
         completed: 0,
         given_up: {},
         missing_daemons: {},
-        declared_by: null,
+        declared_by: name === PROJECT ? "release" : null,
         with: [],
-        volumes: {},
+        volumes: name === PROJECT ? { data: "node3" } : {},
       }
     }
     return Object.fromEntries([...this.roles].map(([name, role]) => [name, describe(name, role)]))
@@ -330,16 +337,35 @@ export class World {
       role.update.back = true
       return { ok: true, message: `back to ${role.version}` }
     }
-    if (action.action === "scale" && action.count !== "auto") {
-      const mine = this.placed.filter((one) => one.role === action.role)
-      for (let n = mine.length; n < action.count; n++)
-        this.placed.push({ ...mine[0]!, node: this.nodes[n % this.nodes.length]!, since: Date.now() })
-      const gone = new Set(mine.slice(action.count))
-      this.placed = this.placed.filter((one) => !gone.has(one))
-      this.note(`${action.role}: ${action.daemon} ${mine.length} -> ${action.count} (by ann)`)
-      return { ok: true, message: `${action.count} instances wanted` }
-    }
+    if (action.action === "scale") return { ok: true, message: this.scale(action.role, action.daemon, action.count) }
     return { ok: true, message: "done" }
+  }
+
+  private scale(role: string, daemon: string, manual: number | "auto"): string {
+    const mine = this.placed.filter((one) => one.role === role && one.daemon === daemon)
+    const count = manual !== "auto" ? manual : role === PROJECT ? SERVICES[daemon]! : mine.length
+    if (manual === "auto") this.manualCounts.delete(`${role}/${daemon}`)
+    else this.manualCounts.set(`${role}/${daemon}`, manual)
+    const like = mine[0] ?? {
+      role,
+      daemon,
+      slot: "a",
+      version: this.roles.get(role)!.version,
+      restarts: 0,
+      error: null,
+    }
+    for (let n = mine.length; n < count; n++)
+      this.placed.push({ ...like, node: this.nodes[n % this.nodes.length]!, since: Date.now() })
+    const gone = new Set(mine.slice(count))
+    this.placed = this.placed.filter((one) => !gone.has(one))
+    this.note(`${role}: ${daemon} ${mine.length} -> ${count} (by ann)`)
+    return `${count} instances wanted`
+  }
+
+  /** As `manor down` does. */
+  remove(role: string): void {
+    this.removed.add(role)
+    this.placed = this.placed.filter((one) => one.role !== role)
   }
 
   containers(): Labels[] {

@@ -17,13 +17,14 @@ import { HistoryPage } from "./pages/history.tsx"
 import { LogsPage } from "./pages/logs.tsx"
 import { StandaloneNodePage, NodePage } from "./pages/node.tsx"
 import { PlaygroundPage } from "./pages/playground.tsx"
-import { RolePage } from "./pages/role.tsx"
+import { ProjectPage, RoleOrProjectPage } from "./pages/project.tsx"
 
 type Page = { title: string; show: ComponentType<{ params: URLSearchParams }>; in?: string }
 
 const PAGES: Record<string, Page> = {
   "": { title: "Cluster", show: ClusterPage },
-  role: { title: "Role", show: RolePage, in: "" },
+  project: { title: "Project", show: ProjectPage, in: "" },
+  role: { title: "Role", show: RoleOrProjectPage, in: "" },
   node: { title: "Node", show: NodePage, in: "" },
   explore: { title: "Explore", show: ExplorePage },
   history: { title: "History", show: HistoryPage },

@@ -4,6 +4,7 @@ import type { Process } from "../src/api/cantal.ts"
 import { commandOf, mayActOn } from "../src/lib/commands.ts"
 import { gridOf, parseRange, rangeParams } from "../src/lib/time-range.ts"
 import { graphGroups } from "../src/lib/cluster.ts"
+import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
 import { readable } from "../src/lib/logs.ts"
 import { rates, rows } from "../src/lib/processes.ts"
@@ -160,6 +161,35 @@ test("the command that does the same can be pasted into a shell", () => {
   assert.equal(commandOf({ role: "site", action: "scale", daemon: "web", count: 4 }), "verwalter-ctl scale site web 4")
   assert.equal(
     commandOf({ role: "_cluster", action: "drain_node", node: "a; rm 'x'" }),
-    `verwalter-ctl node 'a; rm '\\''x'\\''' drain`,
+    `manor node drain 'a; rm '\\''x'\\'''`,
+  )
+})
+
+test("a project's actions name manor commands, or none", () => {
+  const commands = [
+    commandOf({ role: "shop", action: "scale", daemon: "web", count: "auto" }, true),
+    commandOf({ role: "shop", action: "restart", daemon: "web" }, true),
+    commandOf({ role: "shop", action: "revert" }, true),
+    commandOf({ role: "shop", action: "pause" }, true),
+  ]
+  assert.deepEqual(commands, [
+    "manor scale -p shop web=auto",
+    "manor restart -p shop web",
+    "manor rollback -p shop",
+    null,
+  ])
+})
+
+test("a published port links to a live node, unless the page's own host is one", () => {
+  const world = new World()
+  world.off.set("node1", 0)
+  const nodes = Object.values(world.nodeInfos())
+  assert.equal(publicHost("127.0.0.1", nodes), "10.77.0.2")
+  assert.equal(publicHost("node3.example.com", nodes), "node3.example.com")
+  assert.equal(publicHost("localhost", [{ ...nodes[1]!, address: "fd00::2" }]), "[fd00::2]")
+  const ports = [{ port: 80 }, { port: 443 }, { port: 81 }, { port: 53, udp: true }, { port: 81, loopback: true }]
+  assert.deepEqual(
+    ports.map((port) => urlOf({ service: "web", target: 8000, ...port }, "a")),
+    ["http://a", "https://a", "http://a:81", null, null],
   )
 })

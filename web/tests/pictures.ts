@@ -1,10 +1,11 @@
-/** Takes the documentation's screenshots from a freshly started demo: node pictures.ts http://127.0.0.1:8080 */
+/** Takes the documentation's screenshots: node pictures.ts [URL]. All but the project's need a fresh demo's URL. */
 import { join } from "node:path"
 import type { Page } from "playwright-core"
+import { MockServer } from "../dev/server.ts"
+import { World } from "../dev/world.ts"
 import { launched } from "./browser.ts"
 
 const [address] = process.argv.slice(2)
-if (address === undefined) throw new Error("the address of a running demo is missing: `manor demo` prints it")
 const FOLDER = join(import.meta.dirname, "../../docs/pictures")
 const GRAPHS_MS = 3000 // then they have something to show
 const MINUTE_MS = 60_000 // of requests that the playground shows
@@ -24,7 +25,7 @@ async function killNode(page: Page): Promise<void> {
 }
 
 const browser = await launched()
-for (const [name, path, shows, height, first] of PICTURES) {
+for (const [name, path, shows, height, first] of address === undefined ? [] : PICTURES) {
   const looks = ["light", "dark"] as const
   const pages = await Promise.all(
     looks.map((colorScheme) => browser.newPage({ colorScheme, viewport: { width: 1200, height } })),
@@ -40,4 +41,15 @@ for (const [name, path, shows, height, first] of PICTURES) {
     await page.close()
   }
 }
+
+// The demo runs no Compose project, so this one comes from the simulated cluster.
+const mock = await new MockServer({ world: new World({ project: true }), playground: false }).start()
+for (const colorScheme of ["light", "dark"] as const) {
+  const page = await browser.newPage({ colorScheme, viewport: { width: 1200, height: 1000 } })
+  await page.goto(`${mock.url}/project?name=shop`)
+  await page.getByText("http://10.77.0.1:8080").waitFor()
+  await page.screenshot({ path: join(FOLDER, `project${colorScheme === "dark" ? "-dark" : ""}.png`) })
+  await page.close()
+}
+await mock.stop()
 await browser.close()

@@ -18,7 +18,7 @@ const { values, positionals } = parseArgs({
     alone: { type: "boolean" },
   },
 })
-const world = new World({ nodes: Number(values.nodes ?? 3), hostile: values.hostile ?? false })
+const world = new World({ nodes: Number(values.nodes ?? 3), hostile: values.hostile ?? false, project: true })
 const server = await new MockServer({ world, alone: values.alone ?? false }).start()
 const browser = await chromium.launch({ executablePath: "/usr/bin/chromium", args: ["--no-sandbox"] })
 const page = await browser.newPage({

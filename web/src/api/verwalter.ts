@@ -21,7 +21,10 @@ const get = async <R extends Route>(route: R, params: Params, signal?: AbortSign
 export const problems = () => poll("problems", "/v1/problems")
 export const status = () => poll("the status", "/v1/status")
 export const nodes = () => poll("nodes", "/v1/nodes")
+export const briefNodes = () => poll("nodes", "/v1/nodes", { brief: 1 }, 5000)
 export const roles = () => poll("roles", "/v1/roles")
+export const projects = () => poll("projects", "/v1/projects")
+export const project = (project: string) => poll("the project", "/v1/projects/{project}", { project })
 export const instances = () => poll("instances", "/v1/instances")
 export const explain = (role: string) => poll("the placement", "/v1/explain/{role}", { role }, 5000)
 export const round = (id: string) => poll("the decision", "/v1/history/{id}", { id }, 60_000)
@@ -44,8 +47,9 @@ export const decisions = (filter: Params, range: TimeRange): Resource<Decisions>
 
 export type NodeAction = "drain_node" | "maintenance_node" | "active_node"
 export type Action =
-  | { role: string; action: "start_update" | "rollback"; version: string }
-  | { role: string; action: "pause" | "resume" | "revert" | "proceed" | "restart" }
+  | { role: string; action: "start_update" | "rollback"; version: string; exact?: true }
+  | { role: string; action: "pause" | "resume" | "revert" | "proceed" }
+  | { role: string; action: "restart"; daemon?: string }
   | { role: string; action: "scale"; daemon: string; count: number | "auto" }
   | { role: "_cluster"; action: NodeAction; node: string }
 

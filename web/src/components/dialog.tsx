@@ -4,6 +4,7 @@ import { useLayoutEffect, useRef, useState } from "preact/hooks"
 import { refreshAll, useData } from "../api/polling.ts"
 import { act, status, whoami, type Action } from "../api/verwalter.ts"
 import { commandOf, forCluster, mayActOn } from "../lib/commands.ts"
+import { useProjects } from "./projects.tsx"
 
 type Confirmation = { action: Action; title: string; text: string; confirm: string; warning?: string; danger?: boolean }
 type Props = Confirmation & { children: ComponentChildren; primary?: boolean; label?: string; disabled?: boolean }
@@ -29,6 +30,8 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
   const dialog = useRef<HTMLDialogElement>(null)
   const [{ busy, error }, setState] = useState<{ busy?: boolean; error?: string }>({})
   const cluster = useData(status())?.cluster
+  const projects = useProjects()
+  const command = projects && commandOf(action, projects.has(action.role))
   useLayoutEffect(() => dialog.current!.showModal(), [])
   const dismiss = () => dialog.current?.close() // this returns the focus to the button
   const submit = async (event: Event) => {
@@ -58,10 +61,12 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
           </p>
         )}
         <p>{text}</p>
-        <div>
-          <p class="small soft">The same in a terminal</p>
-          <Command line={commandOf(action)} />
-        </div>
+        {command && (
+          <div>
+            <p class="small soft">The same in a terminal</p>
+            <Command line={command} />
+          </div>
+        )}
         {error && (
           <p class="critical" role="alert">
             {error}

@@ -41,11 +41,14 @@ export function Blocks({ instances, newer }: { instances: Instance[]; newer?: st
           key={`${one.node} ${one.name}`}
           class={`block ${stateOf(one)}${newer !== undefined && one.version === newer ? " new" : ""}`}
           style={`--role:${colourOf(one.role)}`}
-          title={`${one.name} ${one.version} on ${one.node}: ${STATE_LABELS[stateOf(one)]}`}
+          title={`${one.name} ${one.version} on ${one.node}: ${stateLabel({ ...one, state: stateOf(one) })}`}
         />
       ))}
     </div>
   )
 }
 
-export const stateLabel = (state: Instance["state"]): string => STATE_LABELS[state]
+/** An instance that has exited for good counts as ready if it succeeded. */
+export function stateLabel({ state, exited }: Instance): string {
+  return !exited ? STATE_LABELS[state] : state === "ready" ? "completed" : "failed"
+}

@@ -6,6 +6,7 @@ import { bytes, duration } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 import { useState } from "preact/hooks"
 import { colourOf, stateLabel } from "./instance-blocks.tsx"
+import { useRoleLink } from "./projects.tsx"
 
 const ROWS_AT_FIRST = 20
 const MORE_ROWS = 200
@@ -14,6 +15,7 @@ const MORE_ROWS = 200
 type Props = { instances: Instance[]; of: "node" | "role"; why?: Map<string, string> }
 
 export function InstanceTable({ instances, of, why }: Props) {
+  const linkTo = useRoleLink()
   const [count, setCount] = useState(ROWS_AT_FIRST)
   const [byLoad, setByLoad] = useState<"CPU" | "Memory" | null>(null)
   const scope =
@@ -61,7 +63,7 @@ export function InstanceTable({ instances, of, why }: Props) {
                 <tr key={key}>
                   <td class="nowrap">
                     <i class="swatch" style={`--role:${colourOf(one.role)}`} />
-                    {of === "node" ? <a href={link("role", { name: one.role })}>{one.name}</a> : shortName}
+                    {of === "node" ? <a href={linkTo(one.role)}>{one.name}</a> : shortName}
                   </td>
                   {of === "role" && (
                     <td>
@@ -98,11 +100,12 @@ export function InstanceTable({ instances, of, why }: Props) {
   )
 }
 
-function State({ of: { state, since, error, problem } }: { of: Instance }) {
+function State({ of: instance }: { of: Instance }) {
+  const { state, since, error, problem } = instance
   const isLooping = problem !== undefined && isKind(problem, "crash_loop")
   return (
     <>
-      <span class={toneOf(problem)}>{isLooping ? "crash loop" : stateLabel(state)}</span>
+      <span class={toneOf(problem)}>{isLooping ? "crash loop" : stateLabel(instance)}</span>
       {since !== null && !isLooping && <span class="soft"> for {duration(Date.now() - since)}</span>}
       {error !== null && (
         <div class={`small ${toneOf(problem) || "soft"}`}>

@@ -29,7 +29,7 @@ export function LogView({ query, rows }: { query: LogQuery; rows: number }) {
   useEffect(() => {
     if (follows && place.current !== null) place.current.scrollTop = place.current.scrollHeight
   }, [follows, live.data])
-  if (query.nodes.length === 0) return <p class="quiet">This role has not run on any node.</p>
+  if (query.nodes.length === 0) return <p class="quiet">It has not run on any node.</p>
   const scrolled = (event: Event) => {
     const { scrollTop, clientHeight, scrollHeight } = event.target as HTMLElement
     setFollows(scrollTop + clientHeight > scrollHeight - 20)

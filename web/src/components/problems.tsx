@@ -8,6 +8,7 @@ import { duration } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 import { Command } from "./dialog.tsx"
 import { assignRoleColours } from "./instance-blocks.tsx"
+import { useRoleLink } from "./projects.tsx"
 import { RollbackButton } from "./role-actions.tsx"
 
 const FRESH_MS = 8000
@@ -36,6 +37,7 @@ type Props = { only?: (problem: Problem) => boolean; roles?: Record<string, Role
 /** Problems of the whole cluster pass any filter. With `roles`, a rollback is offered where it may help. */
 export function ProblemList({ only = () => true, roles }: Props) {
   const found = useData(api.problems())
+  const linkTo = useRoleLink()
   const [all, setAll] = useState(false)
   const problems = found?.problems.filter((one) => only(one) || (one.role === null && one.nodes.length === 0)) ?? []
   if (problems.length === 0) return null
@@ -44,7 +46,7 @@ export function ProblemList({ only = () => true, roles }: Props) {
     <>
       <ul class="problems" aria-label="Problems">
         {problems.slice(0, all ? undefined : SHOWN_AT_FIRST).map((one) => {
-          const page = one.role ? link("role", { name: one.role }) : one.node && link("node", { name: one.node })
+          const page = one.role ? linkTo(one.role) : one.node && link("node", { name: one.node })
           const [message, logs, role] = [<strong>{one.message}</strong>, logsOf(one), roles?.[one.role ?? ""]]
           return (
             <li key={`${one.kind} ${one.role} ${one.subject}`}>
@@ -72,6 +74,14 @@ export function ProblemList({ only = () => true, roles }: Props) {
       )}
     </>
   )
+}
+
+/** Those of a role or project, and of the nodes that it runs on. */
+export function RoleProblems({ name, instances }: { name: string; instances: Instance[] }) {
+  const hosts = new Set(instances.map((one) => one.node))
+  const isOfHost = (problem: Problem) =>
+    problem.role === null && !isKind(problem, "version_skew") && problem.nodes.some((node) => hosts.has(node))
+  return <ProblemList only={(problem) => problem.role === name || isOfHost(problem)} />
 }
 
 function logsOf(problem: Problem): string | null {

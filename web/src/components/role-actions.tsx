@@ -83,7 +83,7 @@ function Deploy({ name, role }: Props) {
   )
 }
 
-function RolloutButtons({ name, update }: { name: string; update: Update }) {
+export function RolloutButtons({ name, update }: { name: string; update: Update }) {
   if (update.paused)
     return (
       <ActionButton

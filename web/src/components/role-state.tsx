@@ -1,5 +1,6 @@
-/** A role's ready count and the progress of its rollout. */
-import type { InstanceInfo, RoleInfo } from "../api/types.ts"
+/** The state of a role or project: ready count, rollout progress, job runs and missing instances. */
+import type { InstanceInfo, JobRun, RoleInfo, Unplaced } from "../api/types.ts"
+import { duration, time } from "../lib/format.ts"
 
 type Props = { name: string; role: RoleInfo; instances: InstanceInfo[] }
 
@@ -27,5 +28,37 @@ export function RolloutProgress({ name, role: { update, wanted }, instances }: P
         </span>
       </p>
     </div>
+  )
+}
+
+export function LastRun({ run: { status, exit, started, ended, node, last_line } }: { run: JobRun }) {
+  const failed = status !== "done"
+  return (
+    <>
+      <span class={failed ? "critical" : ""}>
+        {!failed ? "succeeded" : exit === null ? "interrupted" : `exit status ${exit}`}
+      </span>{" "}
+      <span class="soft">
+        at {time(started)} on {node}, took {duration((ended ?? started) - started)}
+      </span>
+      {failed && <div class="small mono">{last_line}</div>}
+    </>
+  )
+}
+
+export function WhyUnplaced({ of: { daemon, count, nodes } }: { of: Unplaced }) {
+  return (
+    <details>
+      <summary class="critical">
+        Why {count} of {daemon} cannot be placed
+      </summary>
+      <ul>
+        {Object.entries(nodes).map(([node, reason]) => (
+          <li key={node}>
+            {node}: {reason}
+          </li>
+        ))}
+      </ul>
+    </details>
   )
 }

@@ -19,6 +19,7 @@ const LABELS: Record<string, string> = {
   node_dead: "down",
   node_silent: "not responding",
   node_unmanaged: "no verwalter",
+  node_forgotten: "removed",
   node_drained: "left drained",
   cpu_high: "CPU high",
 } satisfies Partial<Record<Kind, string>>
@@ -45,6 +46,10 @@ export function withProblems(instances: InstanceInfo[], problems: Problem[]): In
     .map((one) => ({ ...one, problem: worst.get(`${one.node} ${one.name}`) }))
     .sort((a, b) => rankOf(a.problem) - rankOf(b.problem))
 }
+
+/** A removed role stays in the schedule. `manor status` hides it by the same rule. */
+export const isRemoved = (role: RoleInfo): boolean =>
+  role.version === null && role.declared_by === "release" && role.wanted === 0
 
 /** The version to suggest for deployment: the newest, unless it is running or has been rolled back. */
 export function suggestedVersion({ versions: [newest], version, failed_versions }: RoleInfo): string | undefined {

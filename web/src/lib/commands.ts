@@ -4,13 +4,41 @@ import type { Action } from "../api/verwalter.ts"
 
 const quote = (word: string) => (/^[\w.,:/@%+=-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)
 
-export const commandOf = (action: Action): string => ["verwalter-ctl", ...argumentsOf(action)].map(quote).join(" ")
+/** The same action in a terminal; null if `manor` has no command for it, on a project. */
+export function commandOf(action: Action, isProject = false): string | null {
+  const words = "node" in action ? nodeCommand(action) : isProject ? projectCommand(action) : roleCommand(action)
+  return words?.map(quote).join(" ") ?? null
+}
 
-function argumentsOf(action: Action): string[] {
-  if ("node" in action) return ["node", action.node, action.action.replace("_node", "")]
-  if ("daemon" in action) return ["scale", action.role, action.daemon, String(action.count)]
-  if ("version" in action) return ["update", action.role, action.action.replace("_update", ""), action.version]
-  return action.action === "restart" ? ["restart", action.role] : ["update", action.role, action.action]
+type OnNode = Extract<Action, { node: string }>
+type OnRole = Exclude<Action, OnNode>
+
+function nodeCommand({ action, node }: OnNode): string[] {
+  if (action === "maintenance_node") return ["verwalter-ctl", "node", node, "maintenance"]
+  return ["manor", "node", action === "drain_node" ? "drain" : "activate", node]
+}
+
+function projectCommand(action: OnRole): string[] | null {
+  const manor = (command: string, ...words: string[]) => ["manor", command, "-p", action.role, ...words]
+  switch (action.action) {
+    case "scale":
+      return action.count === 0 ? manor("stop", action.daemon) : manor("scale", `${action.daemon}=${action.count}`)
+    case "restart":
+      return action.daemon === undefined ? manor("restart") : manor("restart", action.daemon)
+    case "rollback":
+      return manor("rollback", action.version)
+    case "revert":
+      return manor("rollback")
+    default:
+      return null
+  }
+}
+
+function roleCommand(action: OnRole): string[] {
+  const ctl = (command: string, ...words: string[]) => ["verwalter-ctl", command, action.role, ...words]
+  if (action.action === "scale") return ctl("scale", action.daemon, String(action.count))
+  if ("version" in action) return ctl("update", action.action.replace("_update", ""), action.version)
+  return action.action === "restart" ? ctl("restart") : ctl("update", action.action)
 }
 
 /** Makes a command reach this cluster from any directory. */

@@ -1,5 +1,5 @@
 /** Fetches a role's output from all of its nodes and merges it by time. The nodes do the searching. */
-import type { Params } from "../api/http.ts"
+import { RequestError, type Params } from "../api/http.ts"
 import type { OutputLine, OutputPage } from "../api/types.ts"
 import { output } from "../api/verwalter.ts"
 import { bounds, type TimeRange } from "./time-range.ts"
@@ -8,6 +8,7 @@ export type LogQuery = {
   role: string
   nodes: string[]
   range: TimeRange
+  service?: string
   instance?: string
   text?: string
   context?: number
@@ -25,8 +26,16 @@ const CONCURRENCY = 3 // of a browser's six connections, so that health is still
 const ROUND_MS = 2000 // nodes that were not reached by then are first in the next round
 const NODE_TIMEOUT_MS = 7000
 
-function paramsOf({ role, range, instance, text, context }: LogQuery): Params {
-  return { role, instance, grep: text, ignore_case: text && 1, context: text && context, ...bounds(range) }
+function paramsOf({ role, range, service, instance, text, context }: LogQuery): Params {
+  return {
+    role,
+    process: service,
+    instance,
+    grep: text,
+    ignore_case: text && 1,
+    context: text && context,
+    ...bounds(range),
+  }
 }
 
 /** An older node ignores most filters, so they are applied here to the lines that it sent. */
@@ -64,7 +73,7 @@ export class LogFollower {
     this.params = { ...paramsOf(query), last: Math.max(100, Math.ceil(LINES_KEPT / query.nodes.length)) }
   }
 
-  /** Adds what is new. Returns the same object as before if nothing is. */
+  /** Adds what is new. Returns the same object as before if nothing is. Throws if the token may not read the logs. */
   async poll(stop: AbortSignal): Promise<Log> {
     const [found, deadline] = [[] as LogLine[], Date.now() + ROUND_MS]
     let truncated = this.log.truncated
@@ -81,6 +90,7 @@ export class LogFollower {
         if (page.more) return void this.queue.push(node)
       } catch (error) {
         if (stop.aborted) return
+        if (error instanceof RequestError && error.status === 403) throw error // the token, not this node
         this.errors.set(node, (error as Error).message)
       }
       this.searched.add(node)

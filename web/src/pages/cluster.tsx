@@ -1,13 +1,14 @@
-/** The cluster page: problems first, then roles, then nodes. Each part appears as its response arrives. */
+/** The cluster page: problems first, then projects, roles and nodes. Each part appears as its response arrives. */
 import { useData, useLive } from "../api/polling.ts"
 import type { RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
-import { Async } from "../components/async.tsx"
+import { Async, Loading } from "../components/async.tsx"
 import { Blocks, colourOf } from "../components/instance-blocks.tsx"
 import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
 import { Headline, ProblemList, useInstances, useProblems } from "../components/problems.tsx"
+import { SiteLink, useProjects, useRoleLink, type Projects } from "../components/projects.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
-import { labelOf, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
+import { isRemoved, labelOf, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
 import { plural } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 
@@ -20,10 +21,7 @@ export function ClusterPage() {
         <Leadership />
         <ProblemList roles={roles.data} />
       </header>
-      <section aria-labelledby="roles">
-        <h2 id="roles">Roles</h2>
-        <Async of={roles}>{(found) => <Roles roles={found} />}</Async>
-      </section>
+      <Async of={roles}>{(found) => <Deployed roles={found} />}</Async>
       <Nodes />
     </>
   )
@@ -46,11 +44,34 @@ function Leadership() {
   )
 }
 
-function Roles({ roles }: { roles: Record<string, RoleInfo> }) {
-  const instances = useInstances()
+function Deployed({ roles }: { roles: Record<string, RoleInfo> }) {
+  const projects = useProjects()
+  if (projects === undefined) return <Loading />
+  const deployed = Object.entries(roles).filter(([, role]) => !isRemoved(role))
+  const { project = [], role = [] } = Object.groupBy(deployed, ([name]) => (projects.has(name) ? "project" : "role"))
+  return (
+    <>
+      {(project.length > 0 || role.length === 0) && (
+        <section aria-labelledby="projects">
+          <h2 id="projects">Projects</h2>
+          <Roles roles={project} projects={projects} />
+        </section>
+      )}
+      {role.length > 0 && (
+        <section aria-labelledby="roles">
+          <h2 id="roles">Roles</h2>
+          <Roles roles={role} projects={projects} />
+        </section>
+      )}
+    </>
+  )
+}
+
+function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Projects }) {
+  const [instances, linkTo] = [useInstances(), useRoleLink()]
   const byRole = Map.groupBy(instances ?? [], (one) => one.role)
   const worst = worstBy(useProblems(), (one) => (one.role === null ? [] : [one.role]))
-  const sorted = Object.entries(roles).sort(([a], [b]) => rankOf(worst.get(a)) - rankOf(worst.get(b)))
+  const sorted = roles.toSorted(([a], [b]) => rankOf(worst.get(a)) - rankOf(worst.get(b)))
   if (sorted.length === 0)
     return (
       <p class="quiet">
@@ -61,12 +82,13 @@ function Roles({ roles }: { roles: Record<string, RoleInfo> }) {
     <ul class="roles">
       {sorted.map(([name, role]) => {
         const [own, problem] = [byRole.get(name) ?? [], worst.get(name)]
+        const site = projects.get(name)?.endpoints.find((endpoint) => endpoint.url)?.url
         return (
           <li key={name} style={`--role:${colourOf(name)}`}>
             <span>
               <i class="swatch" />
-              <a href={link("role", { name })}>{name}</a>{" "}
-              <span class="soft role-title">{role.title !== name && role.title}</span>
+              <a href={linkTo(name)}>{name}</a>{" "}
+              <span class="soft role-title">{site ? <SiteLink url={site} /> : role.title !== name && role.title}</span>
             </span>
             <span class="mono">{role.version}</span>
             <span>

@@ -5,6 +5,7 @@ import type { Decision, Replay, Round } from "../api/types.ts"
 import { decisions, nodes, replay, roles, round } from "../api/verwalter.ts"
 import { Async } from "../components/async.tsx"
 import { SearchField, Select, TimeRangePicker } from "../components/controls.tsx"
+import { useRoleNouns } from "../components/projects.tsx"
 import { Command } from "../components/dialog.tsx"
 import { naturally } from "../lib/cluster.ts"
 import { differences, type Change } from "../lib/diff.ts"
@@ -17,19 +18,15 @@ export function HistoryPage({ params }: { params: URLSearchParams }) {
   const range = parseRange(params)
   const search = decisions({ role, host, text, idle }, range)
   const live = useLive(search)
+  const names = Object.keys(useData(roles()) ?? {})
+  const nouns = useRoleNouns()
   const first = useRef<Record<string, string | undefined>>({}) // a newer decision must not replace the one being read
   const selected = params.get("round") ?? (first.current[search.key] ??= live.data?.decisions[0]?.id)
   return (
     <section>
       <h1>History</h1>
       <div class="row">
-        <Select
-          label="Role"
-          all="All roles"
-          value={role}
-          options={Object.keys(useData(roles()) ?? {})}
-          choose={(role) => setParams({ role })}
-        />
+        <Select label={nouns.one} all={nouns.all} value={role} options={names} choose={(role) => setParams({ role })} />
         <Select
           label="Node"
           all="All nodes"

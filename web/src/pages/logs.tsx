@@ -2,11 +2,13 @@
 import { useState } from "preact/hooks"
 import { useData, useLive } from "../api/polling.ts"
 import type { RoleInfo } from "../api/types.ts"
-import { deploymentLog, deployments, instances, roles } from "../api/verwalter.ts"
+import { deploymentLog, deployments, instances, project, roles, whoami } from "../api/verwalter.ts"
 import { Async } from "../components/async.tsx"
 import { SearchField, Select, TimeRangePicker } from "../components/controls.tsx"
 import { LogView } from "../components/log-view.tsx"
-import { naturally } from "../lib/cluster.ts"
+import { useProjects, useRoleNouns } from "../components/projects.tsx"
+import { isRemoved, naturally } from "../lib/cluster.ts"
+import { mayActOn } from "../lib/commands.ts"
 import { duration, time } from "../lib/format.ts"
 import { exportLog, readable, type LogQuery } from "../lib/logs.ts"
 import { setParams } from "../lib/router.ts"
@@ -43,31 +45,51 @@ export function LogsPage({ params }: { params: URLSearchParams }) {
 type Props = { roles: Record<string, RoleInfo>; params: URLSearchParams; showsOutput: boolean }
 
 function Logs({ roles, params, showsOutput }: Props) {
-  const role = params.get("role") ?? Object.keys(roles)[0]!
+  const [caller, nouns] = [useData(whoami()), useRoleNouns()]
+  const names = Object.keys(roles).filter((name) => !isRemoved(roles[name]!))
+  // A limited token may be unable to read the logs of other projects.
+  const role = params.get("role") ?? names.find((name) => mayActOn(caller, name)) ?? names[0] ?? Object.keys(roles)[0]!
+  const isProject = useProjects()?.has(role)
+  const services = useData(isProject ? project(role) : null)?.services.map((one) => one.service)
   const nodes = (roles[role]?.nodes ?? []).toSorted(naturally)
   const node = params.get("node") ?? (showsOutput ? "" : (nodes[0] ?? ""))
   const query = {
     role,
     nodes: node ? [node] : nodes,
     range: parseRange(params),
+    service: params.get("service") ?? "",
     instance: params.get("instance") ?? "",
     text: params.get("text") ?? "",
     context: Number(params.get("context")) || 0,
   }
-  const running = (useData(instances()) ?? []).filter((one) => one.role === role && (!node || one.node === node))
+  const isChosen = (service: string) => !query.service || service === query.service
+  const running = (useData(instances()) ?? []).filter(
+    (one) => one.role === role && (!node || one.node === node) && isChosen(one.daemon),
+  )
   const sources = [
     ...running.map((one) => one.name.split("/").at(-1)!).sort(naturally),
-    ...Object.keys(roles[role]?.jobs ?? {}).map((command) => `cmd.${command}`),
+    ...Object.keys(roles[role]?.jobs ?? {})
+      .filter(isChosen)
+      .map((command) => `cmd.${command}`),
   ]
   return (
     <>
       <div class="row">
         <Select
-          label="Role"
+          label={nouns.one}
           value={role}
-          options={Object.keys(roles)}
-          choose={(role) => setParams({ role, node: null, instance: null })}
+          options={names}
+          choose={(role) => setParams({ role, node: null, service: null, instance: null })}
         />
+        {showsOutput && (isProject || query.service) && (
+          <Select
+            label="Service"
+            all="All services"
+            value={query.service}
+            options={services ?? []}
+            choose={(service) => setParams({ service, instance: null })}
+          />
+        )}
         <Select
           label="Node"
           all={showsOutput ? "All nodes" : undefined}

@@ -18,6 +18,7 @@ export function NodePage({ params }: { params: URLSearchParams }) {
   const [name, range] = [params.get("name") ?? "", parseRange(params, "1 h")]
   const nodes = useLive(api.nodes())
   const node = nodes.data && Object.hasOwn(nodes.data, name) ? nodes.data[name] : undefined
+  const isGone = nodes.data !== undefined && node === undefined
   const instances = useInstances()?.filter((one) => one.node === name)
   const markers = useData(api.decisions({ host: name }, range))?.decisions
   return (
@@ -43,7 +44,7 @@ export function NodePage({ params }: { params: URLSearchParams }) {
         </section>
       )}
       <Resources name={name} range={range} markers={markers} />
-      {node?.state !== "dead" && <ProcessTable node={name} />}
+      {node?.state !== "dead" && !isGone && <ProcessTable node={name} />}
     </>
   )
 }
@@ -95,12 +96,21 @@ function Facts({ node }: { node: NodeInfo }) {
 
 function NodeActions({ name, nodes }: { name: string; nodes: Record<string, NodeInfo> }) {
   const action = (action: api.NodeAction): api.Action => ({ role: "_cluster", action, node: name })
+  const volumes = Object.entries(useData(api.roles()) ?? {}).flatMap(([role, { volumes = {} }]) =>
+    Object.keys(volumes)
+      .filter((volume) => volumes[volume] === name)
+      .map((volume) => `${role}/${volume}`),
+  )
+  const staying =
+    volumes.length === 0
+      ? ""
+      : ` Whatever uses ${listed(volumes)} stays until you move the data with “manor volumes move”.`
   if (nodes[name]!.mode.mode !== "active")
     return (
       <ActionButton
         action={action("active_node")}
         title={`Activate ${name}?`}
-        text="It gets instances again with the next change of each role."
+        text="It gets instances again with the next deployment or change of scale."
         confirm="Activate"
       >
         Activate …
@@ -115,7 +125,7 @@ function NodeActions({ name, nodes }: { name: string; nodes: Record<string, Node
       <ActionButton
         action={action("drain_node")}
         title={`Drain ${name}?`}
-        text="Its instances start on other nodes first, then stop here. Nothing is placed here until you activate it."
+        text={`Its instances start on other nodes first, then stop here. Nothing is placed here until you activate it.${staying}`}
         warning={warning}
         confirm="Drain"
         danger

@@ -1,21 +1,20 @@
 /** The role page: problems and actions, instances, performance graphs, jobs and live output. */
 import { useState } from "preact/hooks"
-import { useData, useLive } from "../api/polling.ts"
-import type { JobRun, RoleInfo } from "../api/types.ts"
+import { useLive } from "../api/polling.ts"
+import type { RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { Async, LoadError } from "../components/async.tsx"
-import { TimeRangePicker } from "../components/controls.tsx"
-import { Graph } from "../components/graph.tsx"
 import { Blocks, colourOf } from "../components/instance-blocks.tsx"
 import { InstanceTable } from "../components/instance-table.tsx"
 import { LogView } from "../components/log-view.tsx"
-import { ProblemList, useInstances } from "../components/problems.tsx"
+import { Performance } from "../components/performance.tsx"
+import { RoleProblems, useInstances } from "../components/problems.tsx"
 import { RoleActions, ScaleButtons } from "../components/role-actions.tsx"
-import { readyCount, RolloutProgress } from "../components/role-state.tsx"
-import { graphGroups, isKind, type Instance } from "../lib/cluster.ts"
-import { duration, time, type Unit } from "../lib/format.ts"
+import { LastRun, readyCount, RolloutProgress, WhyUnplaced } from "../components/role-state.tsx"
+import { isRemoved, type Instance } from "../lib/cluster.ts"
+import { time } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
-import { parseRange, type TimeRange } from "../lib/time-range.ts"
+import { parseRange } from "../lib/time-range.ts"
 
 type Props = { name: string; role: RoleInfo; instances: Instance[] }
 
@@ -24,7 +23,6 @@ export function RolePage({ params }: { params: URLSearchParams }) {
   const roles = useLive(api.roles())
   const role = roles.data && Object.hasOwn(roles.data, name) ? roles.data[name] : undefined
   const instances = useInstances()?.filter((one) => one.role === name)
-  const hosts = new Set(instances?.map((one) => one.node))
   return (
     <>
       <header>
@@ -43,7 +41,9 @@ export function RolePage({ params }: { params: URLSearchParams }) {
               <p class="soft">
                 {role.title && role.title !== name && `${role.title}. `}
                 {role.version === null
-                  ? "No release yet"
+                  ? isRemoved(role)
+                    ? "Not deployed"
+                    : "No release yet"
                   : `Version ${role.version}, ${readyCount(role, instances ?? [])}`}
                 .{role.waits_for && ` Waiting for ${role.waits_for}.`}
               </p>
@@ -51,12 +51,7 @@ export function RolePage({ params }: { params: URLSearchParams }) {
           }
         </Async>
         {role && instances && <Blocks instances={instances} newer={role.update?.to} />}
-        <ProblemList
-          only={(one) =>
-            one.role === name ||
-            (one.role === null && !isKind(one, "version_skew") && one.nodes.some((node) => hosts.has(node)))
-          }
-        />
+        <RoleProblems name={name} instances={instances ?? []} />
         {role && <RolloutProgress name={name} role={role} instances={instances ?? []} />}
       </header>
       {role && instances && <Instances name={name} role={role} instances={instances} />}
@@ -97,95 +92,10 @@ function Instances({ name, instances }: Props) {
           <ScaleButtons role={name} daemon={daemon} count={per_node ?? wanted} />
         </p>
       ))}
-      {missing.map(({ daemon, count, nodes }) => (
-        <details key={daemon}>
-          <summary class="critical">
-            Why {count} of {daemon} cannot be placed
-          </summary>
-          <ul>
-            {Object.entries(nodes).map(([node, reason]) => (
-              <li key={node}>
-                {node}: {reason}
-              </li>
-            ))}
-          </ul>
-        </details>
+      {missing.map((one) => (
+        <WhyUnplaced key={one.daemon} of={one} />
       ))}
       {instances.length > 0 && <InstanceTable instances={instances} of="role" why={why} />}
-    </section>
-  )
-}
-
-const requests = (matcher: string) => `rate(http_requests_total{${matcher}}[30s])`
-const NO_REQUESTS = "No data. Export the counter http_requests_total, with the label code."
-
-const ingressRequests = (matcher: string) => `sum by (daemon) (rate(manor_ingress_requests_total{${matcher}}[30s]))`
-
-type Query = (matcher: string) => string
-
-/** `ingress` is the same as measured by the ingress, which needs nothing of the application but knows no versions. */
-const GRAPHS: { title: string; unit: Unit; query: Query; ingress?: Query; empty?: string }[] = [
-  {
-    title: "Request rate",
-    unit: "rate",
-    query: (m) => `sum(${requests(m)})`,
-    ingress: ingressRequests,
-    empty: NO_REQUESTS,
-  },
-  {
-    title: "Errors (5xx)",
-    unit: "rate",
-    // Zero only if the requests have a status at all.
-    query: (m) => {
-      const withStatus = (pattern: string) =>
-        `sum(${["code", "status"].map((label) => requests(`${m},${label}=~"${pattern}"`)).join(" or ")})`
-      return `${withStatus("5..")} or 0 * ${withStatus(".+")}`
-    },
-    ingress: (m) => `${ingressRequests(`${m},code=~"5.."`)} or 0 * ${ingressRequests(m)}`,
-    empty: NO_REQUESTS,
-  },
-  {
-    title: "Latency, 95th percentile",
-    unit: "seconds",
-    query: (m) =>
-      `histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket{${m}}[30s]) or rate(http_request_seconds_bucket{${m}}[30s])))`,
-    ingress: (m) =>
-      `histogram_quantile(0.95, sum by (daemon, le) (rate(manor_ingress_request_duration_seconds_bucket{${m}}[30s])))`,
-    empty: "No data. Export the histogram http_request_duration_seconds.",
-  },
-  { title: "CPU per instance", unit: "cores", query: (m) => `avg(rate(container_cpu_usage_seconds_total{${m}}[30s]))` },
-  { title: "Memory, largest instance", unit: "bytes", query: (m) => `max(container_memory_working_set_bytes{${m}})` },
-  {
-    title: "Restarts per minute",
-    unit: "count",
-    query: (m) => `round(sum(increase(lithos_failures_total{${m}}[1m]))) or 0 * sum(lithos_starts_total{${m}})`,
-  },
-]
-
-function Performance({ name, role, instances, range }: Props & { range: TimeRange }) {
-  const groups = graphGroups(role, instances)
-  const atIngress = (query: Query) =>
-    `label_replace(${query(`role=${JSON.stringify(name)}`)}, "daemon", "$1 at the ingress", "daemon", "(.*)")`
-  const markers = useData(api.decisions({ role: name }, range))?.decisions
-  return (
-    <section aria-labelledby="performance">
-      <div class="title">
-        <h2 id="performance">Performance</h2>
-        <TimeRangePicker range={range} />
-      </div>
-      <div class="graphs three">
-        {GRAPHS.map(({ query, ingress, ...graph }) => (
-          <Graph
-            key={graph.title}
-            {...graph}
-            queries={[...groups.map((one) => query(one.matcher)), ...(ingress ? [atIngress(ingress)] : [])]}
-            names={groups.map((one) => one.name)}
-            range={range}
-            markers={markers}
-            height={130}
-          />
-        ))}
-      </div>
     </section>
   )
 }
@@ -223,20 +133,5 @@ function Jobs({ name, role }: Omit<Props, "instances">) {
         </table>
       </div>
     </section>
-  )
-}
-
-function LastRun({ run: { status, exit, started, ended, node, last_line } }: { run: JobRun }) {
-  const failed = status !== "done"
-  return (
-    <>
-      <span class={failed ? "critical" : ""}>
-        {!failed ? "succeeded" : exit === null ? "interrupted" : `exit status ${exit}`}
-      </span>{" "}
-      <span class="soft">
-        at {time(started)} on {node}, took {duration((ended ?? started) - started)}
-      </span>
-      {failed && <div class="small mono">{last_line}</div>}
-    </>
   )
 }

@@ -1,0 +1,62 @@
+/** The Compose project of the simulated cluster, as `/v1/projects` describes it. */
+import type { Endpoint, Project, ProjectSummary, ReleaseInfo, ServiceStatus } from "../src/api/types.ts"
+import { HOSTILE, idOf, PROJECT, SERVICES, type World } from "./world.ts"
+
+const SUBJECTS = ["Show prices with tax", "Add a wish list", "Open the shop"]
+
+export function listProjects(world: World): Record<string, ProjectSummary> {
+  const endpoints: Endpoint[] = [
+    { service: "db", target: 5432, port: 5432, loopback: true },
+    { service: "web", target: 8000, port: 8080 },
+    { service: "web", target: 8000, domain: "shop.example.com", url: "https://shop.example.com" },
+  ]
+  if (world.options.hostile) endpoints.push({ service: HOSTILE, target: 80, domain: HOSTILE })
+  return world.roles.has(PROJECT) && !world.removed.has(PROJECT) ? { [PROJECT]: { endpoints } } : {}
+}
+
+export function describeProject(world: World): Project {
+  const role = world.roleInfos()[PROJECT]!
+  const { endpoints } = listProjects(world)[PROJECT]!
+  const text = (usual: string) => (world.options.hostile ? HOSTILE : usual)
+  const release = (version: string, index: number): ReleaseInfo => {
+    const reason = role.failed_versions[version]?.reason
+    const other = version === role.update?.to ? "deploying" : "replaced"
+    const [deployed_at, commit] = [world.changed - index * 86_400_000, idOf(version)]
+    return {
+      version,
+      result: reason ? "failed" : version === role.version ? "current" : other,
+      reason,
+      kept: true,
+      origin: { deployer: text("ann@example.com"), deployed_at, commit, subject: text(SUBJECTS[index]!) },
+    }
+  }
+  const backups = [{ ts: world.began, file: "1.dump", hosts: ["node1", "node3"] }]
+  const clean: ServiceStatus = { project: PROJECT, service: "clean", state: "job", job: role.jobs["clean"] }
+  return {
+    role,
+    endpoints,
+    services: [...Object.keys(SERVICES).map((name) => describeService(world, name, endpoints)), clean],
+    images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
+    volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups }],
+    releases: role.versions.map(release),
+  }
+}
+
+function describeService(world: World, service: string, endpoints: Endpoint[]): ServiceStatus {
+  const instances = world.instances().filter((one) => one.role === PROJECT && one.daemon === service)
+  const unready = instances.filter((one) => one.state !== "ready")
+  const usual = unready.length > 0 ? "starting" : instances.length === 0 ? "stopped" : "running"
+  return {
+    project: PROJECT,
+    service,
+    state: instances[0]?.exited ? "completed" : usual,
+    ready: instances.length - unready.length,
+    wanted: instances.length,
+    manual_count: world.manualCounts.get(`${PROJECT}/${service}`) ?? null,
+    scaled_by: "ann",
+    published: endpoints
+      .filter((one) => one.service === service)
+      .map((one) => one.domain ?? `${one.port}->${one.target}`),
+    instances,
+  }
+}

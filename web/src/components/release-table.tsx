@@ -1,0 +1,111 @@
+/** A project's releases, as `manor releases` lists them, with a rollback to each that the nodes keep. */
+import { useState } from "preact/hooks"
+import type { Origin, Project, ReleaseInfo } from "../api/types.ts"
+import { time } from "../lib/format.ts"
+import { ActionButton } from "./dialog.tsx"
+
+const SHOWN_AT_FIRST = 5
+const TONES: Partial<Record<ReleaseInfo["result"], string>> = {
+  failed: "critical",
+  refused: "critical",
+  replaced: "soft",
+  inactive: "soft",
+}
+
+export function ReleaseTable({ name, project: { releases, role } }: { name: string; project: Project }) {
+  const [all, setAll] = useState(false)
+  const shown = releases.filter((release, index) => all || index < SHOWN_AT_FIRST || release.result === "current")
+  return (
+    <section aria-labelledby="releases">
+      <h2 id="releases">Releases</h2>
+      <div class="wide">
+        <table class="releases" aria-labelledby="releases">
+          <thead>
+            <tr>
+              <th>Version</th>
+              <th class="rare">Deployed</th>
+              <th class="rare">Commit</th>
+              <th class="rare">By</th>
+              <th>Result</th>
+              <th>
+                <span class="hidden">Action</span>
+              </th>
+            </tr>
+          </thead>
+          <tbody>
+            {shown.map((release) => {
+              const { version, origin } = release
+              return (
+                <tr key={version}>
+                  <td>
+                    <span class="mono nowrap">{version}</span>
+                    {origin && (
+                      <div class="narrow-only small breaks">
+                        {origin.commit && <Commit origin={origin} />}
+                        <div class="soft">
+                          {time(origin.deployed_at)}, {origin.deployer}
+                        </div>
+                      </div>
+                    )}
+                  </td>
+                  <td class="rare nowrap">{origin ? time(origin.deployed_at) : "–"}</td>
+                  <td class="rare breaks">{origin?.commit ? <Commit origin={origin} /> : "–"}</td>
+                  <td class="rare">{origin?.deployer ?? "–"}</td>
+                  <td>
+                    <Result release={release} />
+                  </td>
+                  <td class="right">{role.update === null && <RollBack name={name} release={release} />}</td>
+                </tr>
+              )
+            })}
+          </tbody>
+        </table>
+      </div>
+      {shown.length < releases.length && (
+        <p>
+          <button onClick={() => setAll(true)}>Show all {releases.length} releases</button>
+        </p>
+      )}
+    </section>
+  )
+}
+
+function Commit({ origin: { commit, subject, branch, dirty } }: { origin: Origin }) {
+  return (
+    <>
+      <span class="mono soft" title={branch ? `${commit} on ${branch}` : commit!}>
+        {commit!.slice(0, 8)}
+      </span>{" "}
+      <span>{subject}</span>
+      {dirty && <span class="small warning"> + uncommitted changes</span>}
+    </>
+  )
+}
+
+function Result({ release: { result, reason, kept } }: { release: ReleaseInfo }) {
+  return (
+    <span class={TONES[result]}>
+      {result === "current" ? <strong>{result}</strong> : result}
+      {result === "replaced" && !kept && ", no longer kept"}
+      {reason && <span class="breaks">: {reason}</span>}
+    </span>
+  )
+}
+
+/** A release that has failed is not offered. */
+function RollBack({ name, release: { version, result, kept } }: { name: string; release: ReleaseInfo }) {
+  if (!kept || (result !== "replaced" && result !== "rolled back")) return null
+  const verb = result === "replaced" ? "Roll back" : "Return"
+  return (
+    <ActionButton
+      action={{ role: name, action: "rollback", version, exact: true }}
+      title={`${verb} to ${version} of ${name}?`}
+      text="The services that differ are replaced. Data and database migrations stay as they are."
+      confirm={verb}
+      label={`${verb} to the release ${version}`}
+      danger
+    >
+      {verb} …
+    </ActionButton>
+  )
+}

@@ -1,0 +1,143 @@
+/** The page of a Compose project: URLs, problems, services, volumes, releases, graphs and live output. */
+import { useEffect } from "preact/hooks"
+import { useData, useLive } from "../api/polling.ts"
+import type { Endpoint, Project } from "../api/types.ts"
+import * as api from "../api/verwalter.ts"
+import { Async, Loading } from "../components/async.tsx"
+import { Blocks, colourOf } from "../components/instance-blocks.tsx"
+import { LogView } from "../components/log-view.tsx"
+import { Performance } from "../components/performance.tsx"
+import { RoleProblems, useInstances } from "../components/problems.tsx"
+import { SiteLink, useProjects } from "../components/projects.tsx"
+import { ReleaseTable } from "../components/release-table.tsx"
+import { RollbackButton, RolloutButtons } from "../components/role-actions.tsx"
+import { readyCount, RolloutProgress } from "../components/role-state.tsx"
+import { ServiceTable } from "../components/service-table.tsx"
+import { VolumeTable } from "../components/volume-table.tsx"
+import { isRemoved } from "../lib/cluster.ts"
+import { describeEndpoint, publicHost, urlOf } from "../lib/endpoints.ts"
+import { listed } from "../lib/format.ts"
+import { go, link } from "../lib/router.ts"
+import { parseRange } from "../lib/time-range.ts"
+import { RolePage } from "./role.tsx"
+
+type PageProps = { params: URLSearchParams }
+
+/** Links to a project's role page lead to the project's own. */
+export function RoleOrProjectPage({ params }: PageProps) {
+  const isProject = useProjects()?.has(params.get("name") ?? "")
+  useEffect(() => void (isProject && go(`/project?${params}`, "replace")), [isProject])
+  return isProject === false ? <RolePage params={params} /> : <Loading />
+}
+
+export function ProjectPage({ params }: PageProps) {
+  const name = params.get("name") ?? ""
+  const projects = useLive(api.projects())
+  return (
+    <Async of={projects}>
+      {(all) => (Object.hasOwn(all, name) ? <Deployed name={name} params={params} /> : <NotDeployed name={name} />)}
+    </Async>
+  )
+}
+
+function NotDeployed({ name }: { name: string }) {
+  const roles = useData(api.roles()) ?? {}
+  const role = Object.hasOwn(roles, name) ? roles[name] : undefined
+  const volumes = Object.keys(role?.volumes ?? {})
+  return (
+    <header>
+      <h1>{name}</h1>
+      {role && !isRemoved(role) ? (
+        <p>
+          This is a <a href={link("role", { name })}>role</a>, not a Compose project.
+        </p>
+      ) : (
+        <p>
+          No project of this name is deployed.{volumes.length > 0 && ` Its volumes are kept: ${listed(volumes, 10)}.`}
+        </p>
+      )}
+    </header>
+  )
+}
+
+function Deployed({ name, params }: PageProps & { name: string }) {
+  const live = useLive(api.project(name))
+  const instances = useInstances()?.filter((one) => one.role === name) ?? []
+  const project = live.data
+  const role = project?.role
+  return (
+    <>
+      <header>
+        <div class="title">
+          <h1>
+            <i class="swatch" style={`--role:${colourOf(name)}`} />
+            {name}
+          </h1>
+          {role && (
+            <div class="row">
+              {role.update && <RolloutButtons name={name} update={role.update} />}
+              <RollbackButton name={name} role={role} />
+            </div>
+          )}
+        </div>
+        <Async of={live}>
+          {({ role, services }) => (
+            <p class="soft">
+              Release {role.version}, {readyCount(role, instances)}.{stoppedNote(services)}
+              {role.waits_for && ` Waiting for ${role.waits_for}.`}
+            </p>
+          )}
+        </Async>
+        {instances.length > 0 && <Blocks instances={instances} newer={role?.update?.to} />}
+        {project && <Endpoints endpoints={project.endpoints} />}
+        <RoleProblems name={name} instances={instances} />
+        {role && <RolloutProgress name={name} role={role} instances={instances} />}
+      </header>
+      {project && role && (
+        <>
+          <ServiceTable project={project} instances={instances} open={params.get("service")} />
+          <VolumeTable name={name} project={project} />
+          <ReleaseTable name={name} project={project} />
+          <section aria-labelledby="output">
+            <div class="title">
+              <h2 id="output">Logs</h2>
+              <a href={link("logs", { role: name })}>Search and download</a>
+            </div>
+            <LogView query={{ role: name, nodes: role.nodes, range: {} }} rows={12} />
+          </section>
+          {instances.length > 0 && (
+            <Performance name={name} role={role} instances={instances} range={parseRange(params, "15 min")} />
+          )}
+        </>
+      )}
+    </>
+  )
+}
+
+function stoppedNote(services: Project["services"]): string {
+  const stopped = services.filter((one) => one.state === "stopped").map((one) => one.service)
+  return stopped.length === 0 ? "" : ` Stopped: ${listed(stopped)}.`
+}
+
+function Endpoints({ endpoints }: { endpoints: Endpoint[] }) {
+  const needsNodes = endpoints.some((endpoint) => endpoint.port)
+  const nodes = useData(needsNodes ? api.briefNodes() : null) ?? {}
+  const host = publicHost(location.hostname, Object.values(nodes))
+  const rows = endpoints.map((endpoint) => ({ endpoint, url: urlOf(endpoint, host) }))
+  const rank = ({ endpoint, url }: (typeof rows)[number]) => (url === null ? 2 : endpoint.port ? 1 : 0)
+  if (rows.length === 0) return null
+  return (
+    <ul class="endpoints" aria-label="URLs">
+      {rows
+        .sort((a, b) => rank(a) - rank(b))
+        .map(({ endpoint, url }) => (
+          <li key={describeEndpoint(endpoint)}>
+            <span>{url === null ? describeEndpoint(endpoint) : <SiteLink url={url} />}</span>
+            <span class="soft">
+              → {endpoint.service}:{endpoint.target}
+            </span>
+          </li>
+        ))}
+    </ul>
+  )
+}

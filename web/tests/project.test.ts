@@ -1,0 +1,100 @@
+/** A Compose project in a browser, against the mock server. */
+import assert from "node:assert/strict"
+import { test } from "node:test"
+import type { Page } from "playwright-core"
+import { accessible, visit } from "./browser.ts"
+
+const PROJECT = { project: true }
+
+const row = (page: Page, table: string, text: string | RegExp) =>
+  page.getByRole("table", { name: table }).getByRole("row").filter({ hasText: text }).first()
+
+/** Presses a button, checks the command that its dialog offers, and confirms. */
+async function act(page: Page, button: string, command: string): Promise<void> {
+  await page.getByRole("button", { name: button }).click()
+  await page.getByRole("dialog").getByText(`${command} --cluster demo`, { exact: true }).waitFor()
+  await page.getByRole("dialog").getByRole("button").first().click()
+  await page.getByRole("dialog").waitFor({ state: "detached" })
+}
+
+test("a project shows its URLs, services, volumes and releases, in Compose's words", async (t) => {
+  const { page } = await visit(t, "/", PROJECT)
+  await page.getByRole("region", { name: "Roles" }).getByRole("link", { name: "site" }).waitFor()
+  await page.getByRole("region", { name: "Projects" }).getByRole("link", { name: "shop", exact: true }).click()
+  const urls = page.getByRole("list", { name: "URLs" })
+  await urls.getByText("http://10.77.0.1:8080").waitFor()
+  assert.deepEqual(await urls.getByRole("link").evaluateAll((links) => links.map((one) => one.getAttribute("href"))), [
+    "https://shop.example.com",
+    "http://10.77.0.1:8080",
+  ])
+  await urls.getByText("port 5432 of every node, loopback only").waitFor()
+  assert.match(
+    await row(page, "Services", /^db/).innerText(),
+    /running\s+1 of 1\s+0\s+node3\s+postgres:17\s+5432->5432/,
+  )
+  assert.match(await row(page, "Services", /^seed/).innerText(), /completed/)
+  assert.match(await row(page, "Services", /^clean/).innerText(), /job\s+succeeded at .* took 4.2 s\s+next run/)
+  assert.match(await row(page, "Volumes", "data").innerText(), /node3\s+db\s+.*, on node1 and node3/)
+  assert.match(await row(page, "Releases", "v3").innerText(), /Show prices with tax\s+ann@example.com\s+current/)
+  assert.doesNotMatch(await page.getByRole("main").innerText(), /role|daemon|verwalter/i)
+  await accessible(page)
+
+  await page.getByRole("link", { name: "Logs of db" }).click()
+  await page.getByRole("heading", { name: "Logs", level: 1 }).waitFor()
+  await page.getByRole("log").getByText("db-a.0").first().waitFor()
+  assert.doesNotMatch(await page.getByRole("log").innerText(), /web-a/)
+})
+
+test("a service is scaled, stopped and started, and the project is rolled back", async (t) => {
+  const { page, world } = await visit(t, "/role?name=shop&service=web", PROJECT)
+  await act(page, "Scale web up", "manor scale -p shop web=4")
+  await page.getByText("scaled to 4 by ann, overrides the file").waitFor()
+  assert.equal(new URL(page.url()).pathname, "/project")
+  await act(page, "Stop …", "manor stop -p shop web")
+  await page.getByText("Stopped: web.").waitFor()
+  await act(page, "Start …", "manor scale -p shop web=auto")
+  await page.getByText("overrides the file").waitFor({ state: "detached" })
+
+  world.replacements = 0
+  await act(page, "Roll back to the release v1", "manor rollback -p shop v1")
+  await row(page, "Releases", "v1").getByText("deploying").waitFor()
+  assert.deepEqual(world.actions.at(-1), { role: "shop", action: "rollback", version: "v1", exact: true })
+  assert.equal(await page.getByRole("table", { name: "Releases" }).getByRole("button").count(), 0)
+})
+
+test("on a phone, with hostile text and a dead node, a project fits and stays text", async (t) => {
+  const phone = { colorScheme: "dark", viewport: { width: 360, height: 800 }, reducedMotion: "reduce" } as const
+  const { page, server, world, expected } = await visit(t, null, { ...PROJECT, hostile: true }, {}, phone)
+  expected.push(/503/) // the dead node's logs
+  world.off.set("node3", Date.now())
+  await page.goto(`${server.url}/project?name=shop&service=web`)
+  await row(page, "Volumes", "data").getByText("(dead)").waitFor()
+  await page.getByRole("table", { name: "Instances" }).waitFor()
+  assert.match(await row(page, "Releases", "v3").innerText(), /<img src=x/)
+  assert.equal(await page.locator('img[src="x"]').count(), 0)
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= document.documentElement.clientWidth))
+  await accessible(page)
+})
+
+test("a token that is limited to one project gets its logs, and is told why not the others", async (t) => {
+  const { page, server, expected } = await visit(t, "/logs", PROJECT, { limitedTo: "shop" })
+  expected.push(/403/)
+  await page.getByRole("log", { name: "Output of shop" }).waitFor()
+  await page.goto(`${server.url}/role?name=site`)
+  await page.getByRole("alert").getByText("Not available: ann may not read the logs of site.").waitFor()
+  assert.equal(await page.getByRole("button", { name: "…" }).count(), 0)
+})
+
+test("a drain names the volumes that stay, and a removed project leaves the lists", async (t) => {
+  const { page, server, world } = await visit(t, "/", PROJECT)
+  await page.getByRole("region", { name: "Projects" }).waitFor()
+  await page.getByRole("link", { name: "node3" }).click()
+  await page.getByRole("button", { name: "Drain" }).click()
+  await page.getByRole("dialog").getByText("Whatever uses shop/data stays").waitFor()
+  world.remove("shop")
+  await page.goto(`${server.url}/project?name=shop`)
+  await page.getByText("No project of this name is deployed. Its volumes are kept: data.").waitFor()
+  await page.getByRole("link", { name: "Cluster" }).click()
+  await page.getByRole("link", { name: "site" }).waitFor()
+  assert.doesNotMatch(await page.getByRole("main").innerText(), /shop|Projects/)
+})
