@@ -99,6 +99,30 @@ def test_a_named_volume_takes_over_the_anonymous_copy_in_use_which_a_rollback_st
     assert (anonymous / "web-a.0/%2Fdata/file").read_text() == "from-a\n"
 
 
+@pytest.mark.parametrize(
+    ("history", "adopted"),
+    [(("b", "b.log", "a", "a.log"), "a"), (("b", "a", "a.log", "b.log"), "b")],
+    ids=["removed while it ran as a", "a was rolled back"],
+)
+def test_the_copy_that_was_used_last_is_taken_over(machine, history, adopted):
+    previous = 0
+    for event in history:
+        slot, is_log, _ = event.partition(".")
+        file = machine.root / f"volumes/shop/.anonymous/web-{slot}.0/%2Fdata/file"
+        file = machine.log_dir / f"output/shop/web-{slot}.0.log" if is_log else file
+        file.parent.mkdir(parents=True, exist_ok=True)
+        wait_until(
+            lambda file=file, slot=slot, after=previous: file.write_text(slot) and file.stat().st_ctime_ns > after
+        )
+        previous = file.stat().st_ctime_ns
+    options = "volumes: {/data: !Volume {name: web-data, adopts: true}}"
+    machine.image("shop/first", {"web": config("exec sleep 1000", options)})
+    machine.processes({"web-a": {"image": "first", "config": "/config/web.yaml"}})
+    machine.start()
+    wait_until((named := machine.root / "volumes/shop/web-data/file").exists, machine.describe)
+    assert named.read_text() == adopted
+
+
 def test_shipped_files_are_updated_and_what_the_service_wrote_is_kept(machine):
     named = machine.root / "volumes/shop/site"
     ship(

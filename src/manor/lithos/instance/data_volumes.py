@@ -19,7 +19,6 @@ from manor.kernel.files import locked_directory, remove_tree, sync_directory
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
-from manor.lithos.instance.anonymous_volumes import adopt
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 
@@ -32,8 +31,6 @@ def prepare_volume(instance: Instance, planned: PlannedVolume, seed: int | None,
     """Create a `!Volume` and its subpath as its options say. Raises OSError."""
     options, place = planned.volume, planned.host
     assert isinstance(options, DataVolume) and place is not None
-    if options.adopts:
-        adopt(place, instance.name, planned.mount_point)
     is_new = not os.path.exists(place.path)
     if not options.ship:
         ensure_volume(place, seed, first_id)

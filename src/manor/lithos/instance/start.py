@@ -32,7 +32,7 @@ from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secre
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.output import JOURNAL
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore
-from manor.lithos.instance.anonymous_volumes import follow_adoptions
+from manor.lithos.instance.anonymous_volumes import adopt_volumes, follow_adoptions
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.hostname import hostname_of, write_hostname
 from manor.lithos.instance.image_layers import attributes_layer, resolve_image
@@ -154,6 +154,7 @@ def _with_volumes(request: Request, prepared: Prepared, output: int | None, host
             with contextlib.suppress(OSError):
                 write_line(request.record.output, request.record.name, text, output)
 
+    adopt_volumes(request.instance, host.places.output)
     instance = follow_adoptions(request.instance)
     with with_shipped_files(instance, prepared.image, prepared.files, host.places.shipped, warn) as instance:
         yield replace(request, instance=instance)
