@@ -35,9 +35,11 @@ from manor.lithos.instance.disk_layer import mount_disk_layer
 from manor.lithos.instance.host import CONTROLLERS
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
-from manor.lithos.instance.plan import Prepared, device_mounts, volume_mount
+from manor.lithos.instance.plan import HOSTS, Prepared, device_mounts, volume_mount
 from manor.lithos.log import log
+from manor.lithos.network.hosts_file import COPIED
 from manor.lithos.validation.results import Instance, PlannedVolume
+from manor.lithos.validation.volumes import volume_above
 
 SHM: Final = "/dev/shm"
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
@@ -74,7 +76,7 @@ def assemble_rootfs(
                 in_image[volume.mount_point] = opened.enter_context(root.mount_point(volume.mount_point))
         for path in prepared.covered:
             with root.mount_point(path, is_file=True) as target:
-                bind_source((str(prepared.files), posixpath.basename(path)), target, read_only=True)
+                _mount_etc_file(instance, prepared.files / posixpath.basename(path), stage, target)
         for number, volume in enumerate(instance.volumes):
             mount = volume_mount(volume, number, prepared)
             if volume.mount_point in in_image:
@@ -95,6 +97,19 @@ def assemble_rootfs(
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
+
+
+def _mount_etc_file(instance: Instance, file: Path, stage: Path, target: int) -> None:
+    """Mount hosts, resolv.conf or hostname. As in Docker, a container in `networks` may change its own copy."""
+    if not (instance.container.networks and instance.container.writable_root and instance.limits.network == "routed"):
+        bind_source((str(file.parent), file.name), target, read_only=True)
+        return
+    content, copy, first_id = file.read_bytes(), stage / file.name, instance.identity.uid_map[0].outside
+    copy.write_bytes(content)
+    os.chown(copy, first_id, first_id)
+    if file.name == "hosts" and volume_above(instance.volumes, HOSTS, or_at=True) is None:
+        file.with_name(COPIED).write_bytes(content)
+    bind_source((str(stage), copy.name), target, read_only=False)
 
 
 def _mount_changes(instance: Instance, stage: Path) -> str:

@@ -36,7 +36,7 @@ from manor.lithos.log import log
 from manor.lithos.network import host_firewall, links, nftables
 from manor.lithos.network.access import Access, container_zone
 from manor.lithos.network.dns import Zone
-from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
+from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
 from manor.lithos.network.listeners import Listeners, find_listeners
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
@@ -210,6 +210,7 @@ class Router:
             self._name_service.upgrade(installed_version())
         for record in records:
             if record.networks:
+                forward_hosts(self._places.files_of(record.id), record)
                 self._restore_name_service(record)
         return new, routes
 
