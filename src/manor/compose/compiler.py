@@ -60,6 +60,7 @@ class NativeProject:
     release: Data
     images: dict[str, str]  # daemon or command -> container
     volumes: dict[str, Data] = field(default_factory=dict)  # the named ones that the file mounts, with their options
+    mounts: dict[str, Mounts] = field(default_factory=dict, compare=False)  # by service
 
     @property
     def role(self) -> Data:
@@ -146,11 +147,12 @@ def _check_name(service: Service, services: dict[str, Service]) -> None:
 
 def _add_service(native: NativeProject, service: Service, services: dict[str, Service], base: str) -> None:
     _check_name(service, services)
-    mounts = Mounts(service, native.root)
+    mounts = native.mounts[service.name] = Mounts(service, native.root)
     overrides, config = image_overrides(service), container_config(service, mounts.volumes)
     config |= mounts.container_options
     if mounts.needs_stable_hostname:
         config.pop("unique-hostname", None)
+    overrides |= given({"mounted": mounts.possible_programs})
     check_secret_files(service)
     secrets = SecretArguments(service)
     overrides = secrets.hide_in_overrides(overrides)

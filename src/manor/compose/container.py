@@ -31,7 +31,7 @@ def image_overrides(service: Service) -> Data:
     spec = service.spec
     ports = listening_ports(service)
     # A worker often shares an image, and its EXPOSE, with a server. So an image's port counts only for its own command.
-    is_unchanged_server = service.awaited_as and spec.command is None and spec.entrypoint is None
+    is_unchanged_server = service.awaited_as and not spec.command and spec.entrypoint is None
     ready_port = next((port.removesuffix("/tcp") for port in ports if port.endswith("/tcp")), None)
     options = {
         "user": spec.user or None,
@@ -44,7 +44,7 @@ def image_overrides(service: Service) -> Data:
         "start-rules": start_rules(service, ports),
         "ready-port": ready_port or ("exposed" if is_unchanged_server else None),
     }
-    program = {"entrypoint": spec.entrypoint, "command": spec.command}
+    program = {"entrypoint": spec.entrypoint, "command": spec.command or None}  # Docker ignores an empty command
     return {key: words for key, words in program.items() if words is not None} | given(options)
 
 

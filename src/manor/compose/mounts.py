@@ -6,7 +6,7 @@ import os
 import posixpath
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -19,13 +19,15 @@ from manor.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.compose.spec import FileSpec, FileUse, Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.config.files import read_at_most
+from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import OWN_IDS_COUNT
-from manor.vagga.steps.image_config import image_volume_name
+from manor.vagga.steps.image_config import VolumePolicy, image_volume_name, volume_mount_points
 
 SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 TMPFS_BYTES: Final = 2**30
 TMPFS_MODE: Final = 0o1777
+EMPTY_DIRECTORY: Final = "/.manor/empty"
 
 KEEP_IMAGE_VOLUMES: Final = "keep-image-volumes"  # in `x-manor`
 GENERATED_FILES: Final = tuple(
@@ -64,6 +66,7 @@ class Mounts:
     def __init__(self, service: Service, root: Path) -> None:
         self._service = service
         self._anonymous: list[str] = []  # mount points that are treated like the image's VOLUMEs
+        self.steps: list[Tagged] = []
         self.volumes = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
         binds, own_targets = Binds(service, root, self._encrypted_file), [one.target for one in service.spec.volumes]
         for index, mount in enumerate(service.spec.volumes):
@@ -74,7 +77,7 @@ class Mounts:
             for target, volume in binds.translate(("volumes", index), mount):
                 if not any(map(Path(target).is_relative_to, inner)):
                     self._add(target, volume)
-        self.steps = binds.steps
+        self.steps += binds.steps
         for index, text in enumerate(service.spec.tmpfs):
             self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index), _tmpfs_owner(service, index)))
         for key, target, use, declared in file_uses(service):
@@ -92,6 +95,11 @@ class Mounts:
         return self._is_single_daemon and any("ship" in option and "read-only" not in option for option in options)
 
     @property
+    def possible_programs(self) -> list[str]:
+        """The mount points at or below which the service may find its command."""
+        return sorted(target for target, volume in self.volumes.items() if volume.tag not in ("Tmpfs", "RootDir"))
+
+    @property
     def container_options(self) -> Data:
         """The rest of the container config that concerns files."""
         return given(
@@ -106,6 +114,18 @@ class Mounts:
         prefix = self._service.name if self._is_single_daemon else None
         return given({"volumes": self._anonymous, "volume-prefix": prefix})
 
+    def data_volumes(self, declared: Iterable[str]) -> dict[str, DataVolume]:
+        """Return the `!Volume`s that the service will have, by mount point, if its image declares these VOLUMEs."""
+        options = self.image_options
+        policy = VolumePolicy(options.get("volume-prefix"), options.get("temporary-volumes", False))
+        of_image = {path: policy.mount(path) for path in volume_mount_points([*declared, *self._anonymous])}
+        mounts = {path: Tagged(mount.tag, mount.options) for path, mount in of_image.items()} | self.volumes
+        return {
+            path: DataVolume(**{key.replace("-", "_"): value for key, value in mount.value.items()})
+            for path, mount in mounts.items()
+            if mount.tag == "Volume"
+        }
+
     @property
     def _is_single_daemon(self) -> bool:
         service, spec = self._service, self._service.spec
@@ -118,6 +138,9 @@ class Mounts:
 
     def _mount(self, path: KeyPath, mount: Mount) -> Tagged | None:
         service = self._service
+        if mount.type == "tmpfs" and mount.read_only:
+            self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
+            return Tagged("ImagePath", EMPTY_DIRECTORY)
         if mount.type == "tmpfs":
             return _tmpfs(mount.tmpfs.size, mount.tmpfs.mode)
         if mount.type != "volume":
@@ -176,7 +199,9 @@ class Mounts:
             return None
         if len(content) > SECRET_BYTES_MAX:
             self._service.error(path, f"`{name}` is larger than 256 KiB; put it in the image")
-        options = {"mode": f"0o{use.mode:o}", "user": use.uid, "group": use.gid}
+        # Docker ignores the mode of a `file`, so one that is closed to others belongs to the process's user.
+        default = "0" if use.mode & stat.S_IROTH else None
+        options = {"mode": f"0o{use.mode:o}", "user": use.uid or default, "group": use.gid or default}
         return Tagged("SecretFile", given(options | {"content": self._service.target.encrypt(name, content)}))
 
 

@@ -35,10 +35,17 @@ def is_internal(service: Service) -> bool:
     return all(network.internal for network in _attached(owner).values())
 
 
-def extra_hosts(service: Service) -> dict[str, str]:
-    """Return name -> address or `host-gateway`."""
-    entries = (*network_owner(service).spec.extra_hosts, *service.spec.extra_hosts)
-    return dict(entry.partition("=")[::2] for entry in entries)
+def extra_hosts(service: Service) -> list[tuple[str, str]]:
+    """Return names with an address or `host-gateway`. A name may have several."""
+    entries = dict.fromkeys((*service.spec.extra_hosts, *network_owner(service).spec.extra_hosts))
+    return [entry.partition("=")[::2] for entry in entries]
+
+
+def _addresses_by_name(service: Service) -> dict[str, str | list[str]]:
+    found: dict[str, list[str]] = {}
+    for name, address in extra_hosts(service):
+        found.setdefault(name, []).append(address)
+    return {name: addresses if addresses[1:] else addresses[0] for name, addresses in found.items()}
 
 
 def network_options(service: Service) -> Data:
@@ -49,7 +56,7 @@ def network_options(service: Service) -> Data:
         if address == HOST_GATEWAY and not is_on_host_network(service) and (text := _closed_ports(service, name)):
             service.warn(("extra_hosts", index), text)
     internal = is_internal(service) or None
-    options = {"networks": network_names(service), "internal": internal, "extra-hosts": extra_hosts(service)}
+    options = {"networks": network_names(service), "internal": internal, "extra-hosts": _addresses_by_name(service)}
     return options | namespace_options(service)
 
 

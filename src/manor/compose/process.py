@@ -11,6 +11,9 @@ from manor.compose.parser.model import Data
 from manor.compose.service import Service
 from manor.compose.yaml_output import given
 from manor.kernel.sysctls import sysctl_problem
+from manor.lithos.formats.services import HOST_NAME
+from manor.lithos.process_config import OWN_IDS_COUNT
+from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal
 
 HOSTNAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 SERVER_PORT_WAIT_S: Final = 90  # below an update's `up-timeout`
@@ -56,10 +59,12 @@ def restart_policy(service: Service) -> RestartPolicy | None:
 
 
 def hostname(service: Service) -> str | None:
-    """Return the host name that the file states."""
+    """Return the host name that the file states, if the kernel takes it. A longer one is still an alias."""
     name = service.spec.hostname
     if name and not HOSTNAME.fullmatch(name):
-        service.error(("hostname",), "invalid host name; write up to 64 letters, digits and `_.-`")
+        service.warn(
+            ("hostname",), "the container cannot have this host name; write up to 64 letters, digits and `_.-`"
+        )
         return None
     return name or None
 
@@ -84,6 +89,7 @@ def sysctls(service: Service) -> dict[str, str]:
 def process_options(service: Service) -> Data:
     """Return these options of the lithos container config."""
     stated, default = hostname(service), default_hostname(service)
+    _check_process(service)
     options: Data = {
         "hostname": stated or default,
         "unique-hostname": stated is None or None,
@@ -103,6 +109,18 @@ def process_options(service: Service) -> Data:
             ),
         }
     return given(options)
+
+
+def _check_process(service: Service) -> None:
+    """Report now what would otherwise come up only with the built image."""
+    spec = service.spec
+    if spec.hostname and not service.is_command and not re.fullmatch(HOST_NAME, spec.hostname):  # it is an alias too
+        service.error(("hostname",), "invalid host name; write up to 64 letters, digits and `_.-`")
+    if spec.stop_signal and find_signal(spec.stop_signal, ALL_STOP_SIGNALS) is None:
+        service.warn(("stop_signal",), f"SIGTERM is sent instead; write one of {', '.join(ALL_STOP_SIGNALS)}")
+    for key, names in (("user", (spec.user or "").split(":")), ("group_add", spec.group_add)):
+        if any(re.fullmatch("[0-9]{1,20}", name) and int(name) >= OWN_IDS_COUNT for name in names):
+            service.error((key,), f"a container has no such id; write one below {OWN_IDS_COUNT}")
 
 
 def start_rules(service: Service, ports: Sequence[str]) -> Data:

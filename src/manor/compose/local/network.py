@@ -70,7 +70,7 @@ def resolver_files(service: Service, services: Sequence[Service]) -> dict[str, s
         reach = plan_network(owner, services)
         names, gateway = reach.zone.hosts, str(GATEWAY)
         servers = [dns.ADDRESS] if reach.has_resolver else reach.upstreams
-    hosts = [("localhost", LOOPBACK), *extra_hosts(service).items(), *names.items()]
+    hosts = [("localhost", LOOPBACK), *extra_hosts(service), *names.items()]
     hosts.append(("host.docker.internal", HOST_GATEWAY))
     resolver: list[tuple[str, ...]] = [("nameserver", server) for server in servers]
     resolver += [("search", *domains)] if (domains := owner.spec.dns_search) else []

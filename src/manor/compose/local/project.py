@@ -223,7 +223,7 @@ def _health_check(service: Service, config: RuntimeConfig) -> HealthCheck | None
         if HEALTHY in service.awaited_as:
             service.error((), f"another service waits for `{service.name}` to be healthy; add a `healthcheck`")
         return None
-    shell = (config.shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
+    shell = ["/bin/sh", "-c"] if test[0] == "CMD-SHELL" else []
     return HealthCheck(
         command=[*shell, *test[1:]],
         interval_s=check.interval_s,

@@ -103,7 +103,10 @@ class LocalMounts:
         return volumes
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
-        if mount.type == "tmpfs":
+        if mount.type == "tmpfs" and mount.read_only:
+            (empty := self._scratch / "empty").mkdir(exist_ok=True)
+            self._volumes[target] = _OwnPath(path=empty, read_only=True)
+        elif mount.type == "tmpfs":
             self._volumes[target] = Tmpfs(size=mount.tmpfs.size or TMPFS_BYTES, mode=mount.tmpfs.mode or TMPFS_MODE)
         elif mount.type == "bind":
             if mount.source not in TIME_ZONE_FILES and (path := self._allowed(key, mount.source)):

@@ -360,7 +360,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     internal: bool = False
     shared_network: HostName | None = None
     host_network: bool = False
-    extra_hosts: dict[HostName, HostAddress] = {}
+    extra_hosts: dict[HostName, HostAddress | tuple[HostAddress, ...]] = {}
     dns: tuple[IpAddress, ...] = ()
     dns_search: tuple[HostName, ...] = ()
     depends_on: tuple[HostName, ...] = ()
@@ -368,7 +368,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     restart_limit: Annotated[int, Range(0, NO_LIMIT)] | None = None
     restart_timeout: Timeout = 1.0
     kill_timeout: Timeout = 5.0
-    stop_signal: Literal["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"] = "TERM"
+    stop_signal: Literal["TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH", "ABRT", "ALRM", "KILL", "PWR"] = "TERM"
     kill_if_unhandled: bool = False
     pre_stop_delay: Timeout = 0.0
     readiness: Probe | None = None

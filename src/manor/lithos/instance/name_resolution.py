@@ -45,7 +45,8 @@ def _hosts(instance: Instance, master: MasterConfig) -> bytes:
     sandbox = instance.limits
     first = "".join(
         f"{_host_gateway(instance, master) if address == HOST_GATEWAY else address} {name}\n"
-        for name, address in instance.container.extra_hosts.items()
+        for name, addresses in instance.container.extra_hosts.items()
+        for address in ([addresses] if isinstance(addresses, str) else addresses)
     )
     hosts = first.encode() + _read(sandbox.hosts_file, "hosts-file")
     lines = [f"{address} {name}" for name, address in sorted(sandbox.additional_hosts.items())]

@@ -98,7 +98,8 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
 def environment(instance: Instance, *, term: str, secrets: Mapping[str, str]) -> tuple[str, ...]:
     """Return the main process's environment as `NAME=value`, except for the variables that hold its PID."""
     config = instance.container
-    variables = {"TERM": term, "HOME": "/", **dict(instance.environ)}
+    lacks_terminal = config.networks and term == "dumb"  # Docker sets no TERM then
+    variables = {**({} if lacks_terminal else {"TERM": term}), "HOME": "/", **dict(instance.environ)}
     if (hostname := hostname_of(instance)) is not None:
         variables["HOSTNAME"] = hostname
     if config.socket_activated:

@@ -160,7 +160,7 @@ def _workdir_findings(instance: Instance) -> Iterator[Finding]:
 
 def _executable_findings(instance: Instance) -> Iterator[Finding]:
     path = normal(instance.container.executable)
-    if volume_above(instance.volumes, path) is not None:
+    if volume_above(instance.volumes, path, or_at=True) is not None:
         return
     try:
         found = stat_inside(instance.image, path)

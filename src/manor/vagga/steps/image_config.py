@@ -10,7 +10,7 @@ import hashlib
 import os
 import re
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -30,6 +30,7 @@ from manor.vagga.steps.image_probes import StartRules, command_probes, port_prob
 IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
+ALL_STOP_SIGNALS: Final = (*STOP_SIGNALS, "ABRT", "ALRM", "KILL", "PWR")  # for nodes that also know `start-rules`
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,17 @@ def image_volume_name(prefix: str, path: str) -> str:
     return f"{words}-{hashlib.sha256(os.fsencode(f'{prefix}:{path}')).hexdigest()[:6]}"
 
 
+def volume_mount_points(declared: Iterable[str]) -> list[str]:
+    """Normalise an image's VOLUMEs, and leave out those that cannot be mounted."""
+    return sorted({path for path in map(_absolute, declared) if path.split("/")[1] not in ("", "dev", "proc", "sys")})
+
+
+def is_image_volume(volume: str, prefix: str) -> bool:
+    """Whether the name is one that `image_volume_name` gives for this prefix."""
+    start = image_volume_name(prefix, "/").rpartition("-")[0]
+    return re.fullmatch(f"{start}-.+-[0-9a-f]{{6}}", volume) is not None
+
+
 def resolve_user(root: Path, text: str | None) -> Account:
     """Resolve an image's `USER[:GROUP]`. Raises PreparationError."""
     try:
@@ -80,17 +92,18 @@ def lithos_config(
     ready_port: int | None = None,
     start_rules: StartRules | None = None,
     volume_policy: VolumePolicy = ANONYMOUS_VOLUMES,
+    mounted: Sequence[str] = (),
 ) -> str:
     """Return the text of /config/image.yaml for the image unpacked at `root`.
 
     `groups` are added to the user's. Without a health check, an instance is ready once `ready_port` is open.
+    A program may also come from a file or directory that will be `mounted`.
     """
     import yaml
 
     account = resolve_user(root, config.user)
     environ = {"PATH": PATH, "HOME": account.home, **config.variables}
-    command = _absolute_command(root, config, config.command())
-    volumes = sorted({_absolute(path) for path in config.volumes or ()})
+    command = _absolute_command(root, config, config.command(), mounted)
     fields = {
         "kind": "CommandOrDaemon",
         "executable": command[0] if command else None,
@@ -102,16 +115,14 @@ def lithos_config(
         "supplementary-groups": sorted({*account.groups, *(resolve_user(root, f":{name}").gid for name in groups)}),
         "writable-root": True,
         "pid-1": any(_exists(root, path) for path in ("/etc/s6-overlay", "/etc/s6")) or None,  # s6 insists on it
-        "stop-signal": _stop_signal(config.stop_signal or "TERM"),
+        "stop-signal": _stop_signal(config.stop_signal or "TERM", ALL_STOP_SIGNALS if start_rules else STOP_SIGNALS),
         "kill-timeout": 10,
         "fileno-limit": 65536,
-        **_probes(root, config, ready_port, start_rules),
+        **_probes(root, config, ready_port, start_rules, mounted),
         "expose": sorted(
             {port.removesuffix("/tcp") for port in map(str.lower, config.exposed_ports or ()) if _is_port(port)}
         ),
-        "volumes": {
-            path: volume_policy.mount(path) for path in volumes if path.split("/")[1] not in ("", "dev", "proc", "sys")
-        },
+        "volumes": {path: volume_policy.mount(path) for path in volume_mount_points(config.volumes or ())},
         "_entrypoint": config.entrypoint,
         "_cmd": config.cmd,
     }
@@ -125,32 +136,42 @@ def lithos_config(
     return header + yaml.dump(given, Dumper=Dumper, sort_keys=False, width=1 << 30)
 
 
-def _probes(root: Path, config: RuntimeConfig, ready_port: int | None, rules: StartRules | None) -> dict[str, Any]:
+def _probes(
+    root: Path, config: RuntimeConfig, ready_port: int | None, rules: StartRules | None, mounted: Sequence[str]
+) -> dict[str, Any]:
     if rules is not None and config.volumes:
         rules = replace(rules, patient=True)
     check = config.healthcheck
     if check is None or len(test := check.test or []) < 2 or test[0] not in ("CMD", "CMD-SHELL"):
         return port_probes(ready_port, rules) if ready_port else {}
-    shell = (config.shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
-    return command_probes(_absolute_command(root, config, [*shell, *test[1:]]), check, rules)
+    own_shell = config.shell if rules is None else None  # Docker's checks ignore the image's SHELL
+    shell = (own_shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
+    return command_probes(_absolute_command(root, config, [*shell, *test[1:]], mounted), check, rules)
 
 
-def _absolute_command(root: Path, config: RuntimeConfig, words: Sequence[str]) -> list[str]:
+def _absolute_command(root: Path, config: RuntimeConfig, words: Sequence[str], mounted: Sequence[str]) -> list[str]:
     """lithos does not search PATH. A missing program is no error yet: a later step or a volume may provide it."""
     if not words:
         return []
     directory = _absolute(config.working_dir or "/")
-    program = find_program(root, words[0], config.variables.get("PATH", PATH), directory)
+    entries = [""] if "/" in words[0] else config.variables.get("PATH", PATH).split(":")
+    places = [os.path.join(directory, entry, words[0]) for entry in entries]
+    found = [place for place in places if _absolute(place) in mounted or find_program(root, place, "")]
+    found += [place for place in places if any(map(Path(_absolute(place)).is_relative_to, mounted))]
     fallback = os.path.join(directory if "/" in words[0] else "/usr/bin", words[0])
-    return [_absolute(program or fallback), *map(_literal, words[1:])]
+    return [_absolute(found[0] if found else fallback), *map(_literal, words[1:])]
 
 
-def _stop_signal(text: str) -> str | None:
-    for name in STOP_SIGNALS:
-        if text.upper().removeprefix("SIG") in (name, str(signal.Signals[f"SIG{name}"].value)):
-            return name
-    warn(f"lithos does not support the image's stop signal {text} and will send SIGTERM")
-    return None
+def find_signal(text: str, names: Sequence[str]) -> str | None:
+    """Return which of the names a text such as `SIGINT`, `int` or `2` means."""
+    wanted = text.upper().removeprefix("SIG")
+    return next((name for name in names if wanted in (name, str(signal.Signals[f"SIG{name}"].value))), None)
+
+
+def _stop_signal(text: str, supported: Sequence[str]) -> str | None:
+    if (name := find_signal(text, supported)) is None:
+        warn(f"lithos does not support the image's stop signal {text} and will send SIGTERM")
+    return name
 
 
 def _is_port(text: str) -> bool:

@@ -59,13 +59,14 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     volume_prefix: str | None = None
     temporary_volumes: bool = False
     start_rules: StartRules | None = None
+    mounted: tuple[str, ...] = ()
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
         """Later options count only when they are set, so that images of earlier releases keep their versions."""
         inputs = super().counts(files)
         if not self.health_check.start_interval:
             del inputs["health_check"]["start_interval"]
-        later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules")
+        later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules", "mounted")
         return {name: value for name, value in inputs.items() if value or name not in later}
 
     def build(self, guest: BuildRoot) -> None:
@@ -80,6 +81,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             ready_port=self._ready_port(config),
             start_rules=self.start_rules,
             volume_policy=policy,
+            mounted=self.mounted,
         )
         guest.write(self.path, text.encode())
 
