@@ -11,7 +11,7 @@ from manor.config.loader import load
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import Release
-from manor.deployment.start_times import extend_up_timeout
+from manor.deployment.start_times import extend_up_timeout, limit_patience
 from manor.lithos.process_config import ContainerConfig
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
@@ -72,6 +72,8 @@ def test_restart_policies(directory, options, policy):
         ("restart: 'on-failure:many'", "unknown restart policy"),
         ("deploy: {restart_policy: {condition: maybe}}", "write `none`, `on-failure` or `any`"),
         ("hostname: 'a b'", "invalid host name"),
+        ("user: '1000:70000'", "write one below 65536"),
+        ("group_add: [staff, 65536]", "write one below 65536"),
         ("sysctls: {vm.max_map_count: 262144}", "`vm.max_map_count` is not a parameter of the container's own"),
         ("sysctls: [net.core.somaxconn]", "invalid value"),
     ],
@@ -126,6 +128,29 @@ def test_an_update_has_time_for_the_checks_of_an_image(directory):
     )
     extend_up_timeout(Release("shop", ProjectRole(image="i"), directory / "image", "i", metadata))
     assert metadata["role"]["update"]["up-timeout"] == "660"
+
+
+def test_a_host_name_that_earlier_releases_took_is_only_ignored(directory):
+    job = "hostname: '{{.Node.Hostname}}', x-manor: {schedule: '1 2 * * *'}"
+    for options in (f"hostname: {'a' * 40}.{'b' * 40}", job):
+        result = compiled(directory, options)
+        assert result.config("app").hostname == "app" and "cannot have this host name" in result.warnings
+
+
+def test_stop_signals(directory):
+    assert "stop-signal: PWR" in image_yaml(directory, "stop_signal: '30'")
+    assert "SIGTERM is sent instead" in compiled(directory, "stop_signal: SIGRTMIN+3").warnings
+
+
+def test_only_a_service_that_writes_to_a_volume_may_start_without_a_time_limit(directory):
+    (directory / "config").mkdir()
+    daemons = {}
+    for name, read_only in (("db", "false"), ("nginx", "true")):
+        text = f"executable: /x\nvolumes: {{/data: !Volume {{name: data, read-only: {read_only}}}}}"
+        (directory / f"config/{name}.yaml").write_text(text)
+        daemons[name] = {"image": "i", "config": f"/config/{name}.yaml", "patient": True}
+    limit_patience(Release("shop", ProjectRole(image="i"), directory, "i", {"daemons": daemons}))
+    assert (daemons["db"]["patient"], daemons["nginx"]["patient"]) == (True, False)
 
 
 def test_a_dockerfiles_start_interval_is_kept_from_buildah():

@@ -1,10 +1,11 @@
-"""Give an update time for the health checks of its images, whose timing is known only after the build."""
+"""Give an update time for the starts of its services, whose checks and volumes are known only after the build."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from manor.deployment.release import Release
+from manor.lithos.formats.container import DataVolume
 from manor.lithos.process_config import read_container
 from manor.vagga.steps.image_probes import PROBE_SECONDS_MAX
 
@@ -26,3 +27,11 @@ def extend_up_timeout(release: Release) -> None:
     update = release.metadata["role"]["update"]
     if needed_s + longest_period_s > float(update["up-timeout"]):
         update["up-timeout"] = str(round(needed_s + longest_period_s))
+
+
+def limit_patience(release: Release) -> None:
+    """Keep the time limit for services that only read their volumes: stopping those can damage nothing."""
+    for daemon in release.metadata["daemons"].values():
+        if (root := release.root_of(daemon["image"])) is not None:
+            volumes = read_container(root, daemon["config"]).value.volumes.values()
+            daemon["patient"] = any(isinstance(volume, DataVolume) and not volume.read_only for volume in volumes)
