@@ -46,12 +46,16 @@ def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding
 def _remote_findings(remote: Remote) -> Iterator[Finding]:
     """Run `manor doctor` on a host and return its problems."""
     try:
-        answer = remote.run("command -v manor >/dev/null || exit 66\nmanor doctor --json 2>/dev/null || true")
+        answer = remote.run(
+            "command -v manor >/dev/null || { echo null; exit; }\nmanor doctor --json 2>/dev/null || true"
+        )
     except ManorError as error:
-        text = "manor is not installed there; run `manor setup`" if "status 66" in str(error) else str(error)
-        yield Finding(remote.login, Verdict.LACKING, text)
+        yield Finding(remote.login, Verdict.LACKING, str(error))
         return
-    found = [one for one in json.loads(answer) if one["verdict"] != Verdict.GOOD.value]
+    if (findings := json.loads(answer)) is None:
+        yield Finding(remote.login, Verdict.LACKING, "manor is not installed there; run `manor setup`")
+        return
+    found = [one for one in findings if one["verdict"] != Verdict.GOOD.value]
     for one in found:
         yield Finding(f"{remote.login}: {one['what']}", Verdict(one["verdict"]), one["text"])
     if not found:

@@ -9,6 +9,7 @@ from typing import Final
 from manor.verwalter.health.snapshot import Snapshot, name_nodes
 from manor.verwalter.models import InstanceInfo, Kind, Problem, RoleInfo, Severity
 from manor.verwalter.projects.compose import is_compose_project
+from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
 
 START_GRACE_MS: Final = 30_000
@@ -67,12 +68,12 @@ def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem
             subject=daemon,
             remedy="Correct its name in roles.yaml, or deploy a release that has it.",
         )
-    awaits_first_release = role.version is None and (role.error or "").startswith(("no version", "no usable"))
-    if role.error is not None and "rolled back" in role.error:  # a changed declaration; the role is still scheduled
+    awaits_first_release = role.version is None and role.error == RoleError.NO_VERSION
+    if role.error == RoleError.DECLARATION_ROLLED_BACK:  # the role is still scheduled
         yield snapshot.problem(
             Kind.UPDATE_ROLLED_BACK,
             "warning",
-            role.error,
+            RoleError.DECLARATION_ROLLED_BACK.value,
             role=name,
             remedy="Find the cause in its output.",
             command=_logs_command(snapshot, name),

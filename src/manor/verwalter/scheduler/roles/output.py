@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
 from manor.verwalter.scheduler.roles.declaration import Daemon, PerNode, Scaled
 from manor.verwalter.scheduler.roles.nodes import Node
@@ -55,7 +56,7 @@ def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
     part.setdefault("rollback_to", rollback_target(this))
     part = {key: value for key, value in _details(this, placed).items() if value} | part  # `vars` may use these names
     if state.update is None and state.rejected_setups:
-        part["info"]["error"] = "the changed declaration was rolled back; fix it, or `restart` the role to try again"
+        part["info"]["error"] = RoleError.DECLARATION_ROLLED_BACK.value
     if state.update is not None:
         part["update"] = _update(this)
     elif this.waits_for:

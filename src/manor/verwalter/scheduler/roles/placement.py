@@ -15,10 +15,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import Final
 
 from manor.verwalter.scheduler.roles.declaration import Placement
 from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.volume_wait import VolumeWait
+
+NO_IMAGE: Final = "image not there"  # the one exclusion that an update waits out
 
 Counts = dict[str, int]  # host name -> instances
 Needs = Mapping[str, float]  # one instance's share of the nodes' capacity
@@ -125,7 +128,7 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
         return f"require {unmet}"
     if node.host in request.avoid:
         return f"not-with {request.avoid[node.host]}"
-    return None if node.has_image(request.sandbox, request.images[slot]) else "image not there"
+    return None if node.has_image(request.sandbox, request.images[slot]) else NO_IMAGE
 
 
 def place(

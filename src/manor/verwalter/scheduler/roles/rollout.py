@@ -16,7 +16,7 @@ from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.declaration import Step
 from manor.verwalter.scheduler.roles.pacing import Order, update_order
-from manor.verwalter.scheduler.roles.placement import Request, exclusion
+from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
@@ -215,7 +215,7 @@ def _waits_for_images(this: RoleRound, update: Update, slot: str) -> bool:
             role=this.name, daemon=daemon, rules=rules, sandbox=this.sandbox,
             wanted={}, images={slot: setup.image}, needs={},
         )  # fmt: skip
-        lacking |= {host for host, node in this.nodes.items() if exclusion(request, node, slot) == "image not there"}
+        lacking |= {host for host, node in this.nodes.items() if exclusion(request, node, slot) == NO_IMAGE}
     if not lacking:
         return False
     if update.image_ts is None:

@@ -20,6 +20,7 @@ from manor.config.errors import ManorError
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, Sources
+from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import (
     auto_update,
     backups,
@@ -238,9 +239,7 @@ class _Round:
                 self.parts[name] = self._empty(this, problem)
                 return
             if first not in versions.usable:
-                self.parts[name] = self._empty(
-                    this, f"version {pin} is missing" if pin else "no version that can be used"
-                )
+                self.parts[name] = self._empty(this, f"version {pin} is missing" if pin else RoleError.NO_VERSION.value)
                 return
             this.state.slots = {"a": this.new_slot(first)}
             this.say(f"first version {first}")
