@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -91,14 +91,16 @@ class LogSearch:
                 self._logs[file.name] = _Log(file, self._query, last)
                 self._truncated |= self._logs[file.name].reader.skipped
                 self._check_retention(file)
-        tail: deque[OutputLine] = deque(maxlen=last)
-        for _, line in heapq.merge(*(log.lines() for log in self._logs.values()), key=lambda item: item[0]):
+        tails: dict[str, deque[tuple[int, OutputLine]]] = defaultdict(lambda: deque(maxlen=last))
+        merged = heapq.merge(*(log.lines() for log in self._logs.values()), key=lambda item: item[0])
+        for number, (_, line) in enumerate(merged):
             if line is None or last is None:
                 yield line
             else:
+                tail = tails[line.instance if self._query.per_instance else ""]
                 self._truncated |= len(tail) == last
-                tail.append(line)
-        yield from tail
+                tail.append((number, line))
+        yield from (line for _, line in heapq.merge(*tails.values()))
         self.resume_at = max(self.resume_at, started_at)
 
     def _check_retention(self, file: lithos.Written) -> None:

@@ -123,6 +123,7 @@ def _output_query(request: Request) -> OutputQuery:
         grep=given.get("grep", ""),
         ignore_case=given.get("ignore_case", "").lower() in ("1", "true"),
         context=context,
+        per_instance=given.get("per_instance", "").lower() in ("1", "true"),
         last=None if given.get("order") == "oldest" else min(_count(request, "last", LINES), LINES_MAX),
     )
 

@@ -70,7 +70,7 @@ OPERATIONS: Final = {
     "/v1/logs/output/{role}": Operation(
         "Output of a role's instances and jobs on one node",
         OutputPage,
-        "node process instance since until grep ignore_case context last order after",
+        "node process instance since until grep ignore_case context last per_instance order after",
     ),
     "/v1/audit": Operation("The audit log", list[models.AuditEntry], "node who since last"),
     "/v1/certificates": Operation("TLS certificates of the ingress", _CERTIFICATES),
@@ -102,6 +102,7 @@ PARAMETERS: Final = {
     "grep": "Only lines that contain this text.",
     "ignore_case": "`1` makes `grep` ignore case.",
     "context": "Number of lines around each match.",
+    "per_instance": "`1` applies `last` to each instance.",
     "order": "`oldest` pages forward from `since`.",
     "after": "The `next` of the previous response.",
 }

@@ -77,6 +77,7 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     ignore_case: bool = False
     context: int = 0
     last: int | None = None
+    per_instance: bool = False  # `last` counts the lines of each instance
 
     def selects(self, instance: str) -> bool:
         """Whether the log `SANDBOX/NAME` is wanted. The process `web` includes `web-a`, `web-b` and `cmd.web`."""
