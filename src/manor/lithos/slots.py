@@ -90,6 +90,7 @@ class Slot:
     stop_asked_at: float | None = None  # at shutdown, how long to wait for its dependents
     probe: ProbeState | None = None
     oom_kills: int = 0
+    exit_status: int | None = None
     final_exit: FinalExit | None = None  # it stays stopped
     waits_for: str | None = None  # a service in `depends-on`
 
@@ -153,6 +154,7 @@ class Slot:
             next_start=round((self.not_before + to_epoch_s) * 1000) if waits else None,
             error=self.final_exit.error if self.final_exit else self.error,
             oom_kills=self.oom_kills,
+            exit_status=self.exit_status,
             pending=self.pending,
             waits_for=self.waits_for,
         )

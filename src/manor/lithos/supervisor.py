@@ -113,7 +113,7 @@ class Supervisor:
     def _remember(self, slot: Slot, before: InstanceStatus | None) -> None:
         if before is None or before.waits_for is not None:
             return
-        slot.restarts, slot.oom_kills = before.restarts, before.oom_kills
+        slot.restarts, slot.oom_kills, slot.exit_status = before.restarts, before.oom_kills, before.exit_status
         if slot.instance is not None and before.oom_kills and before.image == slot.instance.entry.image:
             slot.error = before.error
         slot.started_before = before.state not in ("waiting", "broken") or bool(before.restarts or before.error)
@@ -643,6 +643,7 @@ class Supervisor:
             return []
         if slot.phase is Phase.KILLED:  # the SIGKILL was ours
             ending = replace(ending, out_of_memory=False)
+        slot.exit_status = ending.code if ending.signal is None else 128 + ending.signal
         entry = slot.name.entry
         if record.term_sent_at is None:
             slot.error = str(ending)

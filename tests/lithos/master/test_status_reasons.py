@@ -25,6 +25,7 @@ def test_an_oom_kill_is_told_apart_from_other_kills(machine):
         wait_until(lambda turn=turn: machine.instances()["shop/web.0"].restarts == turn, machine.describe)
         status = machine.instances()["shop/web.0"]
         assert (status.error, status.oom_kills) == (f"killed by signal SIGKILL[9]{cause}", 1)
+        assert status.exit_status == 137
     assert machine.metric("oom_kills_total") == 1 and machine.output().count("(out of memory)") == 1
 
 

@@ -65,6 +65,9 @@ export type Allowances = {
   writable_paths?: Array<string>
   memory?: number | null
   pids?: number | null
+  host_ports?: Array<number>
+  host_network?: boolean
+  direct_ports?: boolean
 }
 
 export type AuditEntry = {
@@ -244,6 +247,7 @@ export type Instance = {
   overlay_address?: string | null
   listening?: boolean
   error?: string | null
+  exit_status?: number | null
 }
 
 export type InstanceInfo = {

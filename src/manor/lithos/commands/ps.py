@@ -11,7 +11,10 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, TypeVar
 
+import msgspec
+
 from manor.lithos.commands.options import parser, run_reporting_errors
+from manor.lithos.commands.process_list import list_processes
 from manor.lithos.commands.scan import TICKS_PER_S, RunningInstance, Tree, Usage, scan
 from manor.lithos.errors import LithosError
 
@@ -34,6 +37,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     form.add_argument("--json", action="store_true", help="print JSON")
     form.add_argument("--watch", action="store_true", help="show a table that refreshes every second")
     form.add_argument("--pid", metavar="NAME", help="print the pid of the main process of instance NAME")
+    form.add_argument("--processes", metavar="NAME", nargs="+", help="print the processes of these instances as JSON")
     return made.parse_args(argv)
 
 
@@ -50,6 +54,11 @@ def run(options: argparse.Namespace) -> int:
                 print(one.main_pid)
                 return 0
         raise LithosError(f"{options.pid} is not running")
+    if options.processes is not None:
+        named = [one for tree in trees for one in tree.instances if str(one.name) in options.processes]
+        processes = [process for one in named for process in list_processes(str(one.name), one.init_pid)]
+        print(json.dumps(msgspec.to_builtins(processes)))
+        return 0
     if options.json:
         print(json.dumps(json_document(trees)))
         return 0

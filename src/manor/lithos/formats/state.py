@@ -246,6 +246,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         error: the last reason for `waiting`, `broken` or a restart.
         next_start: when `restart-timeout` ends, while `waiting`.
         oom_kills: how many of its exits the OOM killer caused.
+        exit_status: that of its last exit; 128 + N after signal N.
         pending: a configuration change that the running container has not picked up.
         waits_for: the service in `depends-on` that holds up its first start.
     """
@@ -265,6 +266,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     next_start: int | None = None
     oom_kills: int = 0
+    exit_status: int | None = None
     pending: str | None = None
     waits_for: str | None = None
 

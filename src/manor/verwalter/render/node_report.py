@@ -280,6 +280,7 @@ class Reporter:
                     overlay_address=one.overlay_address,
                     listening=one.listening,
                     error=one.error or one.pending,
+                    exit_status=one.exit_status,
                 )
                 for one in (status.instances if status is not None else ())
             },

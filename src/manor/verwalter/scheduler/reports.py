@@ -43,6 +43,7 @@ class Instance(msgspec.Struct, kw_only=True):
     overlay_address: str | None = None
     listening: bool = False
     error: str | None = None
+    exit_status: int | None = None  # of its last exit; 128 + N after signal N
 
 
 class Job(msgspec.Struct, kw_only=True):
