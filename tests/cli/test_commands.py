@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
@@ -55,7 +56,9 @@ def manor(tmp_path, monkeypatch, capsys):
     (tmp_path / "compose.yaml").write_text(
         "name: shop\nservices:\n  web: {image: 'web:${TAG:-1}'}\n  tool: {image: tool, profiles: [debug]}\n"
     )
-    responses = {"/v1/schedule": {"schedule": schedule()}, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
+    envelope = {"schedule": schedule(), "data": schedule()}
+    responses = {"/v1/schedule": envelope, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
 
@@ -83,6 +86,8 @@ def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
     ]
     assert "stopped by ann, overrides the file" in manor("ps db")[1]
     assert [one["manual_count"] for one in json.loads(manor("ps --json")[1])] == [0, None]
+    assert manor("ps -q --status exited") == (0, "db\n")
+    assert manor("ps --format json") == manor("ps --json")
     monkeypatch.chdir("/")
     assert manor("ps --services") == (0, "shop/db\nshop/web\n")
 
@@ -107,9 +112,12 @@ def test_releases_tell_what_became_of_each(manor):
         ("scale web=2 wbe=1", 1, "no deployed service `wbe`; it has db, web"),
         ("-p staging stop", 1, "`staging` is not deployed"),
         ("stop -p staging shop/web", 2, "not in the project `staging`"),
-        ("down", 1, "stops all of shop on the cluster `live`; confirm it with --yes"),
-        ("down -v", 2, "`manor volumes remove NAME`"),
-        ("up -d", 2, "`manor deploy` runs it on a cluster"),
+        ("down", 1, "would stop all of shop on the cluster `live`; confirm it with --yes"),
+        ("down -v", 1, "shop and delete the volume shop/data for good on the cluster `live`; confirm it with --yes"),
+        ("--dry-run down -v --yes", 0, "would stop all of shop and delete the volume shop/data for good"),
+        ("down web", 2, "use `manor stop web`"),
+        ("kill wbe", 1, "no deployed service `wbe`"),
+        ("ps --local", 1, "shop does not run on this machine"),
         ("pull", 2, "use `manor deploy --pull`"),
         ("run tol", 1, "no service `tol`; it has db, web, tool"),
     ],
@@ -119,12 +127,22 @@ def test_a_refusal_is_one_line_and_changes_nothing(manor, words, status, message
     assert result[0] == status and message in result[1] and result[1].count("\n") == 1
 
 
+def test_down_deletes_volumes_only_for_the_typed_name_and_never_an_external_one(manor, monkeypatch, tmp_path):
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("builtins.input", lambda _: "y")
+    assert manor("down -v") == (1, "manor down: not confirmed; nothing was changed\n")
+    with open(tmp_path / "compose.yaml", "a") as file:
+        file.write("  db: {image: db, volumes: ['rows:/rows']}\nvolumes: {rows: {external: true, name: data}}\n")
+    assert manor("down -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
+
+
 def test_config_prints_the_resolved_project(manor, monkeypatch):
     monkeypatch.setenv("TAG", "2")
     assert yaml.safe_load(manor("config")[1])["services"]["web"]["image"] == "web:2"
     assert manor("--profile debug config --services") == (0, "tool\nweb\n")
     assert manor("config --profiles --json") == (0, '["debug"]\n')
-    assert manor("config -q") == (0, "")
+    assert manor("config -q") == manor("config --images -o list") == (0, "")
+    assert Path("list").read_text() == "web:2\n"
 
 
 def test_bash_completes_commands_and_their_options(manor):

@@ -1,12 +1,17 @@
-"""`manor exec` picks a running instance and connects the caller to a program in it."""
+"""`manor exec` connects the caller to a program in a running instance. `top` and `kill` reach instances too."""
 
+import json
 import os
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from manor.cli import exec as manor_exec
+from manor.cli import kill, top
 from manor.cli.clusters import THIS_MACHINE, Cluster
 from manor.config.errors import ManorError
+from manor.verwalter.models import NodeInfo
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.machine import BIN, SLEEPER
 
@@ -41,11 +46,22 @@ def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch
         (tmp_path / program).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.chdir(tmp_path)
-    responses = {"/v1/schedule": {"schedule": SCHEDULE}, "/v1/status": {"hostname": "b"}}
-    monkeypatch.setattr(Cluster, "any_agent", lambda _: responses)
+    report = {"id": "b", "hostname": "b", "at": 0, "instances": {"shop/web-b.0": {"state": "ready", "since": 0}}}
+    nodes = msgspec.convert({"b": {"report": report}}, dict[str, NodeInfo])
+    responses = {"/v1/schedule": {"schedule": SCHEDULE}, "/v1/status": {"hostname": "b"}, "/v1/nodes": nodes}
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster.of_host(THIS_MACHINE))
 
     assert manor_exec.main(["store/web", "--", "sh", "-c", 'echo $LITHOS_NAME "$0"; exit 7', "it's  $HOME"]) == 7
     assert capfd.readouterr().out == "shop/web-b.0 it's  $HOME\n"
     assert manor_exec.main(["--index", "1", "store/web"]) == 1
     assert "not running on this node: shop/web-b.1" in capfd.readouterr().err
+
+    assert top.main(["store/web", "--json"]) == 0
+    processes = json.loads(capfd.readouterr().out)
+    assert {(process["instance"], process["node"]) for process in processes} == {("shop/web-b.0", "b")}
+    script = 'read -r word < "/proc/$0/cmdline"; echo "$word"'  # the shell drops the separators
+    assert manor_exec.main(["store/web", "--", "sh", "-c", script, str(processes[0]["pid"])]) == 0
+    assert capfd.readouterr().out == "".join(processes[0]["command"]) + "\n"
+    assert kill.main(["store/web", "-s", "cont"]) == 0
+    assert capfd.readouterr().out == "store/web: sent SIGCONT to 1 instance\n"

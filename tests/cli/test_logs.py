@@ -135,6 +135,16 @@ def test_every_omission_is_reported(nodes, node, run):
     assert "b: its output is missing: timed out" in run("shop")[1]
 
 
+def test_tail_counts_for_each_container_and_lines_for_each_node(nodes, node, run):
+    node.write(numbered(0, 5), age_s=300, name="db-a.0")
+    node.write(numbered(10, 15), age_s=200)
+    nodes["b"].write(numbered(20, 25), age_s=100)
+    assert run("shop --tail 2") == (["3", "4", "13", "14", "23", "24"], "")
+    assert run("shop --tail 1 --grep 3")[0] == ["3", "13", "23"]
+    assert run("shop --tail 0") == ([], "")
+    assert run("shop --lines 2")[0] == ["13", "14", "23", "24"]
+
+
 def test_a_daemon_an_instance_or_a_job_is_selected(node, run):
     names = ["web-a.0", "web-a.1", "web-b.0", "webhook-a.0", "cmd.migrate"]
     for age, name in enumerate(reversed(names)):

@@ -177,6 +177,13 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     serves("web/", "first")
     serves("db:5432/starts", PASSWORD)  # started once
 
+    assert manor("kill", "wiki/db") == "wiki/db: killed\n"
+    assert manor("wait", "wiki/db") == "wiki/db: stopped\n"
+    assert "starting db" not in manor("run", "--no-deps", "wiki/web", "busybox", "true")
+    assert manor("run", "wiki/web", "busybox", "wget", "-qO-", "http://db:5432/starts").endswith(PASSWORD * 2)
+    assert "wiki/data is deleted" in manor("down", "-p", "wiki", "-v", "--yes")
+    assert "wiki" not in manor("volumes") + manor("status", status=None)
+
 
 def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp_path):
     """This kills a node, so it comes last."""

@@ -1,6 +1,7 @@
 """`manor up` with real rootless containers, and `manor init`."""
 
 import contextlib
+import json
 import os
 import shutil
 import socket
@@ -113,6 +114,31 @@ def test_services_run_without_root_and_keep_their_data(users_project, prepare):
         assert "seed run run secret" in log.read_text()
     assert manor(project, "up", "--remove-volumes").returncode == 0
     assert os.listdir(project.home / ".local/share/manor/volumes") == [".project.lock"]
+
+
+@pytest.mark.system
+def test_a_project_runs_in_the_background_until_down(project, prepare):
+    prepare(project, COMPOSE.replace("    secrets: [token]\n", "").replace(" $$(cat /run/secrets/token)", ""))
+    project.write("compose.override.yaml", 'services: { web: { volumes: [".:/app"] } }')
+    project.write("index.html", "one")
+    try:
+        started = manor(project, "up", "--wait", "--build")
+        assert started.returncode == 0, started.stderr
+        wait_for(lambda: page(project) == "one")
+        states = {service["service"]: service["state"] for service in json.loads(manor(project, "ps", "--json").stdout)}
+        assert states == {"db": "running", "web": "running", "web:before": "completed"}
+        assert manor(project, "logs", "--local", "--tail", "1", "web:before").stdout == "web:before | seed run\n"
+        assert "`manor down --local`" in manor(project, "up").stderr
+        assert manor(project, "up", "-d").returncode == 0
+        wait_for(lambda: manor(project, "logs", "--no-log-prefix", "web:before").stdout == "seed run run\n")
+        assert "confirm it with --yes" in manor(project, "down", "-v").stderr
+    finally:
+        stopped = manor(project, "down", "--local", "-v", "--yes")
+    assert stopped.returncode == 0, stopped.stderr
+    assert page(project) is None and not list(project.home.glob(".local/share/manor/volumes/*/data"))
+    project.write("compose.override.yaml", "services: { db: { command: busybox false } }")
+    failed = manor(project, "up", "-d")
+    assert failed.returncode == 1 and "db is not healthy" in failed.stderr
 
 
 @pytest.mark.system

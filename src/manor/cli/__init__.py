@@ -8,32 +8,39 @@ from importlib import import_module
 from typing import Final
 
 USAGE: Final = 2
+
+# The options that may stand before the command's name, as in `docker compose`.
 _LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
-    flag: flag for flag in ("--project-name", "--file", "--env-file", "--profile", "--cluster")
+    f"--{name}": f"--{name}"
+    for name in "project-name file env-file profile cluster project-directory ansi progress parallel".split()  # noqa: SIM905
 }
+_LEADING_SWITCHES: Final = ("--dry-run", "--compatibility", "--all-resources")
 
 _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> name -> entry point, summary
     "Develop on this machine": {
         "init": ("manor.cli.init:main", "write a compose.yaml for the project in this directory"),
-        "up": ("manor.cli.up:main", "run a Compose project on this machine"),
+        "up": ("manor.cli.up:main", "run a Compose project on this machine; -d in the background"),
         "config": ("manor.cli.config:main", "print the resolved Compose file"),
     },
     "Deploy a project": {
-        "deploy": ("manor.cli.deploy:main", "build, deliver and roll out what changed"),
+        "deploy": ("manor.cli.deploy:main", "run it on the cluster: build, deliver and roll out what changed"),
         "releases": ("manor.cli.releases:main", "list the releases: time, commit, deployer, result"),
         "rollback": ("manor.cli.rollback:main", "return to an earlier release"),
         "scale": ("manor.cli.scale:scale", "set the number of instances of services"),
         "restart": ("manor.cli.restart:main", "replace the instances of services, in a rolling update"),
         "stop": ("manor.cli.scale:stop", "stop services"),
         "start": ("manor.cli.scale:start", "start stopped services"),
-        "down": ("manor.cli.down:down", "stop this whole project; its volumes are kept"),
-        "remove": ("manor.cli.down:remove", "the same for a project by its name, without asking"),
+        "kill": ("manor.cli.kill:main", "stop services at once, or send them a signal"),
+        "down": ("manor.cli.down:down", "stop this whole project; -v also deletes its volumes"),
+        "remove": ("manor.cli.down:remove", "stop a project by its name, without asking"),
     },
     "Inspect and debug": {
         "ps": ("manor.cli.ps:main", "list the services and their states"),
         "logs": ("manor.cli.logs:logs", "show the output of services, from all nodes"),
         "exec": ("manor.cli.exec:main", "run a shell or a command in a running instance"),
         "run": ("manor.cli.run:run", "run a command in a new container of a service"),
+        "top": ("manor.cli.top:main", "list the processes of services"),
+        "wait": ("manor.cli.wait:main", "wait until services exit"),
         "cp": ("manor.cli.cp:main", "copy files to or from a running instance"),
         "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
         "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),
@@ -72,7 +79,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if words[0] in ("--version", "version"):
         from manor import VERSION
 
-        print(f"manor {VERSION}")
+        print(VERSION if "--short" in words else f"manor {VERSION}")
         return 0
     name, *rest = _with_command_first(words)
     if name not in SUBCOMMANDS:
@@ -88,6 +95,9 @@ def _with_command_first(words: list[str]) -> list[str]:
     options, rest = [], list(words)
     while rest and rest[0].startswith("-"):
         word = rest.pop(0)
+        if word in _LEADING_SWITCHES:
+            options.append(word)
+            continue
         flag, equals, value = word.partition("=") if word.startswith("--") else (word[:2], word[2:], word[2:])
         if flag not in _LEADING_OPTIONS or not rest:
             return words
@@ -123,8 +133,10 @@ def _help() -> str:
         [
             *lines,
             "",
-            "Commands act on the project in this directory. Choose another with -p NAME, -f FILE or --env-file FILE,",
-            "and another cluster with --cluster NAME. Run `manor SUBCOMMAND --help` for details.",
+            "To begin: `manor setup HOST...` once, then `manor deploy` next to compose.yaml.",
+            "Commands act on the project in this directory. Choose another with -p NAME,",
+            "-f FILE or --env-file FILE, and another cluster with --cluster NAME.",
+            "Run `manor SUBCOMMAND --help` for details.",
         ]
     )
 

@@ -21,7 +21,9 @@ def _run(context: Context) -> None:
     if len(options.arguments) not in {"list": (0,), "add": (1, 2)}.get(options.action, (1,)):
         context.usage_error("expected `list`, `add CHAIN [KEY]`, `remove DOMAIN` or `renew DOMAIN`")
     certificates = _request(context)
-    context.print_listing(certificates, ("DOMAIN", "ROLE", "SOURCE", "EXPIRES", "STATE"), list(map(_row, certificates)))
+    context.print_listing(
+        certificates, ("DOMAIN", "PROJECT", "SOURCE", "EXPIRES", "STATE"), list(map(_row, certificates))
+    )
 
 
 def _arguments(parser: Parser) -> None:

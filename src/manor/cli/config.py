@@ -20,8 +20,9 @@ def _arguments(parser: Parser) -> None:
     add = parser.add_mutually_exclusive_group().add_argument
     add("--format", choices=("yaml", "json"), default="yaml", help="output format (default: yaml)")
     add("-q", "--quiet", action="store_true", help="only check the files")
-    for listing in ("services", "volumes", "profiles", "images"):
+    for listing in ("services", "volumes", "networks", "profiles", "images"):
         add(f"--{listing}", dest="listing", action="store_const", const=listing, help=f"print only the {listing}")
+    parser.add_argument("-o", "--output", metavar="FILE", type=Path, help="write to this file instead")
 
 
 def _run(context: Context) -> None:
@@ -46,8 +47,12 @@ def _run(context: Context) -> None:
         text = json.dumps(sorted(names)) if as_json else "\n".join(sorted(names))
     elif not as_json:
         text = yaml.safe_dump(document, allow_unicode=True, sort_keys=False, width=1 << 30).removesuffix("\n")
-    if text:
-        sys.stdout.buffer.write(f"{text}\n".encode(errors="surrogateescape"))
+    content = f"{text}\n".encode(errors="surrogateescape") if text else b""
+    if options.output is None:
+        sys.stdout.buffer.write(content)
+    else:
+        with open(options.output, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+            file.write(content)
 
 
 main = Command(

@@ -1,4 +1,4 @@
-"""What `manor exec`, `run` and `cp` share: their options, and calling lithos_cmd on a node over SSH."""
+"""What `manor exec`, `run`, `cp`, `kill` and `top` share: their options, and calling lithos on nodes over SSH."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import argparse
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from manor.cli.runner import Context, Parser
+from manor.config.errors import ManorError
 from manor.provision.clusters import Host
+from manor.provision.remote import CONNECTIONS_AT_ONCE
 
 # Runs on the node, ahead of a script that uses options of lithos_cmd which older nodes lack.
 REQUIRE_NEW_NODE: Final = """
@@ -53,6 +56,16 @@ def reachable_hosts(context: Context) -> dict[str, Host]:
         host.name if host.address else context.agent.get("/v1/status")["hostname"]: host
         for host in context.cluster.file.hosts
     }
+
+
+def run_on_nodes(context: Context, script: str, arguments: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Run a shell script on each node with that node's arguments, and return the outputs. Raises ManorError."""
+    hosts = reachable_hosts(context)
+    for node in (node for node in arguments if node not in hosts):
+        raise ManorError(f"no SSH login is known for `{node}`; add the nodes with `manor setup HOST...`")
+    with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
+        outputs = pool.map(lambda node: context.cluster.remote(hosts[node]).run(script, *arguments[node]), arguments)
+        return dict(zip(arguments, outputs, strict=True))
 
 
 def script_command(context: Context, host: Host, script: str, words: Sequence[str], *, terminal: bool) -> list[str]:

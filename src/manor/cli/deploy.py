@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from manor.cli.clusters import DEFAULT, Cluster
+from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -35,7 +36,7 @@ from manor.http.client import Client
 
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
-    add("roles", metavar="ROLE", nargs="*", help=f"roles to deploy (default: all roles of {FILE})")
+    add("roles", metavar="ROLE", nargs="*", help=f"only without a Compose file: roles of {FILE} (default: all)")
     add("--version", metavar="V", help="name of the new release, such as v1.4.0 (default: vYYYYMMDD.N)")
     add("--no-build", action="store_true", help="deploy the images as last built")
     add("--no-follow", action="store_true", help="exit once the updates have started")
@@ -45,7 +46,7 @@ def _arguments(parser: Parser) -> None:
     add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--strict", action="store_true", help="fail on another repository, an older commit or a replaced volume")
-    add("--yes", action="store_true", help="only warn about those, also on a terminal")
+    add("-y", "--yes", action="store_true", help="only warn about those, also on a terminal")
     add = parser.add_argument_group("Compose projects").add_argument
     add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")
     add(
@@ -100,6 +101,8 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         raise NoProject(
             f"compose.yaml or {FILE} not found in this directory or its parents; run `manor init`"
         ) from None
+    if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
+        options.pull = options.roles.pop(0) == "always"
     if set(options.roles) - {compose.name}:
         raise NoProject("a Compose project is deployed as a whole, and only changed services restart; name none")
     if options.show:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
 import time
 from typing import Final
 
+from manor.cli.local import add_local_option, local_run
 from manor.cli.runner import Command, Context, Parser
+from manor.cli.volume_transfer import Transfer
+from manor.cli.volumes import Volumes
+from manor.compose.local.background import BackgroundRun
+from manor.compose.mounts import volume_name
 from manor.config.errors import ManorError
+from manor.delivery.errors import BadUsage
 from manor.delivery.retry import retrying
 from manor.deployment.services import ClusterView
 from manor.deployment.updates import send_action
@@ -18,7 +25,12 @@ STOP_WITHIN_S: Final = 300.0
 
 
 def _down_arguments(parser: Parser) -> None:
-    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
+    add = parser.add_argument
+    add("names", nargs="*", help=argparse.SUPPRESS)
+    add("-v", "--volumes", action="store_true", help="also delete its volumes, except `external` ones, for good")
+    add("-y", "--yes", action="store_true", help="do not ask for confirmation; a script needs this")
+    add("--dry-run", action="store_true", help="only list what would be stopped and deleted")
+    add_local_option(parser)
 
 
 def _remove_arguments(parser: Parser) -> None:
@@ -27,19 +39,80 @@ def _remove_arguments(parser: Parser) -> None:
 
 def _down(context: Context) -> None:
     """Ask first: `manor up` is local, so someone may expect `manor down` to be local too."""
-    project, cluster = context.project.name, context.cluster.name
-    if project not in ClusterView.fetch(context.agent).projects:
-        print(f"{project} is not deployed on the cluster `{cluster}`")
+    options = context.options
+    if options.names:
+        raise BadUsage(f"it removes the whole project; use `manor stop {' '.join(options.names)}`")
+    if (run := local_run(context)) is not None:
+        _down_locally(context, run)
         return
-    if not context.options.yes:
-        if not sys.stdin.isatty():
-            raise ManorError(f"this stops all of {project} on the cluster `{cluster}`; confirm it with --yes")
-        if input(f"Stop all of {project} on the cluster `{cluster}`? [y/N] ").strip().lower() not in ("y", "yes"):
-            raise ManorError("not confirmed; nothing was stopped")
-    _remove(context.agent, project)
+    project, place = context.project.name, f"on the cluster `{context.cluster.name}`"
+    view = ClusterView.fetch(context.agent)
+    is_deployed, doomed = project in view.projects, _project_volumes(context, view) if options.volumes else []
+    effects = [f"stop all of {project}"] * is_deployed
+    effects += [f"delete the volume{'s' * (len(doomed) > 1)} {', '.join(doomed)} for good"] * bool(doomed)
+    if not effects:
+        print(f"{project} is not deployed {place}")
+    elif _is_confirmed(context, f"{' and '.join(effects)} {place}", deletes_data=bool(doomed)):
+        if is_deployed:
+            remove_project(context.agent, project, keeps_volumes=not options.volumes)
+        for name in doomed:
+            _volumes(context).remove(argparse.Namespace(name=name, node=None, yes=True))
 
 
-def _remove(agent: Client, role: str) -> None:
+def _down_locally(context: Context, run: BackgroundRun) -> None:
+    options, project = context.options, context.project.name
+    effect = f"stop {project}{' and delete its volumes for good' * options.volumes} on this machine"
+    if (options.volumes or options.dry_run) and not _is_confirmed(context, effect, deletes_data=True):
+        return
+    was_running = run.is_running()
+    run.stop()
+    print(f"{project} is stopped on this machine" if was_running else f"{project} does not run in the background")
+    if options.volumes:
+        from manor.compose.local.project import remove_project_volumes
+
+        remove_project_volumes(project, keep=_external_volumes(context))
+        print(f"the local volumes of {project} are deleted")
+
+
+def _is_confirmed(context: Context, effect: str, *, deletes_data: bool) -> bool:
+    """False in a dry run. Raises ManorError if the user declines, or cannot be asked."""
+    if context.options.dry_run:
+        print(f"would {effect}")
+        return False
+    if context.options.yes:
+        return True
+    if not sys.stdin.isatty():
+        raise ManorError(f"this would {effect}; confirm it with --yes")
+    question, answers = (
+        ("Type the project's name:", [context.project.name]) if deletes_data else ("Continue? [y/N]", ["y", "yes"])
+    )
+    if input(f"This will {effect}.\n{question} ").strip().lower() not in map(str.lower, answers):
+        raise ManorError("not confirmed; nothing was changed")
+    return True
+
+
+def _volumes(context: Context) -> Volumes:
+    return Volumes(Transfer(context.cluster, context.agent, context.warn))
+
+
+def _project_volumes(context: Context, view: ClusterView) -> list[str]:
+    """The volumes to delete. A role may share its sandbox with others, whose unused volumes look like its own."""
+    project, roles = context.project.name, view.schedule.get("roles") or {}
+    sandbox = (roles.get(project) or {}).get("sandbox") or project
+    if others := [name for name, role in view.projects.items() if name != project and role.sandbox == sandbox]:
+        raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
+    kept = {f"{sandbox}/{name}" for name in _external_volumes(context)}
+    return [name for name in _volumes(context).names() if name.startswith(f"{sandbox}/") and name not in kept]
+
+
+def _external_volumes(context: Context) -> set[str]:
+    if (local := context.project.compose) is None:
+        return set()
+    return {volume_name(local, key) for key, volume in local.spec.volumes.items() if volume.external}
+
+
+def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:
+    """Remove a project, and wait until nothing of it runs on a live node."""
     send_action(agent, role, action="remove")
     prefix, deadline = f"{agent.get('/v1/roles')[role]['sandbox']}/", time.monotonic() + STOP_WITHIN_S
     while running := [
@@ -51,20 +124,21 @@ def _remove(agent: Client, role: str) -> None:
         if time.monotonic() > deadline:
             raise ManorError(f"{role} is removed, but still runs on {', '.join(running)}; see `manor status`")
         time.sleep(POLL_S)
-    print(f"{role} is removed; its volumes are kept (`manor volumes`)")
+    print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
 
 
-_KEPT: Final = "Its volumes are kept, and `manor deploy` starts it again."
 down = Command(
     "down",
-    f"Stop all services and cron jobs of this project on the cluster. {_KEPT}",
+    "Stop all services and cron jobs of this project on the cluster. Without -v its volumes are kept. "
+    "`manor deploy` starts it again.",
     _down,
     _down_arguments,
     project=True,
 )
 remove = Command(
     "remove",
-    f"Stop all services and cron jobs of a project, without asking. {_KEPT}",
-    lambda context: _remove(context.agent, context.options.name),
+    "Stop all services and cron jobs of a project, without asking. Its volumes are kept, and `manor deploy` starts it "
+    "again.",
+    lambda context: remove_project(context.agent, context.options.name),
     _remove_arguments,
 )

@@ -10,6 +10,7 @@ _NO_PAUSE: Final = "services cannot be paused; use `manor stop` and `manor start
 
 COMMANDS: Final[Mapping[str, str]] = {
     "attach": "follow the output with `manor logs -f SERVICE`, or open a shell with `manor exec SERVICE`",
+    "bridge": "manor deploys the Compose file itself; use `manor deploy`",
     "build": "`manor up` and `manor deploy` build what changed; `manor deploy --dry-run` builds without deploying",
     "commit": "containers cannot be saved as images; change the Dockerfile and run `manor deploy`",
     "convert": "use `manor config`",
@@ -17,7 +18,6 @@ COMMANDS: Final[Mapping[str, str]] = {
     "events": "use `manor status --watch`; `manor releases` lists past deployments",
     "export": "copy files with `manor cp`, or save a volume with `manor volumes save`",
     "images": "`manor config --images` lists the images, and `manor releases` what was deployed",
-    "kill": "use `manor stop SERVICE` or `manor restart SERVICE`; for a signal, `manor exec SERVICE kill -HUP 1`",
     "ls": "`manor status` lists all projects",
     "pause": _NO_PAUSE,
     "port": "`manor ps` lists published ports and domains, which every node serves",
@@ -25,48 +25,60 @@ COMMANDS: Final[Mapping[str, str]] = {
     "pull": "use `manor deploy --pull` or `manor up --pull`",
     "rm": "delete the service from the file and run `manor deploy --remove-orphans`; `manor down` removes the project",
     "stats": "the web UI shows CPU and memory for each service; open it with `manor pages`",
-    "top": "use `manor exec SERVICE ps`",
     "unpause": _NO_PAUSE,
-    "wait": "`manor deploy` and `manor run` wait by themselves, and exit with the result",
     "watch": "mount the source as a volume in compose.override.yaml, and run `manor up`",
 }
+
+PULL_POLICIES: Final = ("always", "missing", "never")  # after `--pull`, which takes no value in manor
 
 _EVERY_COMMAND: Final = {
     "--project-directory": "run manor in that directory, or name its file with -f",
     "--ansi --progress": "output is plain in a pipe, and without colour if NO_COLOR is set",
+    "--parallel --all-resources": "manor has no such setting; leave it out",
+    "--dry-run": "only `manor deploy`, `rollback` and `down` have a dry run",
 }
 _TIMEOUT: Final = {"-t --timeout": "set `stop_grace_period` in the file"}
-_ALWAYS_BUILDS: Final = {"--build": "changed images are always built; leave it out"}
+_TIMEOUT_OR_KILL: Final = {"-t --timeout": "set `stop_grace_period` in the file; `manor kill` stops services at once"}
+_OUTPUT: Final = "--attach --no-attach --attach-dependencies --no-log-prefix"
+_ABORT: Final = "--abort-on-container-exit --abort-on-container-failure --exit-code-from"
 
 # Command -> its missing options, separated by spaces -> advice.
 _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "up": {
-        "-d --detach --wait": "`manor up` stays in the foreground on this machine; `manor deploy` runs it on a cluster",
-        "--force-recreate --remove-orphans": "each `manor up` starts new containers, and leaves none; leave it out",
         "--scale": "set `deploy.replicas`; on a cluster, use `manor scale SERVICE=COUNT`",
         "-w --watch": COMMANDS["watch"],
         "--no-deps": "dependencies always start; leave it out",
-        "--abort-on-container-exit --exit-code-from": "for a command's exit status, use `manor run` on a cluster",
-        **_ALWAYS_BUILDS,
+        "--no-build --no-recreate": "each `manor up` builds what changed, and starts new containers; leave it out",
+        "--no-start": "`manor deploy --dry-run` builds without starting anything",
+        "-V --renew-anon-volumes": "`manor up --remove-volumes` deletes all of the project's local volumes",
+        "--wait-timeout": "use `timeout SECONDS manor up --wait`",
+        "--timestamps --menu": "manor has no such setting; leave it out",
+        _OUTPUT: "use `manor up -d`, then `manor logs --local -f SERVICE...`",
+        _ABORT: "`manor up` runs until all services have exited; on a cluster, use `manor run` or `manor wait`",
         **_TIMEOUT,
     },
     "deploy": {
         "-d --detach": "use --no-follow to return once the update has started",
-        "--wait": "it always waits until the services are ready; leave it out",
-        "--force-recreate": "use `manor restart`",
+        "--force-recreate --always-recreate-deps": "use `manor restart`",
+        "--no-recreate": "changed services are always replaced; --dry-run lists them",
+        "--no-start": "--dry-run builds without deploying",
         "--scale": "use `manor scale SERVICE=COUNT`",
-        "--no-deps": "only changed services restart; leave it out",
-        **_ALWAYS_BUILDS,
-    },
-    "down": {
-        "-v --volumes": "volumes are never deleted with a project; afterwards, run `manor volumes remove NAME`",
-        "--rmi": "the nodes delete unused images by themselves; leave it out",
-        "--remove-orphans": "all of the project's services are removed; leave it out",
+        "--wait-timeout": "the limit follows from each `healthcheck`; `timeout SECONDS manor deploy` stops waiting",
+        "-V --renew-anon-volumes": "volumes are kept; delete one with `manor volumes remove NAME`",
+        "-w --watch": COMMANDS["watch"],
+        f"{_OUTPUT} --timestamps": "services run in the background; use `manor logs -f`",
+        _ABORT: "for a service's exit status, use `manor run` or `manor wait`",
         **_TIMEOUT,
     },
-    "stop": _TIMEOUT,
-    "restart": {"--no-deps": "only the named services restart; leave it out", **_TIMEOUT},
-    "ps": {"--format --filter --status -q --quiet": "use --json, or --services for the names"},
+    "down": {"--rmi": "unused images are deleted automatically; leave it out", **_TIMEOUT_OR_KILL},
+    "stop": _TIMEOUT_OR_KILL,
+    "start": {"--wait-timeout": "use `timeout SECONDS manor start`"},
+    "restart": _TIMEOUT,
+    "scale": {},
+    "kill": {"--remove-orphans": "use `manor deploy --remove-orphans`"},
+    "top": {},
+    "wait": {},
+    "ps": {"--filter": "use --status STATE, or --json"},
     "logs": {"--index": "name the instance, as in `manor logs PROJECT/web-a.0`; `manor ps --instances` lists them"},
     "exec": {
         "-d --detach": "the program ends with the connection; for work in the background, use `x-manor.schedule`",
@@ -77,14 +89,46 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         "-v --volume": "add the volume to the service in the file, or pipe the data through standard input",
         "-P --publish --service-ports": "a one-off container publishes no ports; deploy it as a service",
         "--name -l --label --use-aliases": "a one-off container has no name that others can reach; leave it out",
-        "--build": "it runs the deployed image; run `manor deploy` first",
+        "--build --pull": "it runs the deployed image; run `manor deploy` first",
+        "--cap-add --cap-drop": "set `cap_add` or `cap_drop` in the file",
+        "--env-from-file": "pass each variable with -e, or set `env_file` in the file",
+        "--remove-orphans": "use `manor deploy --remove-orphans`",
     },
     "cp": {"-a --archive -L --follow-link --all": "for other ways to copy, use `manor exec SERVICE tar ...`"},
-    "config": {"-o --output": "redirect the output: `manor config > FILE`"},
+    "config": {
+        "--no-interpolate --no-normalize --no-path-resolution --no-env-resolution --no-consistency": (
+            "it always prints the checked and resolved project; leave it out"
+        ),
+        "--environment --variables": "`manor config` shows the values in place, and warns of unset variables",
+        "--hash": "`manor deploy --dry-run` lists the services that have changed",
+        "--resolve-image-digests --lock-image-digests": "each release keeps its images, so `manor rollback` is exact",
+        "--models": "manor does not run models",
+    },
+    "volumes": {"--format -q --quiet": "use --json"},
+}
+
+# Options that ask for what manor does anyway. They are accepted.
+_NO_EFFECT: Final[Mapping[str, str]] = {
+    "up": (
+        "--build --force-recreate --always-recreate-deps --remove-orphans --no-color --quiet-build "
+        "--quiet-pull -y --yes"
+    ),
+    "deploy": "--build --wait --no-deps --no-color --quiet-build --quiet-pull",
+    "down": "--remove-orphans",
+    "start": "--wait",
+    "restart": "--no-deps",
+    "scale": "--no-deps",
+    "ps": "--no-trunc --orphans",
+    "run": "-q --quiet --quiet-build --quiet-pull",
 }
 
 
 def missing_options(command: str) -> dict[str, str]:
-    """Option -> advice, for one command of manor."""
+    """Option -> advice, for one command of manor. The command's own options take precedence."""
     table = {**_EVERY_COMMAND, **_OPTIONS[command]} if command in _OPTIONS else {}
     return {flag: advice for flags, advice in table.items() for flag in flags.split()}
+
+
+def accepted_options(command: str) -> list[str]:
+    """The options of `docker compose` that one command of manor accepts, and that change nothing."""
+    return ["--compatibility", *_NO_EFFECT.get(command, "").split()] if command in _OPTIONS else []

@@ -1,4 +1,4 @@
-"""`manor logs`: search and follow the output of a role's instances and jobs on all nodes."""
+"""`manor logs`: search and follow the output of a project's instances and jobs on all nodes."""
 
 from __future__ import annotations
 
@@ -18,9 +18,11 @@ from typing import Final
 
 import msgspec
 
+from manor.cli.local import add_local_option, local_run, local_services, print_output
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
 from manor.cli.tunnel import tunnel
+from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.last_lines import NODES_AT_ONCE, read_output
@@ -41,6 +43,9 @@ COLOURS: Final = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 
 
 def _run(context: Context) -> None:
+    if (run := local_run(context)) is not None:
+        _print_local(context, run)
+        return
     options, sources = context.options, _sources(context)
     try:
         cluster = context.cluster
@@ -74,9 +79,10 @@ def _arguments(parser: Parser) -> None:
     text = "services of this project (default: all); or PROJECT, PROJECT/SERVICE, or an instance such as site/web-a.0"
     add("names", metavar="SERVICE", nargs="*", help=text)
     add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
-    default = f"default: {DEFAULT_LINES}, or all with --since"
-    text = f"show the last N matching lines of each node, or `all` ({default})"
-    add("-n", "--tail", "--lines", dest="lines", metavar="N", type=_parse_count, help=text)
+    count = parser.add_mutually_exclusive_group().add_argument
+    count("--tail", metavar="N", type=_parse_count, help="show the last N lines of each container, or `all`")
+    text = f"show the last N lines of each node, or `all` (default: {DEFAULT_LINES}, or all with --since)"
+    count("-n", "--lines", metavar="N", type=_parse_count, help=text)
     add("--since", metavar="TIME", type=_parse_time, help="start at an age (10m) or a time (2027-01-31T14:00)")
     add("--until", metavar="TIME", type=_parse_time, help="stop at an age or a time")
     add("--node", metavar="NAME", help="show only this node's output")
@@ -86,6 +92,16 @@ def _arguments(parser: Parser) -> None:
     add("--no-color", action="store_true", help="print without colours")
     add("--no-log-prefix", action="store_true", help="leave out the node and instance of each line")
     add("-t", "--timestamps", action="store_true", help="start each line with its time")
+    add_local_option(parser)
+
+
+def _print_local(context: Context, run: BackgroundRun) -> None:
+    options, query = context.options, _query(context)
+    if query.since or query.until or query.grep or options.node or options.timestamps or options.json:
+        context.usage_error("on this machine, only SERVICE, --follow, --tail and --no-log-prefix apply")
+    local_services(context, run, options.names)
+    tail = None if options.tail is None and options.lines is None else query.last
+    print_output(run, options.names, tail, follow=options.follow, prefix=not options.no_log_prefix)
 
 
 def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
@@ -111,20 +127,22 @@ def _query(context: Context) -> OutputQuery:
     options = context.options
     if not 0 <= options.context <= CONTEXT_MAX:
         context.usage_error(f"-C takes a number from 0 to {CONTEXT_MAX}")
-    if isinstance(options.lines, int) and options.lines < 0:
-        context.usage_error("--lines cannot be negative")
+    count = options.lines if options.tail is None else options.tail
+    if isinstance(count, int) and count < 0:
+        context.usage_error(f"{'--lines' if options.tail is None else '--tail'} cannot be negative")
     if options.until and options.follow:
         context.usage_error("--until cannot be combined with --follow")
     if options.until and options.since and options.until < options.since:
         context.usage_error("--until is earlier than --since")
-    last = None if options.since or options.lines == "all" else DEFAULT_LINES
+    last = None if options.since or count == "all" else DEFAULT_LINES
     return OutputQuery(
         since=options.since or 0,
         until=options.until or 0,
         grep=options.grep,
         ignore_case=options.ignore_case,
         context=options.context,
-        last=min(options.lines, LINES_MAX) if isinstance(options.lines, int) else last,
+        last=min(count, LINES_MAX) if isinstance(count, int) else last,
+        per_instance=options.tail is not None,
     )
 
 
@@ -265,8 +283,9 @@ def _format_time(moment_ms: int) -> str:
 
 
 def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
-    if query.last and (truncated := [node.name for node in nodes if node.truncated]):
-        _warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; --since without -n shows all")
+    was_asked_for = query.per_instance and query.last != LINES_MAX  # by --tail, unless the limit has cut it
+    if query.last and not was_asked_for and (truncated := [node.name for node in nodes if node.truncated]):
+        _warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; `--tail all` shows all")
     instances = sorted({name for node in nodes for name in node.instances})
     if instances and not any(map(query.selects, instances)):
         _warn(f"`{query.process}` has no logs; these have: {', '.join(instances)}")

@@ -3,28 +3,45 @@
 from __future__ import annotations
 
 import time
+from typing import Final, get_args
 
+from manor.cli.local import add_local_option, local_run, local_services, print_services
 from manor.cli.runner import Command, Context, Parser
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
 from manor.verwalter.ctl.tables import ago, span_ms
 from manor.verwalter.models import InstanceInfo, JobInfo
+from manor.verwalter.projects.services import ServiceState
+
+_DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 
 
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("names", metavar="SERVICE", nargs="*", help="list only these services")
     add("--instances", action="store_true", help="print a row for each instance")
-    add("--services", action="store_true", help="print only the names")
+    add("--services", "-q", "--quiet", action="store_true", help="print only the names")
+    text = "list only services in this state, such as `running` or `failing`; repeatable"
+    add("--status", metavar="STATE", action="append", choices=[*get_args(ServiceState), *_DOCKER_STATES], help=text)
+    add("--format", choices=("table", "json"), help="`json` is the same as --json")
+    add_local_option(parser)
     add("-a", "--all", action="store_true", help="no effect: stopped services are always listed")
 
 
 def _run(context: Context) -> None:
     options = context.options
+    options.json |= options.format == "json"
+    states = {state for name in options.status or () for state in _DOCKER_STATES.get(name, [name])}
+    if (run := local_run(context)) is not None:
+        states.update(options.status or (), ["failed"] * ("exited" in (options.status or ())))
+        found = local_services(context, run, options.names)
+        print_services(context, [service for service in found if not states or service.state in states])
+        return
     projects = [context.project.name] if options.names else context.project.roles
     view = ClusterView.fetch(context.agent)
     if len(projects) != 1:
         projects = [name for name in view.projects if not projects or name in projects]
     services = [one for name in projects for one in pick_services(view.services(name), options.names, name)]
+    services = [service for service in services if not states or service.state in states]
 
     def label(service: ServiceStatus) -> str:
         return service.service if projects == context.project.roles[:1] else f"{service.project}/{service.service}"

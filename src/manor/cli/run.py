@@ -12,6 +12,7 @@ from typing import Final
 from manor.cli.containers import REQUIRE_NEW_NODE, add_process_options, process_flags, reachable_hosts, script_command
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.deployment.dependencies import dependency_graph, plan_dependencies, start_dependencies
 from manor.deployment.one_off import deployed_setup, plan_one_off
 from manor.deployment.services import ClusterView
 from manor.verwalter.schedule import found_at
@@ -32,7 +33,7 @@ def _arguments(parser: Parser) -> None:
     add_process_options(parser)
     add("--entrypoint", metavar="COMMAND", help="replace the image's entrypoint")
     add("--rm", action="store_true", help="no effect: the container is always removed")
-    add("--no-deps", action="store_true", help="no effect: other services are never started")
+    add("--no-deps", action="store_true", help="do not start or wait for the services that it depends on")
 
 
 def _take_late_cluster(options: argparse.Namespace) -> None:
@@ -59,7 +60,13 @@ def _run(context: Context) -> int:
         return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
     project, service = context.project.service(options.service)
     view.project(project)
+    local = context.project.compose if context.project.compose_name == project else None
+    graph = {} if options.no_deps else dependency_graph(view, project, local)
+    dependencies = plan_dependencies(graph, view.services(project), service)
     setup = deployed_setup(view, project, service) or _deliver_undeployed(context, view, project, service)
+    if dependencies.awaited:
+        start_dependencies(context.agent, project, dependencies, context.warn)
+        view = ClusterView.fetch(context.agent)
     hosts = reachable_hosts(context)
     plan = plan_one_off(view, project, service, setup, hosts)
     script, words = f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *flags, *plan.words, *options.words]
@@ -125,7 +132,8 @@ def _deliver_undeployed(context: Context, view: ClusterView, project: str, servi
 run = Command(
     "run",
     "Run a command in a new container with a service's image, environment and volumes, and exit with its status. "
-    "The service may be stopped, crashing, or in a profile that is not deployed.",
+    "The service may be stopped, crashing, or in a profile that is not deployed. Stopped services that it depends on "
+    "are started first.",
     _run,
     _arguments,
     project=True,

@@ -16,7 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from manor.cli.habits import missing_options
+from manor.cli.habits import accepted_options, missing_options
 from manor.config.errors import ManorError
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
@@ -132,10 +132,7 @@ class Command:
         parser = Parser(prog=f"manor {self.name}", description=self.description, epilog=self.epilog)
         parser.set_defaults(json=False, cluster=None, project_name=None, compose_files=[], env_files=[], profiles=[])
         self._add_options(parser, None)
-        for flag, advice in missing_options(self.name).items():
-            parser.add_argument(
-                flag, action=_Advice, const=advice, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS
-            )
+        _add_habits(parser, self.name)
         if self.subcommands:
             subparsers = parser.add_subparsers(metavar="COMMAND")
             for command in self.subcommands:
@@ -159,6 +156,16 @@ class Command:
             add("--cluster", metavar="NAME", default=unset, help=text)
         if self.project or (parent is not None and parent.project):
             _add_project_options(parser, "" if parent is None else "later_")
+
+
+def _add_habits(parser: Parser, command: str) -> None:
+    """Add the options of `docker compose` that the command lacks. They are not listed in its help."""
+    hidden = argparse.SUPPRESS
+    for flag in accepted_options(command):
+        parser.add_argument(flag, action="store_true", dest="ignored_option", help=hidden)
+    for flag, advice in missing_options(command).items():
+        if flag not in parser._option_string_actions:
+            parser.add_argument(flag, action=_Advice, const=advice, nargs="?", dest=hidden, help=hidden)
 
 
 class _Advice(argparse.Action):
@@ -185,6 +192,8 @@ def _add_project_options(parser: Parser, prefix: str) -> None:
 def _project_name(text: str) -> str:
     if not text:  # `-p "$STAGE"` with an unset variable must not select the default project
         raise argparse.ArgumentTypeError("the project name is empty")
+    if ":" in text:  # as in `docker compose run -p 8080:80`
+        raise argparse.ArgumentTypeError(f"`{text}` is not a project name; publish ports with `ports` in the file")
     return text
 
 

@@ -7,9 +7,8 @@ import re
 from collections.abc import Mapping
 
 from manor.cli.runner import Command, Context, Parser
-from manor.config.errors import ManorError
-from manor.deployment.scaling import set_counts
-from manor.deployment.services import ClusterView, ServiceStatus, pick_services, role_state
+from manor.deployment.scaling import set_counts, wait_for_images
+from manor.deployment.services import ClusterView, ServiceStatus, long_running, role_state
 from manor.verwalter.schedule import COUNT_MAX
 from manor.verwalter.scheduler.roles.releases import declared_role
 
@@ -32,33 +31,25 @@ def _service_arguments(parser: Parser) -> None:
     parser.add_argument("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
 
 
-def _long_running(view: ClusterView, project: str, names: list[str]) -> list[ServiceStatus]:
-    """The named services, or all that are not jobs. Every name is checked before anything changes."""
-    services = pick_services(view.services(project), names, project)
-    for service in services if names else ():
-        if service.state == "job":
-            raise ManorError(f"`{service.service}` is a job and has no instances; `manor run` starts it once")
-    return [service for service in services if service.state != "job"]
-
-
 def _apply(context: Context, project: str, counts: Mapping[str, int | None]) -> None:
     def report(service: ServiceStatus) -> None:
         text = f"{service.ready} of {service.wanted} ready" if service.wanted else "stopped"
         print(f"{service.project}/{service.service}: {text}", flush=True)
 
+    wait_for_images(context.agent, project, counts, context.warn)
     set_counts(context.agent, project, counts, report)
 
 
 def _scale(context: Context) -> None:
     project, names = context.project.services([name for name, _ in context.options.counts])
-    _long_running(ClusterView.fetch(context.agent), project, names)
+    long_running(ClusterView.fetch(context.agent), project, names)
     _apply(context, project, {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)})
 
 
 def _stop(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
-    _apply(context, project, {service.service: 0 for service in _long_running(view, project, names)})
+    _apply(context, project, {service.service: 0 for service in long_running(view, project, names)})
     jobs = view.project(project).jobs
     if not names and (scheduled := [name for name, job in jobs.items() if job.schedule]):
         context.warn(f"scheduled jobs still run: {', '.join(scheduled)}; `manor down` stops them too")
@@ -67,7 +58,7 @@ def _stop(context: Context) -> None:
 def _start(context: Context) -> None:
     project, names = context.project.services(context.options.names)
     view = ClusterView.fetch(context.agent)
-    names = [service.service for service in _long_running(view, project, names)]
+    names = [service.service for service in long_running(view, project, names)]
     if (state := role_state(view.schedule, project)) and (slot := state.slots[state.slot]).declaration:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)
         names += role.with_dependencies(name for name in names if name in role.daemons)

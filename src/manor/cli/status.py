@@ -119,7 +119,8 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
     yield ""
     rows = []
-    for name, role in sorted(msgspec.convert(found["roles"], dict[str, RoleInfo]).items()):
+    roles = msgspec.convert(found["roles"], dict[str, RoleInfo])
+    for name, role in sorted(roles.items()):
         if role.version is None and role.declared_by == "release" and not role.wanted:
             continue  # removed
         update, text = role.update, ""
@@ -127,12 +128,13 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
             is_forward = update.direction == "forward"
             text = f"{update.step or ''} to {update.to}" if is_forward else f"rolling back to {update.from_}"
         rows.append((name, role.version or "-", f"{'?' if from_follower else role.ready}/{role.wanted}", text))
-    yield from plain(("ROLE", "VERSION", "READY", "UPDATE"), rows).splitlines()
+    is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())  # all in roles.yaml
+    yield from plain(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()
 
 
 main = Command(
     "status",
-    "Show the cluster's problems, nodes and roles.",
+    "Show the cluster's problems, nodes and projects.",
     _run,
     _arguments,
     json="print one JSON document instead of tables",

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+from manor.cli.habits import PULL_POLICIES
 from manor.cli.runner import Command, Context, Parser
+from manor.compose.local.background import BackgroundRun
 from manor.compose.local.project import remove_volumes, run_project
 from manor.compose.parser.loader import load_project
 from manor.compose.parser.model import Diagnostics
@@ -18,6 +22,8 @@ from manor.vagga.redaction import redact_urls
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("services", nargs="*", metavar="SERVICE", help="run only these services and their dependencies")
+    add("-d", "--detach", action="store_true", help="run in the background, until `manor down --local`")
+    add("--wait", action="store_true", help="as -d, and return once the services are healthy")
     add("--pull", action="store_true", help="fetch images and base images again")
     add("--remove-volumes", action="store_true", help="delete all of the project's local volumes, and run nothing")
 
@@ -26,15 +32,38 @@ def _run(context: Context) -> int:
     options = context.options
     if options.remove_volumes and options.services:
         context.usage_error("--remove-volumes applies to the whole project; name no service")
-    selection = context.project.for_loader(local=True)
-    diagnostics = Diagnostics()
+    return _reporting_errors(lambda: _up(context))
+
+
+def _up(context: Context) -> int:
+    options, diagnostics = context.options, Diagnostics()
+    project = load_project(Path.cwd(), os.environ, context.project.for_loader(local=True), diagnostics)
+    diagnostics.raise_errors()
+    if options.remove_volumes:
+        remove_volumes(project)
+        return 0
+    names, pull = list(options.services), options.pull
+    if pull and names and names[0] in PULL_POLICIES and names[0] not in project.spec.services:
+        pull = names.pop(0) == "always"
+    run = partial(run_project, project, names, diagnostics, pull=pull)
+    if not (options.detach or options.wait):
+        return run()
+    background = BackgroundRun(project.name)
+    if background.is_running():
+        context.warn(f"replacing the {project.name} that runs in the background")
+    status = background.start(
+        lambda: _reporting_errors(partial(run, background=background)), until_healthy=options.wait
+    )
+    if (state := background.state()) is not None:
+        for service in state.services.values():
+            print(f"{service.service}: {service.state}")
+        print("See `manor ps --local` and `manor logs --local`; stop it with `manor down --local`.")
+    return status
+
+
+def _reporting_errors(run: Callable[[], int]) -> int:
     try:
-        project = load_project(Path.cwd(), os.environ, selection, diagnostics)
-        diagnostics.raise_errors()
-        if options.remove_volumes:
-            remove_volumes(project)
-            return 0
-        return run_project(project, options.services, diagnostics, pull=options.pull)
+        return run()
     except (ManorError, OSError) as error:
         text = describe_os_error(error) if isinstance(error, OSError) else str(error)
         print(redact_urls(text if isinstance(error, ConfigError) else f"manor up: {text}"), file=sys.stderr)
@@ -43,4 +72,11 @@ def _run(context: Context) -> int:
         return 143
 
 
-main = Command("up", "Build and run a Compose project until Ctrl-C.", _run, _arguments, cluster=False, project=True)
+main = Command(
+    "up",
+    "Build and run a Compose project on this machine, until Ctrl-C. `manor deploy` runs it on a cluster.",
+    _run,
+    _arguments,
+    cluster=False,
+    project=True,
+)

@@ -20,7 +20,7 @@ import msgspec
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_sources import stage
-from manor.cli.volume_transfer import Transfer, run_on
+from manor.cli.volume_transfer import POLL_S, Transfer, run_on
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago, print_table
@@ -29,6 +29,7 @@ from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
+UNLISTED_WITHIN_S: Final = 30.0
 
 
 class Volumes:
@@ -39,6 +40,9 @@ class Volumes:
         nodes = msgspec.convert(transfer.agent.get("/v1/nodes"), dict[str, NodeInfo])
         inventory = take_inventory(self._schedule, nodes)
         self._all, self._alive, self._unwritten = inventory.volumes, inventory.live_nodes, inventory.unwritten
+
+    def names(self) -> list[str]:
+        return sorted(self._all)
 
     def _find(self, name: str) -> VolumeInfo:
         found = [one for key, one in self._all.items() if name in (key, key.partition("/")[2])]
@@ -169,6 +173,15 @@ class Volumes:
             print(
                 f"{volume.name} is deleted on {host}" if host in self._alive else f"{host} is dead and keeps its copy"
             )
+        self._wait_until_unlisted(volume.name, self._alive.intersection(hosts))
+
+    def _wait_until_unlisted(self, name: str, hosts: set[str]) -> None:
+        """A node reports its volumes every few seconds."""
+        deadline = time.monotonic() + UNLISTED_WITHIN_S
+        while (volume := Volumes(self._transfer)._all.get(name)) and hosts & {volume.node, *volume.copies}:
+            if time.monotonic() > deadline:
+                return
+            time.sleep(POLL_S)
 
 
 @contextlib.contextmanager

@@ -8,14 +8,53 @@ from typing import Any, Final
 
 from manor.config.errors import ManorError
 from manor.deployment.last_lines import process_log_lines
-from manor.deployment.services import ClusterView, ServiceStatus, manual_counts
+from manor.deployment.services import ClusterView, ServiceStatus, manual_counts, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
+from manor.verwalter.scheduler.reports import NodeReport
 
 POLL_S: Final = 0.5
 SETTLES_WITHIN_S: Final = 300.0
 PLACED_WITHIN_S: Final = 30.0  # a node may first have to fetch the image
+IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
 RESTARTS_MAX: Final = 3
+
+
+def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None], say: Callable[[str], None]) -> None:
+    """Let new nodes fetch the images first. The scheduler would skip them, and never moves an instance later."""
+    deadline, has_said = time.monotonic() + IMAGES_WITHIN_S, False
+    while lacking := ", ".join(nodes_without_images(ClusterView.fetch(agent), project, counts)):
+        if time.monotonic() > deadline:
+            say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
+            return
+        if not has_said:
+            say(f"waiting for the image to reach {lacking}")
+            has_said = True
+        time.sleep(POLL_S)
+
+
+def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:
+    """The nodes that would get some of the additional instances, if they had the image."""
+    state, sandbox = role_state(view.schedule, project), view.project(project).sandbox
+    if state is None or not state.slots or sandbox is None:
+        return []
+    services, setups = view.services(project), state.slots[state.slot].daemons
+    growing = [name for name, count in counts.items() if name in setups and _may_grow(services[name], count)]
+    images = {setups[name].image for name in growing if not setups[name].volumes}  # a volume decides the node
+    active = {name: node for name, node in view.nodes.items() if node.state == "alive" and node.mode.mode == "active"}
+    return sorted(name for name, node in active.items() if images and _lacks_images(node.report, sandbox, images))
+
+
+def _may_grow(service: ServiceStatus, count: int | None) -> bool:
+    return service.manual_count is not None if count is None else count > len(service.instances)
+
+
+def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> bool:
+    if report is None:  # it has just joined
+        return True
+    if sandbox not in report.sandboxes:
+        return report.default_sandbox  # otherwise it cannot run the project at all
+    return not images <= report.sandboxes[sandbox].images.keys()
 
 
 def set_counts(

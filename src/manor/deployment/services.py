@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
 from manor.verwalter.models import NodeInfo
@@ -35,3 +36,12 @@ def pick_services(services: Mapping[str, ServiceStatus], names: list[str], proje
         if name not in services:
             raise NotDeployed(f"`{project}` has no deployed service `{name}`; it has {', '.join(services) or 'none'}")
     return [services[name] for name in dict.fromkeys(names or services)]
+
+
+def long_running(view: ClusterView, project: str, names: list[str]) -> list[ServiceStatus]:
+    """The named services, or all that are not jobs. Every name is checked before anything changes."""
+    services = pick_services(view.services(project), names, project)
+    for service in services if names else ():
+        if service.state == "job":
+            raise ManorError(f"`{service.service}` is a job and has no instances; `manor run` starts it once")
+    return [service for service in services if service.state != "job"]

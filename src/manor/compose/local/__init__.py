@@ -4,4 +4,5 @@ project.py       validate, build and plan; start here
 volumes.py       bind mounts, named volumes, secrets
 network.py       a private network with service names, published ports and outbound access
 supervisor.py    start order, health checks, restarts, logs and shutdown
+background.py    `manor up -d`: detaching, and the state that `ps`, `logs` and `down` read
 """

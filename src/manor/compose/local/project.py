@@ -10,7 +10,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +20,7 @@ from manor.compose.compiler import SERVICES_MAX
 from manor.compose.container import extension_command, image_overrides
 from manor.compose.images import base_containers, project_root
 from manor.compose.keys import Treatment, keys_treated
+from manor.compose.local.background import BackgroundRun, LocalService
 from manor.compose.local.network import assign_addresses, plan_network, publish_ports, resolver_files, with_network
 from manor.compose.local.supervisor import COMPLETED, HEALTHY, HealthCheck, Process, Supervisor
 from manor.compose.local.volumes import LocalMounts, volume_directory
@@ -57,10 +58,17 @@ NOT_ENFORCED: Final = tuple(keys_treated(Treatment.CLUSTER_ONLY))
 CHECK_INTERVAL_MAX_S: Final = Healthcheck().start_interval_s
 
 
-def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics, *, pull: bool = False) -> int:
+def run_project(
+    project: Project,
+    names: Sequence[str],
+    diagnostics: Diagnostics,
+    *,
+    pull: bool = False,
+    background: BackgroundRun | None = None,
+) -> int:
     """Run the named services with their dependencies, or all, and return the exit status. Changes directory."""
     services = _select(project, names, diagnostics)
-    with _exclusive(project), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
+    with _exclusive(project.name), tempfile.TemporaryDirectory(prefix="manor-up-") as temporary:
         scratch = Path(temporary)
         images, containers = _load_images(project, services)
         mounts = [LocalMounts(one, images.project, scratch, _generated_files(one, services)) for one in services]
@@ -75,15 +83,19 @@ def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics
                 service, images, built[containers[service.name]], its_mounts, {one.name for one in services}
             )
         diagnostics.raise_errors()
+        listing = {process.name: LocalService(service=process.name) for process in processes}
         for listener, name, target in ports:
             host, port, *_ = listener.getsockname()
             print(f"manor up: {name}:{target} is published on {host}:{port}", file=sys.stderr)
+            listing[name].published.append(f"{host}:{port}->{target}")
+        if background is not None:
+            background.detach(list(listing.values()))
         try:
             return with_network(
                 widest_maps(images),
                 addresses,
                 ports,
-                lambda net: asyncio.run(Supervisor(processes, net, scratch).run()),
+                lambda net: asyncio.run(Supervisor(processes, net, scratch, background).run()),
                 {service.name: plan_network(service, services) for service in services if service.name in addresses},
             )
         finally:
@@ -91,20 +103,32 @@ def run_project(project: Project, names: Sequence[str], diagnostics: Diagnostics
 
 
 def remove_volumes(project: Project) -> None:
-    """Delete the project's local volumes, whose files may belong to subordinate ids."""
-    with _exclusive(project):
-        run_in_user_namespace(maps_for(ALL_IDS, ALL_IDS), lambda _: remove_tree(volume_directory(project.name)))
+    """Delete all of the project's local volumes."""
+    remove_project_volumes(project.name)
+
+
+def remove_project_volumes(name: str, keep: Collection[str] = ()) -> None:
+    """Delete a project's local volumes, whose files may belong to subordinate ids."""
+
+    def remove(_call_parent: object) -> None:
+        directory = volume_directory(name)
+        for path in [path for path in directory.iterdir() if path.name not in keep] if keep else [directory]:
+            remove_tree(path)
+
+    with _exclusive(name):
+        run_in_user_namespace(maps_for(ALL_IDS, ALL_IDS), remove)
 
 
 @contextlib.contextmanager
-def _exclusive(project: Project) -> Iterator[None]:
+def _exclusive(name: str) -> Iterator[None]:
     """Two databases must never share a volume."""
-    (directory := volume_directory(project.name)).mkdir(0o700, parents=True, exist_ok=True)
+    (directory := volume_directory(name)).mkdir(0o700, parents=True, exist_ok=True)
     with contextlib.ExitStack() as held:
         try:
-            held.enter_context(locked(directory.with_name(f".{project.name}.lock"), wait=False))
+            held.enter_context(locked(directory.with_name(f".{name}.lock"), wait=False))
         except BlockingIOError:
-            raise ManorError(f"{project.name} is already running; stop it, or choose another name with `-p`") from None
+            how = " with `manor down --local`" if BackgroundRun(name).is_running() else ""
+            raise ManorError(f"{name} is already running; stop it{how}, or choose another name with `-p`") from None
         yield
 
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from manor.compose.local.background import BackgroundRun, State
 from manor.compose.local.network import Namespaces
 from manor.container.launch import WITH_INIT, LaunchFailed, LaunchOptions
 from manor.container.pid_one import discards_signal
@@ -38,7 +39,7 @@ LINE_BYTES_MAX: Final = 1 << 16
 
 @dataclass(frozen=True)
 class HealthCheck:
-    """A command that is run in the container with Docker's timing. Only its first verdict matters."""
+    """A command that is run in the container with Docker's timing. Dependents wait for its first verdict."""
 
     command: list[str]
     interval_s: float
@@ -81,10 +82,17 @@ class Supervisor(ForegroundSupervisor):
 
     line_bytes_max = LINE_BYTES_MAX
 
-    def __init__(self, processes: Sequence[Process], namespaces: Namespaces, scratch: Path) -> None:
+    def __init__(
+        self,
+        processes: Sequence[Process],
+        namespaces: Namespaces,
+        scratch: Path,
+        background: BackgroundRun | None = None,
+    ) -> None:
         super().__init__([process.name for process in processes])
         self._processes = {process.name: process for process in processes}
         self._namespaces, self._scratch = namespaces, scratch
+        self._background = background
         self._width = max(map(len, self._processes))
         self._conditions: dict[tuple[str, str], asyncio.Future[bool]] = {}
 
@@ -110,6 +118,10 @@ class Supervisor(ForegroundSupervisor):
     async def shut_down(self) -> None:
         await asyncio.gather(*map(self._stop_in_order, self._processes.values()))
 
+    def _record(self, name: str, state: State) -> None:
+        if self._background is not None:
+            self._background.record(name, state)
+
     def _settle(self, name: str, condition: str, *, met: bool) -> None:
         if not (future := self._conditions[name, condition]).done():
             future.set_result(met)
@@ -124,11 +136,17 @@ class Supervisor(ForegroundSupervisor):
             try:
                 status = await self._run_container(process)
             except (LaunchFailed, OSError) as error:
+                self._record(name, "failed")
                 self.stop(1, f"{process.name}: {runner.explain_launch_error(error, [process.plan])}")
                 break
             _report(f"{process.name} exited with status {status}")
-            if not process.restarts(status, count):
+            if self.stopping.is_set():
+                self._record(name, "stopped")
                 break
+            if not process.restarts(status, count):
+                self._record(name, "failed" if status else "completed")
+                break
+            self._record(name, "restarting")
             count += 1
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.stopping.wait(), min(count / 2, RESTART_DELAY_MAX_S))
@@ -150,6 +168,7 @@ class Supervisor(ForegroundSupervisor):
                 child = Child(name=name, plan=plan, container=container, options=options, prefix=prefix)
                 exited = held.enter_context(self.start(child))
             self._settle(name, STARTED, met=True)
+            self._record(name, "running" if process.health_check is None else "starting")
             held.callback(asyncio.create_task(self._check_health(process)).cancel)
             return await exited
 
@@ -175,11 +194,13 @@ class Supervisor(ForegroundSupervisor):
             await asyncio.sleep(check.start_interval_s if is_starting() else check.interval_s)
             is_excused = is_starting()
             if await self._passes(process.name, check):
-                was_healthy = True
+                was_healthy, failures = True, 0
+                self._record(process.name, "running")
                 self._settle(process.name, HEALTHY, met=True)
             elif not is_excused:
                 failures += 1
             if failures >= check.failures or time.monotonic() - began >= check.deadline_s:
+                self._record(process.name, "unhealthy")
                 self._settle(process.name, HEALTHY, met=False)
 
     async def _passes(self, name: str, check: HealthCheck) -> bool:

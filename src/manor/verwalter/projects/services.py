@@ -77,8 +77,8 @@ class ClusterServices:
     def project(self, name: str) -> RoleInfo:
         """Raises NotDeployed."""
         if name not in self.projects:
-            known = ", ".join(self.projects) or "none"
-            raise NotDeployed(f"the project `{name}` is not deployed; run `manor deploy`, or choose with -p: {known}")
+            others = f", or choose with -p: {', '.join(self.projects)}" if self.projects else ""
+            raise NotDeployed(f"the project `{name}` is not deployed; run `manor deploy`{others}")
         return self.projects[name]
 
     def volume_pin(self, project: str, volume: str) -> VolumePin | None:
@@ -113,7 +113,7 @@ class ClusterServices:
             state = "starting"
         elif instances and all(instance.exited for instance in instances):
             state = "completed"
-        elif self._has_surplus(role, name, instances):
+        elif self._has_surplus(project, name, instances):
             state = "stopping"
         elif not instances and role.waits_for and not (manual and manual.count == 0):
             state, error = "starting", f"waits for {role.waits_for}"
@@ -131,14 +131,14 @@ class ClusterServices:
             instances=instances,
         )
 
-    def _has_surplus(self, role: RoleInfo, service: str, scheduled: list[InstanceInfo]) -> bool:
+    def reported_instances(self, project: str, service: str) -> dict[str, list[str]]:
+        """Node -> the service's instances that it reports, scheduled or not. Dead nodes are left out."""
+        pattern = re.compile(re.escape(f"{self.project(project).sandbox}/{service}") + r"-[ab](-\d+)?\.\d+")
+        reports = {host: node.report for host, node in self.nodes.items() if node.state != "dead" and node.report}
+        found = {host: sorted(filter(pattern.fullmatch, report.instances or ())) for host, report in reports.items()}
+        return {host: names for host, names in found.items() if names}
+
+    def _has_surplus(self, project: str, service: str, scheduled: list[InstanceInfo]) -> bool:
         """Whether a node still reports an instance of the service that is no longer scheduled."""
-        pattern = re.compile(re.escape(f"{role.sandbox}/{service}") + r"-[ab](-\d+)?\.\d+")
-        reported = {
-            (host, name)
-            for host, node in self.nodes.items()
-            if node.state != "dead" and node.report is not None
-            for name in node.report.instances or ()
-            if pattern.fullmatch(name)
-        }
+        reported = {(host, name) for host, names in self.reported_instances(project, service).items() for name in names}
         return bool(reported - {(one.node, one.name) for one in scheduled})

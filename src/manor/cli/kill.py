@@ -1,0 +1,89 @@
+"""`manor kill`: stop services without a grace period, or send their main processes a signal."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from manor.cli.containers import run_on_nodes
+from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import ManorError
+from manor.deployment.scaling import POLL_S, SETTLES_WITHIN_S
+from manor.deployment.services import ClusterView, long_running
+from manor.deployment.updates import send_action
+
+# Runs on a node, with the signal and the instances. Prints those that were running.
+_SCRIPT: Final = """
+signal=$1; shift
+for name; do
+    if pid=$(lithos_ps --pid "$name" 2>/dev/null) && kill "-$signal" "$pid" 2>/dev/null; then echo "$name"; fi
+done
+"""
+
+
+def _parse_signal(text: str) -> signal.Signals:
+    for number in signal.Signals:
+        if text.upper().removeprefix("SIG") in (number.name.removeprefix("SIG"), str(number.value)):
+            return number
+    raise argparse.ArgumentTypeError(f"`{text}` is not a signal; use a name such as HUP, or its number")
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+    text = "the signal, by name or number (default: KILL); with another, the service is not marked as stopped"
+    add("-s", "--signal", type=_parse_signal, default=signal.SIGKILL, help=text)
+
+
+def _run(context: Context) -> None:
+    project, names = context.project.services(context.options.names)
+    view, number = ClusterView.fetch(context.agent), context.options.signal
+    names = [service.service for service in long_running(view, project, names)]
+    if number == signal.SIGKILL:
+        _kill(context, project, names)
+        return
+    instances = {name: view.reported_instances(project, name) for name in names}
+    counts = {name: _send(context, number, by_node) for name, by_node in instances.items()}
+    if not any(counts.values()):
+        raise ManorError(f"no instance of {', '.join(names) or project} is running; see `manor ps`")
+    for name, count in counts.items():
+        print(f"{project}/{name}: sent {number.name} to {count} instance{'s' * (count != 1)}")
+
+
+def _kill(context: Context, project: str, names: Sequence[str]) -> None:
+    """As in Docker, a killed service stays stopped. A node restarts it until it has the new count, so repeat."""
+    for name in names:
+        send_action(context.agent, project, action="scale", daemon=name, count=0)
+    left, deadline = list(names), time.monotonic() + SETTLES_WITHIN_S
+    while left:
+        view = ClusterView.fetch(context.agent)
+        services = view.services(project)
+        for name in list(left):
+            if services[name].state == "stopped":
+                print(f"{project}/{name}: killed", flush=True)
+                left.remove(name)
+            else:
+                _send(context, signal.SIGKILL, view.reported_instances(project, name))
+        if left and time.monotonic() > deadline:
+            raise ManorError(f"{', '.join(left)} did not stop; see `manor status`")
+        time.sleep(POLL_S if left else 0)
+
+
+def _send(context: Context, number: int, instances: Mapping[str, Sequence[str]]) -> int:
+    """Signal the instances, which are given by node. Returns how many were running."""
+    outputs = run_on_nodes(context, _SCRIPT, {node: [str(int(number)), *names] for node, names in instances.items()})
+    return sum(len(output.split()) for output in outputs.values())
+
+
+main = Command(
+    "kill",
+    "Stop services at once, until `manor start`. With -s, send a signal to the main process of each instance.",
+    _run,
+    _arguments,
+    project=True,
+    interrupted="see `manor ps` for what has stopped",
+    intermixed=True,
+)
