@@ -11,6 +11,7 @@ import yaml
 
 from manor import cli
 from manor.cli import cp
+from manor.compose.local.background import BackgroundRun, LocalService, RunState
 from manor.config.errors import ManorError
 from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.scaling import describe_manual_counts
@@ -134,6 +135,16 @@ def test_down_deletes_volumes_only_for_the_typed_name_and_never_an_external_one(
     with open(tmp_path / "compose.yaml", "a") as file:
         file.write("  db: {image: db, volumes: ['rows:/rows']}\nvolumes: {rows: {external: true, name: data}}\n")
     assert manor("down -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
+
+
+def test_a_project_that_also_runs_locally_is_not_confused_with_the_clusters(manor, monkeypatch):
+    state = RunState(pid=0, start_time=0, boot_id="", services={"web": LocalService(service="web", state="running")})
+    monkeypatch.setattr(BackgroundRun, "state", lambda _: state)
+    monkeypatch.setattr(BackgroundRun, "is_running", lambda _: True)
+    assert manor("ps -q --local") == (0, "web\n")
+    assert manor("ps -q")[1].startswith("db\nweb\nmanor ps: using the cluster `live`")
+    status, output = manor("down -v --yes")
+    assert status == 2 and "choose with --local or `--cluster live`" in output
 
 
 def test_config_prints_the_resolved_project(manor, monkeypatch):

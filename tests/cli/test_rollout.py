@@ -126,6 +126,11 @@ def test_a_dry_run_replaces_only_what_the_scheduler_would():
         "would add the job migrate",
         "would run migrate",
     ]
+    lines = list(describe_differences(versions["v1"], versions["v2"], manual_counts={"db": 3, "web": 0}))
+    assert (lines[1], lines[4]) == (
+        "would leave db at 3, although the file says 2",
+        "would update web, which stays stopped",
+    )
 
 
 def test_a_failure_is_explained_with_one_run_of_the_service():

@@ -3,6 +3,7 @@
 import pytest
 
 from manor import cli
+from manor.cli.listing import fit_rows
 from manor.cli.runner import Command
 from manor.http.client import NoConnection
 
@@ -79,3 +80,16 @@ def test_errors_become_one_line_and_a_status(error, status, message, capsys):
 
     assert Command("fail", "", fail, interrupted="repeat it")([]) == status
     assert capsys.readouterr().err == f"manor fail: {message}\n"
+
+
+def test_a_narrow_terminal_moves_cells_below_their_row_and_cuts_nothing():
+    header = ("SERVICE", "PUBLISHED", "NOTE")
+    rows = [("db", "-", "ok"), ("web", "shop.example.com", "stopped by ann, which overrides the file")]
+    assert list(fit_rows(header, rows, 36)) == [
+        "SERVICE  PUBLISHED         NOTE",
+        "db       -                 ok",
+        "web      shop.example.com",
+        "    note: stopped by ann, which",
+        "      overrides the file",
+    ]
+    assert list(fit_rows(header, rows, 12))[:4] == ["SERVICE", "db", "    note: ok", "web"]

@@ -28,7 +28,7 @@ from manor.deployment.release_diff import describe_changes
 from manor.deployment.rollback import start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
-from manor.deployment.services import schedule_of
+from manor.deployment.services import manual_counts, schedule_of
 from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
@@ -162,7 +162,9 @@ def _roll_out(
         return follow_all(cluster, agent, running, display, follow=not options.no_follow)
     if options.dry_run:
         for one in changed:
-            for line in describe_changes(agent, one, destination(present.get(one.name) or {})):
+            overrides = manual_counts(schedule_of(reads.get("/v1/schedule")), one.name) if one.name in present else {}
+            counts = {service: override.count for service, override in overrides.items()}
+            for line in describe_changes(agent, one, destination(present.get(one.name) or {}), counts):
                 display.say(f"{one.name}: {line}")
         return 0
     version = options.version or next_version(present, datetime.now(UTC))

@@ -42,7 +42,7 @@ def _down(context: Context) -> None:
     options = context.options
     if options.names:
         raise BadUsage(f"it removes the whole project; use `manor stop {' '.join(options.names)}`")
-    if (run := local_run(context)) is not None:
+    if (run := local_run(context, is_destructive=True)) is not None:
         _down_locally(context, run)
         return
     project, place = context.project.name, f"on the cluster `{context.cluster.name}`"

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 from manor.cli.runner import Context, Parser
 from manor.compose.local.background import POLL_S, BackgroundRun, LocalService, follow_file
 from manor.config.errors import ManorError
+from manor.delivery.errors import BadUsage
 from manor.provision.clusters import NoCluster
 
 
@@ -18,7 +19,7 @@ def add_local_option(parser: Parser) -> None:
     parser.add_argument("--local", action="store_true", help=text)
 
 
-def local_run(context: Context) -> BackgroundRun | None:
+def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRun | None:
     """The local run, if the command is meant for it. A cluster is never passed over without `--local`."""
     options = context.options
     if options.local and options.cluster:
@@ -35,6 +36,8 @@ def local_run(context: Context) -> BackgroundRun | None:
         cluster = context.cluster
     except NoCluster:
         return run
+    if run.is_running() and is_destructive:
+        raise BadUsage(f"{name} also runs on this machine; choose with --local or `--cluster {cluster.name}`")
     if run.is_running():
         context.warn(f"using the cluster `{cluster.name}`; for the {name} that runs on this machine, add --local")
     return None

@@ -68,13 +68,13 @@ class Context:
 
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
+        from manor.cli.listing import print_rows
         from manor.verwalter.ctl.session import print_json
-        from manor.verwalter.ctl.tables import print_table
 
         if self.options.json:
             print_json(document)
         else:
-            print_table(header, rows)
+            print_rows(header, rows)
 
     def warn(self, text: str) -> None:
         print(f"{self._parser.prog}: {text}", file=sys.stderr)

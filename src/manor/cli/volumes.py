@@ -17,13 +17,14 @@ from typing import IO, Final
 
 import msgspec
 
+from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import POLL_S, Transfer, run_on
 from manor.config.errors import ManorError
 from manor.kernel.threads import preload_msgspec_types
-from manor.verwalter.ctl.tables import ago, print_table
+from manor.verwalter.ctl.tables import ago
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
@@ -71,7 +72,7 @@ class Volumes:
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
-            print_table(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
+            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
 
     def _row(self, volume: VolumeInfo) -> list[str]:
         nodes = [] if volume.node is None else [volume.node if volume.node in self._alive else f"{volume.node} (dead)"]

@@ -28,8 +28,10 @@ def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
     }
 
 
-def describe_changes(agent: Client, release: Release, version: str | None) -> Iterator[str]:
-    """Yield the lines of `--dry-run`, for a role that runs `version`."""
+def describe_changes(
+    agent: Client, release: Release, version: str | None, manual_counts: Mapping[str, int | None] = {}
+) -> Iterator[str]:
+    """Yield the lines of `--dry-run`, for a role that runs `version` with these counts set by hand."""
     yield from (f"would send {name}" for name in undelivered_images(agent, release))
     try:
         current = agent.get(f"/v1/delivery/base/{release.name}/{version}")["release"] if version else {}
@@ -38,14 +40,18 @@ def describe_changes(agent: Client, release: Release, version: str | None) -> It
             raise
         yield f"would replace {version}"  # an older node does not show its releases
         return
-    yield from describe_differences(_contents(current), release.contents(), is_first=not current)
+    yield from describe_differences(
+        _contents(current), release.contents(), is_first=not current, manual_counts=manual_counts
+    )
 
 
 def _contents(metadata: Mapping[str, Any]) -> Version:
     return read_versions({"v0": metadata}).usable.get("v0") or Version()
 
 
-def describe_differences(old: Version, new: Version, *, is_first: bool = False) -> Iterator[str]:
+def describe_differences(
+    old: Version, new: Version, *, is_first: bool = False, manual_counts: Mapping[str, int | None] = {}
+) -> Iterator[str]:
     """What the scheduler does when `new` follows `old`, by its own rule for which instances are replaced."""
     before, after = (declared_role(one.role or {}, one.daemons, one.commands) for one in (old, new))
     for name in sorted(old.daemons | new.daemons):
@@ -55,9 +61,14 @@ def describe_differences(old: Version, new: Version, *, is_first: bool = False) 
         was, will_be = before.daemons[name], after.daemons[name]
         is_same = daemon_setup(old.daemons[name], was) == daemon_setup(new.daemons[name], will_be)
         if not is_same or was.placement != will_be.placement:
-            yield f"would replace {name}"
+            yield (
+                f"would update {name}, which stays stopped" if manual_counts.get(name) == 0 else f"would replace {name}"
+            )
         if was.instances != will_be.instances and isinstance(was.instances, int) and isinstance(will_be.instances, int):
-            yield f"would scale {name} from {was.instances} to {will_be.instances}"
+            if (count := manual_counts.get(name)) is None:
+                yield f"would scale {name} from {was.instances} to {will_be.instances}"
+            else:
+                yield f"would leave {name} at {count}, although the file says {will_be.instances}"
             was = msgspec.structs.replace(was, instances=will_be.instances)
         if changed := _changed_options(was, will_be, "placement", "variables", "resources", "volumes"):
             yield f"would change {changed} of {name}"
