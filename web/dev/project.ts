@@ -11,12 +11,13 @@ export function listProjects(world: World): Record<string, ProjectSummary> {
     { service: "web", target: 8000, domain: "shop.example.com", url: "https://shop.example.com" },
   ]
   if (world.options.hostile) endpoints.push({ service: HOSTILE, target: 80, domain: HOSTILE })
-  return world.roles.has(PROJECT) && !world.removed.has(PROJECT) ? { [PROJECT]: { endpoints } } : {}
+  const replacing: Record<string, string> = world.roles.get(PROJECT)?.update ? { web: "web-b" } : {}
+  return world.roles.has(PROJECT) && !world.removed.has(PROJECT) ? { [PROJECT]: { endpoints, replacing } } : {}
 }
 
 export function describeProject(world: World): Project {
   const role = world.roleInfos()[PROJECT]!
-  const { endpoints } = listProjects(world)[PROJECT]!
+  const { endpoints, replacing } = listProjects(world)[PROJECT]!
   const text = (usual: string) => (world.options.hostile ? HOSTILE : usual)
   const release = (version: string, index: number): ReleaseInfo => {
     const reason = role.failed_versions[version]?.reason
@@ -35,6 +36,7 @@ export function describeProject(world: World): Project {
   return {
     role,
     endpoints,
+    replacing,
     services: [...Object.keys(SERVICES).map((name) => describeService(world, name, endpoints)), clean],
     images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
     volumes: [{ name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups }],

@@ -153,6 +153,7 @@ export class MockServer {
     ["GET", /^\/v1\/roles$/, () => this.world.roleInfos()],
     ["GET", /^\/v1\/projects$/, () => listProjects(this.world)],
     ["GET", /^\/v1\/projects\/(.+)$/, (_, name) => this.project(name!)],
+    ["GET", /^\/v1\/volume-sizes\//, () => ({ data: 3 * 2 ** 29 })],
     ["GET", /^\/v1\/instances$/, () => this.world.instances()],
     ["GET", /^\/v1\/problems$/, () => ({ at: Date.now(), problems: this.world.problems })],
     ["POST", /^\/v1\/action$/, ({ body }) => this.world.act(body)],

@@ -3,7 +3,7 @@ import { test } from "node:test"
 import type { Process } from "../src/api/cantal.ts"
 import { commandOf, mayActOn } from "../src/lib/commands.ts"
 import { gridOf, parseRange, rangeParams } from "../src/lib/time-range.ts"
-import { graphGroups } from "../src/lib/cluster.ts"
+import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
 import { readable } from "../src/lib/logs.ts"
@@ -178,6 +178,12 @@ test("a project's actions name manor commands, or none", () => {
     "manor rollback -p shop",
     null,
   ])
+})
+
+test("a project's progress leaves out the services that keep running", () => {
+  const instances = new World({ project: true }).instances().filter((one) => one.role === "shop")
+  instances.at(-1)!.process = "web-b-0"
+  assert.deepEqual(replacementOf({ web: "web-b" }, instances), { services: ["web"], ready: 1, old: 2, percent: 33 })
 })
 
 test("a published port links to a live node, unless the page's own host is one", () => {

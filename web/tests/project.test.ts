@@ -34,7 +34,10 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   )
   assert.match(await row(page, "Services", /^seed/).innerText(), /completed/)
   assert.match(await row(page, "Services", /^clean/).innerText(), /job\s+succeeded at .* took 4.2 s\s+next run/)
-  assert.match(await row(page, "Volumes", "data").innerText(), /node3\s+db\s+.*, on node1 and node3/)
+  assert.match(
+    await row(page, "Volumes", "1.5 GiB").innerText(),
+    /data\s+node3\s+1.5 GiB\s+db\s+.*, on node1 and node3/,
+  )
   assert.match(await row(page, "Releases", "v3").innerText(), /Show prices with tax\s+ann@example.com\s+current/)
   assert.doesNotMatch(await page.getByRole("main").innerText(), /role|daemon|verwalter/i)
   await accessible(page)
@@ -58,6 +61,7 @@ test("a service is scaled, stopped and started, and the project is rolled back",
   world.replacements = 0
   await act(page, "Roll back to the release v1", "manor rollback -p shop v1")
   await row(page, "Releases", "v1").getByText("deploying").waitFor()
+  await page.getByText("from v3 to v1: 0 new instances of web ready, 3 old left").waitFor()
   assert.deepEqual(world.actions.at(-1), { role: "shop", action: "rollback", version: "v1", exact: true })
   assert.equal(await page.getByRole("table", { name: "Releases" }).getByRole("button").count(), 0)
 })
@@ -65,10 +69,12 @@ test("a service is scaled, stopped and started, and the project is rolled back",
 test("on a phone, with hostile text and a dead node, a project fits and stays text", async (t) => {
   const phone = { colorScheme: "dark", viewport: { width: 360, height: 800 }, reducedMotion: "reduce" } as const
   const { page, server, world, expected } = await visit(t, null, { ...PROJECT, hostile: true }, {}, phone)
-  expected.push(/503/) // the dead node's logs
+  expected.push(/503/) // requests to the dead node
   world.off.set("node3", Date.now())
+  server.refused.set("/v1/volume-sizes", 503)
   await page.goto(`${server.url}/project?name=shop&service=web`)
   await row(page, "Volumes", "data").getByText("(dead)").waitFor()
+  await row(page, "Volumes", "data").getByText("unknown").waitFor()
   await page.getByRole("table", { name: "Instances" }).waitFor()
   assert.match(await row(page, "Releases", "v3").innerText(), /<img src=x/)
   assert.equal(await page.locator('img[src="x"]').count(), 0)

@@ -55,6 +55,13 @@ class Volume:
     def state(self) -> str:
         return "present" if self.path.exists() else "moved" if self.hidden(".moved").exists() else "absent"
 
+    def size(self) -> int:
+        """Bytes on disk. Files that vanish meanwhile are no error."""
+        done = subprocess.run(["du", "-sxB1", self.path], capture_output=True, text=True, errors="replace")
+        if not done.stdout:
+            raise ManorError(done.stderr.strip())
+        return int(done.stdout.split()[0])
+
     def require_unused(self) -> None:
         """Refuse if any process has the volume mounted, whatever the scheduler believes."""
         for process in Path("/proc").glob("[0-9]*"):
@@ -185,7 +192,7 @@ def find_volume(master: Path, key: str) -> Volume:
 def main(argv: Sequence[str] | None = None) -> int:
     operations: dict[str, Callable[[Volume], object]] = {
         "state": Volume.state,
-        "size": lambda volume: _run("du", "-sxB1", volume.path, tolerated=(1,)),
+        "size": lambda volume: str(volume.size()),
         "archive": Volume.archive,
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),

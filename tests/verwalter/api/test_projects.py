@@ -69,6 +69,19 @@ def test_a_domain_is_https_unless_it_gets_no_certificate(tmp_path):
     ]
 
 
+@pytest.mark.parametrize(("backward", "process"), [(False, "web-b"), (True, "web-a")])
+def test_an_update_replaces_only_the_services_that_changed(backward, process):
+    daemons = {name: {"image": f"shop-{name}.1", "config": "/config/service.yaml"} for name in ("db", "web")}
+    slots = {
+        "a": {"version": "v1", "daemons": daemons},
+        "b": {"version": "v2", "daemons": daemons, "suffixes": {"db": "a"}},
+    }
+    update = {"id": "1", "source": "a", "target": "b", "started_ts": 0, "backward": backward}
+    state = {"version": "v1", "version_ts": 0, "slots": slots, "update": update}
+    schedule = {"roles": {"shop": {"version": "v1"}}, "state": {"shop": state}}
+    assert list_projects(schedule, [])["shop"].replacing == {"web": process}
+
+
 @pytest.mark.system
 def test_the_api_agrees_with_the_commands(tmp_path, monkeypatch, capsys):
     def manor(command):
@@ -84,7 +97,7 @@ def test_the_api_agrees_with_the_commands(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
         cluster.write("alpha", "runtime/shop/v1.yaml", json.dumps(release))
         cluster.write("alpha", "scheduler/v1/roles.yaml", f"{SITE}{shop}\n")
-        until(lambda: cluster.ask("alpha", "projects")[1] == {"shop": {"endpoints": []}})
+        until(lambda: cluster.ask("alpha", "projects")[1] == {"shop": {"endpoints": [], "replacing": {}}})
         stop = {"role": "shop", "action": "scale", "daemon": "cache", "count": 0}
         until(lambda: cluster.ask("alpha", "action", stop)[0] == 200)
 

@@ -10,6 +10,7 @@ export type Responses = {
   "/v1/projects": Record<string, ProjectSummary>
   "/v1/projects/{project}": Project
   "/v1/releases/{role}": Record<string, Origin | null>
+  "/v1/volume-sizes/{role}": Record<string, number>
   "/v1/instances": Array<InstanceInfo>
   "/v1/election": Election
   "/v1/schedule": Envelope
@@ -399,6 +400,7 @@ export type Problems = {
 
 export type Project = {
   endpoints: Array<Endpoint>
+  replacing: Record<string, string>
   role: RoleInfo
   services: Array<ServiceStatus>
   images: Record<string, ImageSource>
@@ -408,6 +410,7 @@ export type Project = {
 
 export type ProjectSummary = {
   endpoints: Array<Endpoint>
+  replacing: Record<string, string>
 }
 
 export type ReleaseInfo = {

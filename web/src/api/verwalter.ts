@@ -25,6 +25,8 @@ export const briefNodes = () => poll("nodes", "/v1/nodes", { brief: 1 }, 5000)
 export const roles = () => poll("roles", "/v1/roles")
 export const projects = () => poll("projects", "/v1/projects")
 export const project = (project: string) => poll("the project", "/v1/projects/{project}", { project })
+export const volumeSizes = (role: string, node: string) =>
+  poll("volume sizes", "/v1/volume-sizes/{role}", { role, node }, 3000)
 export const instances = () => poll("instances", "/v1/instances")
 export const explain = (role: string) => poll("the placement", "/v1/explain/{role}", { role }, 5000)
 export const round = (id: string) => poll("the decision", "/v1/history/{id}", { id }, 60_000)

@@ -77,7 +77,7 @@ function Commit({ origin: { commit, subject, branch, dirty } }: { origin: Origin
         {commit!.slice(0, 8)}
       </span>{" "}
       <span>{subject}</span>
-      {dirty && <span class="small warning"> + uncommitted changes</span>}
+      {dirty && <div class="small warning">with uncommitted changes</div>}
     </>
   )
 }

@@ -1,6 +1,8 @@
 /** The state of a role or project: ready count, rollout progress, job runs and missing instances. */
-import type { InstanceInfo, JobRun, RoleInfo, Unplaced } from "../api/types.ts"
-import { duration, time } from "../lib/format.ts"
+import type { InstanceInfo, JobRun, ProjectSummary, RoleInfo, Unplaced } from "../api/types.ts"
+import { replacementOf } from "../lib/cluster.ts"
+import { duration, listed, plural, time } from "../lib/format.ts"
+import { useProjects } from "./projects.tsx"
 
 type Props = { name: string; role: RoleInfo; instances: InstanceInfo[] }
 
@@ -10,25 +12,37 @@ export function readyCount(role: RoleInfo, instances: InstanceInfo[]): string {
 }
 
 export function RolloutProgress({ name, role: { update, wanted }, instances }: Props) {
+  const project = useProjects()?.get(name)
   if (update === null) return null
   const reverses = update.direction === "backward"
   const [from, to] = reverses ? [update.to, update.from] : [update.from, update.to]
-  const done = instances.filter((one) => one.version === to && one.state === "ready").length
-  const percent = Math.min(100, Math.round((100 * done) / (wanted || 1)))
+  const verb = reverses || update.rollback ? "Rolling back" : "Updating"
+  const { text, percent } = project ? projectProgress(project, instances) : roleProgress(to, wanted, instances)
   return (
     <div class={`progress update${reverses ? " back" : ""}`}>
       <div class="track" role="progressbar" aria-label={`Update of ${name}`} aria-valuenow={percent}>
         <i style={`width:${percent}%`} />
       </div>
       <p class="small">
-        {reverses || update.rollback ? "Rolling back" : "Updating"} from {from} to {to}: {done} of {wanted} so far
+        {from === to && !reverses ? "Restarting" : `${verb} from ${from} to ${to}`}: {text}
         <span class="soft">
-          {update.step && `; step: ${update.step}`}
+          {update.step && !project && `; step: ${update.step}`}
           {update.paused ? "; paused" : update.waits_for && `; waiting for ${update.waits_for}`}
         </span>
       </p>
     </div>
   )
+}
+
+function roleProgress(version: string, wanted: number, instances: InstanceInfo[]) {
+  const done = instances.filter((one) => one.version === version && one.state === "ready").length
+  return { text: `${done} of ${wanted} so far`, percent: Math.min(100, Math.round((100 * done) / (wanted || 1))) }
+}
+
+function projectProgress({ replacing }: ProjectSummary, instances: InstanceInfo[]) {
+  const { services, ready, old, percent } = replacementOf(replacing, instances)
+  if (services.length === 0) return { text: "no service is replaced", percent }
+  return { text: `${plural(ready, "new instance")} of ${listed(services, 5)} ready, ${old} old left`, percent }
 }
 
 export function LastRun({ run: { status, exit, started, ended, node, last_line } }: { run: JobRun }) {

@@ -87,6 +87,7 @@ function Row({ status, image, isOpen }: { status: ServiceStatus; image: ImageSou
       </td>
       <td>
         <span class={TONES[state]}>{state}</span>
+        {state === "stopping" && instances.length > 0 && <div class="note small soft">only its surplus instances</div>}
         {error && <div class={`note small ${TONES[state] ?? "soft"}`}>{error}</div>}
         <ManualCount status={status} />
         {job && <Job job={job} />}

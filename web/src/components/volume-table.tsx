@@ -1,10 +1,9 @@
 /** A project's named volumes, as `manor volumes` lists them. */
-import { useData } from "../api/polling.ts"
+import { useData, useLive } from "../api/polling.ts"
 import type { Project, VolumeInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
-import { listed, time } from "../lib/format.ts"
+import { bytes, listed, time } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
-import { Command } from "./dialog.tsx"
 
 export function VolumeTable({ name, project: { volumes, role } }: { name: string; project: Project }) {
   if (volumes.length === 0) return null
@@ -18,6 +17,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
             <tr>
               <th>Volume</th>
               <th>Node</th>
+              <th>Size</th>
               <th class="rare">Used by</th>
               <th>Last backup</th>
               <th class="rare">Next backup</th>
@@ -35,6 +35,9 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
                   <td>
                     <Holders volume={volume} />
                   </td>
+                  <td class="nowrap">
+                    <Size project={name} volume={shortName} node={volume.node} />
+                  </td>
                   <td class="rare">{volume.users?.map(withoutProject).join(", ") || "–"}</td>
                   <td>
                     {backup ? time(backup.ts) : "never"}
@@ -48,10 +51,22 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
         </table>
       </div>
       <p class="small soft">
-        <Command line={`manor volumes -p ${name}`} /> measures their sizes; its subcommands save, load and move them.
+        To save, load or move one, see <code>manor volumes --help</code>.
       </p>
     </section>
   )
+}
+
+/** A node that is dead, or runs an older manor, tells no size. */
+function Size({ project, volume, node }: { project: string; volume: string; node?: string | null }) {
+  const { data = {}, error } = useLive(node ? api.volumeSizes(project, node) : null)
+  if (error !== undefined)
+    return (
+      <span class="soft" title={error.message}>
+        unknown
+      </span>
+    )
+  return <>{Object.hasOwn(data, volume) ? bytes(data[volume]!) : "–"}</>
 }
 
 /** The node of a volume, and those with another copy. A global service's volume has only copies. */

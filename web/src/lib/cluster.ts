@@ -1,5 +1,5 @@
 /** Presentation of the server's problems, roles and instances. Nothing here decides what is a problem. */
-import type { InstanceInfo, Kind, Problem, RoleInfo } from "../api/types.ts"
+import type { InstanceInfo, Kind, Problem, ProjectSummary, RoleInfo } from "../api/types.ts"
 import { plural } from "./format.ts"
 
 export const naturally = new Intl.Collator("en", { numeric: true }).compare
@@ -54,6 +54,16 @@ export const isRemoved = (role: RoleInfo): boolean =>
 /** The version to suggest for deployment: the newest, unless it is running or has been rolled back. */
 export function suggestedVersion({ versions: [newest], version, failed_versions }: RoleInfo): string | undefined {
   return newest === undefined || newest === version || Object.hasOwn(failed_versions, newest) ? undefined : newest
+}
+
+/** How far a project's update is, among the services that it replaces. */
+export function replacementOf(replacing: ProjectSummary["replacing"], instances: InstanceInfo[]) {
+  const concerned = instances.filter((one) => Object.hasOwn(replacing, one.daemon))
+  const isNew = ({ daemon, process }: InstanceInfo) => `${process}-`.startsWith(`${replacing[daemon]}-`)
+  const ready = concerned.filter((one) => isNew(one) && one.state === "ready").length
+  const old = concerned.filter((one) => !isNew(one)).length
+  const percent = Math.round((100 * ready) / (concerned.length || 1))
+  return { services: Object.keys(replacing), ready, old, percent }
 }
 
 /** A PromQL matcher for each line of a role's graphs: per daemon, and during an update per version. */

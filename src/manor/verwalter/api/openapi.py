@@ -39,6 +39,7 @@ OPERATIONS: Final = {
     "/v1/projects": Operation("The deployed Compose projects, with their URLs", dict[str, ProjectSummary]),
     "/v1/projects/{project}": Operation("URLs, services, volumes and releases of a Compose project", Project),
     "/v1/releases/{role}": Operation("Where each release of a role came from", dict[str, Origin | None], "node"),
+    "/v1/volume-sizes/{role}": Operation("Bytes of its volumes on one node, once measured", dict[str, int], "node"),
     "/v1/instances": Operation("All scheduled instances with their states", list[models.InstanceInfo]),
     "/v1/election": Operation("State of the leader election", models.Election, "node"),
     "/v1/schedule": Operation("The current schedule, or a stored one", Envelope, "node hash"),

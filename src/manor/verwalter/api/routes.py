@@ -25,6 +25,7 @@ from manor.verwalter.api.openapi import build_document
 from manor.verwalter.api.projects import ProjectHandlers
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
+from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -67,6 +68,7 @@ def routes(
     history = HistoryHandlers(node, DecisionLog(storage.directory / "history", node.identity.hostname), forwarding)
     known_certificates = list if certificates is None else certificates.describe
     projects = ProjectHandlers(forwarding, queries.schedule_or_empty, queries.nodes, known_certificates, parts.releases)
+    sizes = VolumeSizes(node.identity.hostname, queries.schedule_or_empty, deployer.measure_volume)
 
     def origins(request: Request) -> dict[str, Origin | None]:
         return {} if parts.releases is None else parts.releases.origins(request.parameters["role"])
@@ -81,6 +83,7 @@ def routes(
         Route("GET", "/v1/projects", projects.projects),
         Route("GET", "/v1/projects/{project}", projects.project),
         Route("GET", "/v1/releases/{role}", here(blocking(origins))),
+        Route("GET", "/v1/volume-sizes/{role}", here(sizes.of_role)),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", here(queries.election)),
         Route("GET", "/v1/schedule", here(queries.download)),

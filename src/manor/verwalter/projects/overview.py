@@ -31,6 +31,7 @@ class Endpoint(msgspec.Struct, kw_only=True):
 
 class ProjectSummary(msgspec.Struct, kw_only=True):
     endpoints: list[Endpoint]
+    replacing: dict[str, str]  # service that a running update replaces -> the process name of its new instances
 
 
 class Project(ProjectSummary, kw_only=True):
@@ -50,7 +51,9 @@ def project_names(schedule: ScheduleData) -> list[str]:
 
 
 def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo]) -> dict[str, ProjectSummary]:
-    projects = {name: ProjectSummary(endpoints=[]) for name in project_names(schedule)}
+    projects = {
+        name: ProjectSummary(endpoints=[], replacing=_replacing(schedule, name)) for name in project_names(schedule)
+    }
     plain = {certificate.domain for certificate in certificates if certificate.source is None}
     for route in scheduled_routes(schedule):
         if route.role not in projects:
@@ -64,6 +67,18 @@ def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo
     return projects
 
 
+def _replacing(schedule: ScheduleData, project: str) -> dict[str, str]:
+    """An unchanged service has the same process name in both slots, and keeps running."""
+    state = role_state(schedule, project)
+    if state is None or state.update is None:
+        return {}
+    old, new = (
+        {name: f"{name}-{state.slots[slot].suffixes.get(name, slot)}" for name in state.slots[slot].daemons}
+        for slot in (state.update.shrinking, state.update.growing)
+    )
+    return {name: process for name, process in new.items() if process != old.get(name)}
+
+
 def describe_project(
     name: str,
     cluster: ClusterServices,
@@ -74,8 +89,10 @@ def describe_project(
     """`name` is one of `project_names`, and `release` the metadata of its current version."""
     role = cluster.project(name)
     volumes = take_inventory(cluster.schedule, cluster.nodes).volumes
+    summary = list_projects(cluster.schedule, certificates)[name]
     return Project(
-        endpoints=list_projects(cluster.schedule, certificates)[name].endpoints,
+        endpoints=summary.endpoints,
+        replacing=summary.replacing,
         role=role,
         services=list(cluster.services(name).values()),
         images=image_sources(release),

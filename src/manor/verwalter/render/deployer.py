@@ -56,6 +56,7 @@ JOBS_KEPT: Final = 1_000
 JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,200}")  # it becomes part of a file's name
 RESTART_AFTER_S: Final = 1.0  # of a renderer that died
 RESULT_LOST: Final = 125  # exit status of `lithos_cmd --resume`
+MEASURE_WITHIN_S: Final = 60.0  # a stopping daemon waits for it
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -541,6 +542,22 @@ class Deployer:
         except (ManorError, OSError, msgspec.ValidationError) as error:
             return RenderResult(number=0, status=done.status or 1, error=str(error))
         return done
+
+    async def measure_volume(self, sandbox: str, volume: str) -> int:
+        """Its bytes on disk, which only root can read. Raises ManorError, OSError."""
+        order = RenderRequest(
+            kind="measure",
+            config_dir=str(self._options.config_dir),
+            lithos_master=self._options.settings.lithos.master,
+            sandbox=sandbox,
+            volume=volume,
+            timeout_s=MEASURE_WITHIN_S,
+        )
+        with open(os.devnull, "wb") as output:
+            done = await self._renderer.perform(order, output.fileno())
+        if done.status != 0:
+            raise ManorError(done.error or "")
+        return done.size
 
     async def clean(self) -> None:
         """Run lithos' image garbage collection."""

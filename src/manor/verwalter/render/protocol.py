@@ -23,9 +23,9 @@ BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to render a role, run a job or a backup, or garbage-collect images."""
+    """A request to render a role, run a job or a backup, measure a volume, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean", "backup"]
+    kind: Literal["render", "job", "clean", "backup", "measure"]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -47,6 +47,8 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     resume: bool = False  # an earlier daemon started it
     # backup, of `sandbox`; it is written in place of the log
     backup: BackupJob | None = None
+    # measure, in `sandbox`
+    volume: str = ""
 
 
 class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +58,7 @@ class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
     status: int = 0
     error: str | None = None
     text: str = ""  # hash of the rendered output
+    size: int = 0  # of a measured volume, in bytes
     asked: tuple[str, ...] = ()
     baselines: dict[str, str] = {}
 

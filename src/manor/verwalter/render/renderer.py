@@ -206,6 +206,8 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
         config_dir = trusted_config_dir(Path(order.config_dir))
         if order.backup is not None:
             return _write_backup(order, order.backup, number)
+        if order.kind == "measure":
+            return RenderResult(number=number, size=_measure_volume(order))
         if order.kind != "render":
             return RenderResult(number=number, status=_run_lithos(order))
         check_names(order.variables)
@@ -276,6 +278,15 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
         errors.seek(max(0, errors.seek(0, os.SEEK_END) - ERROR_CHARACTERS_MAX))
         last_line = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
     return RenderResult(number=number, status=status, error=last_line if status else None)
+
+
+def _measure_volume(order: RenderRequest) -> int:
+    """Only this child imports lithos' formats, which the resident process would have to keep in memory."""
+    from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
+    from manor.verwalter.volume_files import find_volume
+
+    master = DEFAULT_MASTER_CONFIG if by_sudo() else order.lithos_master
+    return find_volume(Path(master), f"{order.sandbox}/{order.volume}").size()
 
 
 def _program(name: str) -> str:
