@@ -139,7 +139,10 @@ def drain(run, node, fault):
 
 def upgrade(run, node, fault):
     def setup(**more):
-        return run.operators.call("manor", *run.bed.setup_arguments(), **more)
+        """Setup leaves out nodes that are down, so it is repeated until it has reached all."""
+        succeeded = run.operators.call("manor", *run.bed.setup_arguments(), **more)
+        command = next(one for one in reversed(run.operators.commands) if one.words[1] == "setup")
+        return succeeded and "is down and is left out" not in command.output
 
     with holding(run.operators.locks["setup"]), run.condition("upgrade"):
         run.bed.package = run.bed.build_package(int(run.bed.package.parent.name == "package0"))

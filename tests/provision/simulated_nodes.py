@@ -95,7 +95,9 @@ class Computer:
             record = replace(record, secret_keys={DEFAULT_SANDBOX_KEY: with_file({}, [new_secret()])})
         hosts = tuple(Host(login=login, name=login, address=login) for login in logins)
         record = planning.with_hosts(record, hosts, dict.fromkeys(logins, "ab"))
-        self.file.hosts = hosts
+        self.file.hosts = (*hosts, *(Host(login=name, name=name, address=name) for name in survey.unreachable))
+        for login in filter(survey.is_returning, logins):
+            self.machines.states[login] = NodeState(name=login, secret_keys=self.machines.states[login].secret_keys)
         self.machines.write(logins, record)
         self.file.id = record.id
 

@@ -215,3 +215,14 @@ def test_a_record_cannot_add_lines_to_configuration_files():
 
 def test_any_user_gets_a_valid_token_name():
     assert credentials.personal_token_name("_jörg.k", "mac.local") == "j-rg-k@mac"
+
+
+@pytest.mark.parametrize(
+    ("options", "has_fixed_roles", "expected"),
+    [({"cantal": "--host a"}, False, False), ({}, True, False), ({}, False, True)],
+)
+def test_adoption_does_not_turn_the_default_sandbox_on_again(options, has_fixed_roles, expected):
+    """Only the computer that ran `--no-default-sandbox` has saved options. Another one goes by the node's files."""
+    nodes = Logins(a=old_node("a", 1, 2, cluster_keys=(new_secret(),), has_fixed_roles=has_fixed_roles))
+    saved = ClusterFile(hosts=(Host(login="a", name="a", address="", options=options),), default_sandbox=False)
+    assert survey_cluster(nodes, saved).record.settings.default_sandbox is expected

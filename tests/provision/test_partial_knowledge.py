@@ -11,6 +11,7 @@ from manor.cli.node_removal import NodeRemoval
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client
 from manor.http.ssh import MARKER
+from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.provision import administration, local_copy, members, node_config, planning
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
@@ -99,3 +100,28 @@ def test_a_forgotten_node_that_is_added_again_gets_the_sandboxes_that_it_missed(
     run = _Setup(Cluster("test", tmp_path, computer.file), planning.SetupOptions(hosts=["b"]), LinesDisplay(), machines)
     run.record, run.etc = run.survey.record, None
     assert run._etc_for_new_nodes() == sandboxes
+
+
+def test_the_saved_keys_are_current_before_the_last_node_is_wiped(tmp_path, monkeypatch):
+    machines = Machines("a")
+    stale, colleague = Computer(machines), Computer(machines)
+    stale.setup("a")
+    colleague.setup("a")
+    colleague.rotate()
+    node = machines.states["a"] = replace(machines.states["a"], sandboxes={"default-sandbox": DEFAULT_SANDBOX_KEY})
+    monkeypatch.setattr(members, "SshNodes", lambda *_: machines)
+    members.refresh_members(Cluster("test", tmp_path, stale.file))
+    saved = [(tmp_path / f"keys/default-sandbox.{kind}").read_text().strip() for kind in ("key", "old")]
+    assert tuple(saved) == node.secret_keys[DEFAULT_SANDBOX_KEY]
+
+
+@pytest.mark.parametrize("is_from_older_release", [False, True])
+def test_saved_tokens_are_kept_for_setup_only_if_they_were_added_by_hand(tmp_path, monkeypatch, is_from_older_release):
+    machines = Machines("a")
+    computer = Computer(machines)
+    computer.setup("a")
+    cluster = Cluster("test", tmp_path, replace(computer.file, id=None) if is_from_older_release else computer.file)
+    (tmp_path / "tokens.yaml").write_text(make_token("bob", "admin")[1])
+    monkeypatch.setattr(members, "SshNodes", lambda *_: machines)
+    members.refresh_members(cluster)
+    assert [entry.name for entry in local_copy.saved_tokens(cluster)] == ([] if is_from_older_release else ["bob"])

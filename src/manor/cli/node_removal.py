@@ -24,12 +24,11 @@ from manor.provision import wireguard
 from manor.provision.clusters import Cluster, Host, RemoteFailed, act
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import FORGOTTEN_WITHIN_S, forget_in_gossip, forget_nodes, read_view
-from manor.provision.joining import POLL_S, wait_for
+from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, wait_for
 from manor.provision.members import record_removal
 from manor.provision.removal_plan import ClusterView, Risk
 
 DRAINED_WITHIN_S: Final = 600.0
-FAILURE_DETECTED_WITHIN_S: Final = 20.0
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
 WIPE: Final = """
 cd /etc/manor

@@ -28,10 +28,9 @@ def _known_keys(state: NodeState) -> set[str]:
 
 def adopt(nodes: Mapping[str, NodeState], saved: ClusterFile) -> Record:
     """Combine what the nodes of one cluster know. `nodes` is by login; none is blank."""
-    records = [state.record for state in nodes.values() if state.record is not None]
+    records = _records_of_members([state for state in nodes.values() if state.record is not None])
     record = reduce(merge_records, records) if records else _infer_record(list(nodes.values()), saved)
-    # A machine that was removed while it was down has no say in keys and tokens.
-    members = {login: state for login, state in nodes.items() if not record.has_removed(state.name)}
+    members = {login: state for login, state in nodes.items() if not records or _is_member(state, record)}
     record = reduce(absorb, members.values(), _without_stray_keys(record, list(members.values())))
     if not records:
         for host in saved.hosts:
@@ -41,6 +40,33 @@ def adopt(nodes: Mapping[str, NodeState], saved: ClusterFile) -> Record:
         if state.name not in record.members:
             record = with_member(record, state.name, _infer_member(login, state, list(members.values())))
     return record
+
+
+def _records_of_members(states: Sequence[NodeState]) -> list[Record]:
+    """Leave out machines that were removed while they were down: they have no say in members, keys and tokens.
+
+    A machine cannot vouch for itself. If some have removed each other, the larger side wins, and then the first.
+    """
+
+    def votes_against(state: NodeState) -> int:
+        others = [other.record for other in states if other is not state and other.record is not None]
+        if not others or not reduce(merge_records, others).has_removed(state.name):
+            return 0
+        return sum(record.has_removed(state.name) for record in others)
+
+    records = [state.record for state in states if state.record is not None]
+    removed = {name for record in records for name, member in record.members.items() if member.removed}
+    suspects = [state for state in reversed(states) if state.name in removed and votes_against(state)]
+    if not suspects:
+        return records
+    merged = reduce(merge_records, records)
+    outsider = max(suspects, key=lambda state: (merged.has_removed(state.name), votes_against(state)))
+    return _records_of_members([state for state in states if state is not outsider])
+
+
+def _is_member(state: NodeState, record: Record) -> bool:
+    """An older release's removal leaves no tombstone, so its nodes count only if the record lists them."""
+    return state.name in record.live_members or (state.record is not None and not record.has_removed(state.name))
 
 
 def _without_stray_keys(record: Record, states: Sequence[NodeState]) -> Record:
@@ -61,16 +87,24 @@ def _infer_record(states: Sequence[NodeState], saved: ClusterFile) -> Record:
     shared = [key for key in states[0].cluster_keys if all(key in state.cluster_keys for state in states)]
     keys = list(dict.fromkeys([*(key for key in shared if key in signing), *shared, *signing]))
     mesh = next(filter(None, map(_mesh_interface, states)), None)
-    has_default_sandbox = all(state.sandboxes.get("default-sandbox") == DEFAULT_SANDBOX_KEY for state in states)
     return Record(
         id=fingerprint(keys[0]),
         name=next(filter(None, (state.daemon_option("--cluster-name") for state in states)), DEFAULT),
         cluster_keys=with_file({}, keys),
         settings=Settings(
-            default_sandbox=saved.default_sandbox or has_default_sandbox,
+            default_sandbox=_infer_default_sandbox(states, saved),
             wireguard_network=str(mesh.network) if mesh else saved.wireguard_network,
             etc="" if saved.etc is not None or any(state.has_etc for state in states) else None,
         ),
+    )
+
+
+def _infer_default_sandbox(states: Sequence[NodeState], saved: ClusterFile) -> bool:
+    """The computer that set the nodes up knows the setting: `--no-default-sandbox` leaves the files in place."""
+    if saved.default_sandbox or any(host.options for host in saved.hosts):
+        return saved.default_sandbox
+    return all(
+        state.sandboxes.get("default-sandbox") == DEFAULT_SANDBOX_KEY and not state.has_fixed_roles for state in states
     )
 
 

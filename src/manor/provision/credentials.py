@@ -75,7 +75,7 @@ def rotate_keys(
         SetupFailed: a node would be cut off. The cluster keeps working, and the rotation can be repeated.
     """
     record = require_current_release(survey)
-    running = {peer.hostname for state in survey.configured.values() for peer in state.peers if peer.available}
+    running = survey.seen_running
     for name, reason in (survey.unreachable | survey.unlisted).items():
         if name in running:
             raise SetupFailed(f"{reason}\n{name} is running and would be cut off; restore SSH access to it first")

@@ -65,10 +65,7 @@ def _give_up(survivors: Cluster, names: Collection[str]) -> None:
             status = error.status if isinstance(error, Refused) else None
             if status == 409:  # it has not noticed the failure yet, so this is repeated
                 raise
-            too_old = (  # setup refuses to run while a saved host is down
-                f"its manor is too old to recover; delete {', '.join(names)} from {survivors.directory}/cluster.yaml, "
-                f"run `manor setup`, which ends without a leader, and then `manor node forget {' '.join(names)}`"
-            )
+            too_old = "its manor is too old to recover; upgrade the survivors with `manor setup`, then repeat this"
             raise SetupFailed(f"{host.login}: {too_old if status in (404, 405) else error}") from error
 
 

@@ -18,6 +18,7 @@ T = TypeVar("T")
 
 JOINED_WITHIN_S: Final = 180.0
 LEADER_WITHIN_S: Final = 180.0
+FAILURE_DETECTED_WITHIN_S: Final = 20.0
 POLL_S: Final = 0.5
 
 

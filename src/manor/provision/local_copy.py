@@ -14,7 +14,14 @@ from manor.provision.clusters import Cluster
 from manor.provision.credentials import is_admin_token, personal_token_name
 from manor.provision.key_files import generate_identity, identities_file, parse_identities
 from manor.provision.keyring import live_keys, with_file
-from manor.provision.record import Record, cluster_key_file, live_tokens, parse_tokens, tokens_file, with_tokens
+from manor.provision.record import (
+    Record,
+    cluster_key_file,
+    live_tokens,
+    parse_tokens,
+    tokens_file_for_older_releases,
+    with_tokens,
+)
 from manor.provision.ssh_nodes import this_user
 from manor.provision.survey import Survey
 from manor.trust.tokens import TokenEntry, make_token
@@ -35,9 +42,14 @@ def update_members(cluster: Cluster, survey: Survey) -> None:
 
 
 def save_credentials(cluster: Cluster, record: Record, sandboxes: Mapping[str, str]) -> None:
-    """Copy keys and token hashes. keys/NAME.key gets a sandbox's current key, and keys/NAME.old all earlier ones."""
+    """Copy keys and token hashes. Only nodes of an older release are sent this tokens.yaml."""
+    _write(cluster.directory / "tokens.yaml", tokens_file_for_older_releases(live_tokens(record)))
+    save_keys(cluster, record, sandboxes)
+
+
+def save_keys(cluster: Cluster, record: Record, sandboxes: Mapping[str, str]) -> None:
+    """keys/NAME.key gets a sandbox's current key, and keys/NAME.old all earlier ones."""
     _write(cluster.directory / "cluster.key", cluster_key_file(record))
-    _write(cluster.directory / "tokens.yaml", tokens_file(record))
     for sandbox, path in sandboxes.items():
         if identities := live_keys(record.secret_keys.get(path, {})):
             file = _key_file(cluster, sandbox, path)

@@ -5,22 +5,27 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from manor.provision.clusters import Cluster, Host
-from manor.provision.local_copy import update_members
+from manor.provision.local_copy import sandboxes_of, save_credentials, save_keys, update_members
 from manor.provision.record import without_member
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import publish, survey_cluster
 
 
 def refresh_members(cluster: Cluster, leaving: Collection[str] = ()) -> None:
-    """Update the saved hosts from the nodes. They stay as they are if no node with a record can be read.
+    """Update the saved hosts and keys from the nodes. They stay as they are if no node with a record can be read.
 
-    The nodes named in `leaving` are not contacted.
+    The nodes named in `leaving` are not contacted. After the last node's removal, the saved keys are the only copy.
     """
     survey = survey_cluster(SshNodes(cluster, _named(cluster.file.hosts, leaving)), cluster.file)
-    if any(state.record is not None for state in survey.configured.values()):
-        update_members(cluster, survey)
-        if cluster.directory.is_dir():  # not for `--cluster USER@HOST`
-            cluster.save()
+    if all(state.record is None for state in survey.configured.values()):
+        return
+    record = survey.require_record()
+    # With the cluster's id, setup trusts the saved tokens. So those of an older release, maybe revoked, must go first.
+    save = save_keys if cluster.file.id == record.id else save_credentials
+    update_members(cluster, survey)
+    if cluster.directory.is_dir():  # not for `--cluster USER@HOST`
+        save(cluster, record, sandboxes_of(survey))
+        cluster.save()
 
 
 def record_removal(cluster: Cluster, name: str, leaving: Collection[str] = ()) -> None:

@@ -55,6 +55,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     daemon_options: str = ""  # /etc/default/cantal
     wireguard: str = ""  # manor0.conf without the private key
     has_etc: bool = False  # an administrator has installed a scheduler or sandboxes
+    has_fixed_roles: bool = False  # verwalter.yaml does not mention `roles-from-releases`
 
     @property
     def is_blank(self) -> bool:

@@ -2,6 +2,7 @@
 
 python -m manor.provision.node_store install    merge the record on standard input
 python -m manor.provision.node_store node-key   print the node's public key, creating it if necessary
+python -m manor.provision.node_store downgrade  disable the tokens that a release without records cannot read
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from manor.provision.node_state import (
     parse_files,
     parse_record,
 )
-from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file
+from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file, tokens_file_for_older_releases
 from manor.provision.sealed_record import public_node_key, seal_record
 from manor.trust.keys import SEALED_RECORD_FILE, ClusterKeys
 from manor.trust.requests import MACHINE_ID_FILE, sign
@@ -114,14 +115,18 @@ class NodeStore:
         self._write(NODE_PUBLIC_KEY, f"{public_node_key(private)}\n".encode(), mode=0o644)
         return private
 
-    def install(self, incoming: Record, key_paths: Sequence[str] = ()) -> list[str]:
+    def install(self, incoming: Record, key_paths: Sequence[str] = (), *, is_returning: bool = False) -> list[str]:
         """Merge a record into this node's, apply it, and return the paths that changed.
 
         Of the keys for secrets, the node gets those that its own sandboxes or `key_paths` name: a record cannot make
         it write elsewhere. The record is written after the files that it describes. Otherwise, after a crash, an
         entry that is missing from a file would look like one that was deleted by hand.
+
+        A machine that `is_returning` after its removal starts blank: what was changed on it since does not spread.
         """
         with self._locked():
+            if is_returning:
+                self.path(CLUSTER_KEY).unlink(missing_ok=True)
             state = self.read(key_paths)
             if state.record is not None and state.record.id != incoming.id:
                 raise TwoClusters(f"belongs to another cluster; remove it from that one, or delete {CLUSTER_KEY}")
@@ -143,6 +148,14 @@ class NodeStore:
             if record != state.record or not self.path(SEALED).exists():
                 changed += self._write_record(record)
             return changed
+
+    def prepare_downgrade(self) -> list[str]:
+        """Disable the tokens that would keep an older release's daemons from starting, and return their names."""
+        with self._locked():
+            tokens = self.read().tokens or ()
+            if names := sorted({entry.name for entry in tokens if entry.limit_reads}):
+                self._write(TOKENS, tokens_file_for_older_releases(tokens).encode(), owner="verwalter")
+            return names
 
     def _write_secret_keys(self, record: Record, state: NodeState, paths: set[str]) -> list[str]:
         changed = []
@@ -194,6 +207,9 @@ def main(argv: Sequence[str]) -> str | None:
     try:
         if list(argv) == ["node-key"]:
             print(public_node_key(store.node_key()))
+        elif list(argv) == ["downgrade"]:
+            for name in store.prepare_downgrade():
+                print(f"manor: disabled the token {name}, because the older release cannot limit it to a project")
         elif not store.path(CLUSTER_KEY).exists():
             return "has no cluster key; run `manor setup`"
         else:

@@ -46,6 +46,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     check_only: bool  # validate the files and change nothing
     default_sandbox_key: str | None = None  # set to enable the default sandbox
     record: Record | None = None  # replaces `cluster_key` and `tokens`, which are for older releases
+    is_returning: bool = False  # it was removed, so its own record and tokens are discarded
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -84,12 +85,13 @@ def with_default_sandbox_key(wanted: Request) -> Request:
 
 
 def apply(wanted: Request, told: Result) -> None:
-    is_new = not (ETC / "manor/cluster.key").exists()
+    is_new = wanted.is_returning or not (ETC / "manor/cluster.key").exists()
     if is_new:  # `manor setup --remove` disables the units
         subprocess.run(["systemctl", "enable", "--quiet", *DAEMONS], stdout=subprocess.DEVNULL)
     stored = []
     if wanted.record is not None:
-        stored = [os.path.relpath(path, ETC) for path in NodeStore().install(wanted.record, list(wanted.keys))]
+        paths = NodeStore().install(wanted.record, list(wanted.keys), is_returning=wanted.is_returning)
+        stored = [os.path.relpath(path, ETC) for path in paths]
         wanted = with_default_sandbox_key(wanted)
     configure(wanted, told)
     replace_etc(wanted, told)

@@ -36,8 +36,13 @@ class SetupOptions:
 
 
 def logins_to_set_up(survey: Survey) -> list[str]:
-    """Return all members and the machines that were named. Raises SetupFailed if one is out of reach."""
-    missing = list(survey.unreachable.values())
+    """Return the members that are not down, and the machines that were named.
+
+    Raises:
+        SetupFailed: a running member is out of reach, or too few are up to take in another machine.
+    """
+    running = survey.seen_running
+    missing = [reason for name, reason in survey.unreachable.items() if name in running or not survey.configured]
     if survey.record is not None and survey.record.settings.wireguard_network is not None:
         missing += survey.unlisted.values()  # they would drop out of the mesh
     if missing:
@@ -45,7 +50,13 @@ def logins_to_set_up(survey: Survey) -> list[str]:
             "\n".join(missing) + "\nnothing was changed; start each such node, name it as USER@HOST if this computer "
             "reaches it differently, or remove it with `manor setup --remove HOST`"
         )
-    if logins := [*survey.logins.values(), *survey.joining]:
+    if survey.unreachable and not survey.has_majority and (survey.joining or survey.reached != survey.configured):
+        lost = " ".join(name for name in survey.logins if name not in survey.configured)
+        raise SetupFailed(
+            "\n".join(survey.unreachable.values()) + "\nnothing was changed; adding a node needs a majority of the "
+            f"members: start them, or give them up with `manor node forget {lost}`"
+        )
+    if logins := [*(survey.logins[name] for name in survey.reached), *survey.joining]:
         return logins
     if survey.dropped:
         raise SetupFailed(
@@ -53,6 +64,24 @@ def logins_to_set_up(survey: Survey) -> list[str]:
             "cluster: `manor setup root@HOST...`"
         )
     raise SetupFailed("the cluster has no nodes yet; name them: `manor setup root@HOST...`")
+
+
+def require_all_members_for(survey: Survey, wanted: Settings, *, moves_a_member: bool) -> None:
+    """A node that missed new settings would apply the old ones when it leads, or lose its peers. Raises SetupFailed."""
+    if survey.record is None or not survey.unreachable:
+        return
+    present = survey.record.settings
+    changes = {
+        "--etc": wanted.etc != present.etc and present.etc != "",  # an older release recorded no digest
+        "--default-sandbox": wanted.default_sandbox and not present.default_sandbox,
+        "--encrypt": wanted.wireguard_network != present.wireguard_network,
+        "--listen": moves_a_member,
+    }
+    if flags := " and ".join(flag for flag, is_changed in changes.items() if is_changed):
+        raise SetupFailed(
+            "\n".join(survey.unreachable.values()) + f"\nnothing was changed; a change of {flags} must reach all "
+            f"nodes: start them, or give them up with `manor node forget {' '.join(survey.unreachable)}`"
+        )
 
 
 def new_record(name: str, saved: ClusterFile, cluster_key: str, *, default_sandbox: bool) -> Record:

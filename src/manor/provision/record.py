@@ -35,6 +35,10 @@ class WireguardPeer(msgspec.Struct, frozen=True, kw_only=True):
     public_key: Word
     endpoint: Word  # ADDRESS:PORT at which the other nodes reach it
 
+    @property
+    def host(self) -> str:
+        return self.endpoint.rpartition(":")[0].strip("[]")
+
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     login: str  # the ssh destination that its administrator used; others try it too
@@ -148,6 +152,12 @@ def parse_tokens(content: bytes, file: str) -> tuple[TokenEntry, ...]:
 def tokens_file(record: Record) -> str:
     entries = sorted(token.entry for token in record.tokens.values() if not token.revoked)
     return TOKENS_HEADER + "".join(f"- {entry}\n" for entry in entries)
+
+
+def tokens_file_for_older_releases(entries: Iterable[TokenEntry]) -> str:
+    """Comment out tokens with `limit-reads`: an older release would reject the file, or else let them read all logs."""
+    lines = sorted(f"{'# ' if entry.limit_reads else ''}- {_encode_entry(entry)}\n" for entry in entries)
+    return TOKENS_HEADER + "".join(lines)
 
 
 def cluster_key_file(record: Record) -> str:

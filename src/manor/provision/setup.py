@@ -7,6 +7,7 @@ Setup is idempotent: a second run, from any computer, changes only what differs.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +22,7 @@ from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
 from manor.provision.errors import SetupFailed, refuse_if
 from manor.provision.fault_tolerance import fault_tolerance
-from manor.provision.joining import has_leader, in_parallel, wait_until_joined
+from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, has_leader, in_parallel, wait_until_joined
 from manor.provision.packages import (
     Package,
     ensure_built,
@@ -34,7 +35,7 @@ from manor.provision.packages import (
 from manor.provision.planning import EtcFiles, SetupOptions
 from manor.provision.preflight import Facts, gather_facts, problems_of
 from manor.provision.readmission import readmit
-from manor.provision.record import Record, Settings, with_settings, with_tokens
+from manor.provision.record import Record, Settings, live_tokens, with_settings, with_tokens
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, survey_cluster
 from manor.trust.keys import generate_key
@@ -57,6 +58,16 @@ def setup(cluster: Cluster, options: SetupOptions, display: Display) -> int:
     return 0
 
 
+def _survey_after_failures(nodes: SshNodes, cluster: Cluster, named: Sequence[str]) -> Survey:
+    """Read the cluster, once its members have had the time to notice which of the unreachable ones are down."""
+    deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
+    while True:
+        survey = survey_cluster(nodes, cluster.file, named)
+        if survey.seen_running.isdisjoint(survey.unreachable) or time.monotonic() > deadline:
+            return survey
+        time.sleep(4 * POLL_S)
+
+
 class _Setup:
     """One run. The constructor reads the cluster; nothing is changed until `_check` has passed."""
 
@@ -70,7 +81,7 @@ class _Setup:
         self.options = options
         self.display = display
         self.nodes = nodes
-        self.survey: Survey = survey_cluster(nodes, cluster.file, options.hosts)
+        self.survey = _survey_after_failures(nodes, cluster, options.hosts)
         self.logins = planning.logins_to_set_up(self.survey)
         self.states = {
             self.survey.logins[name]: state for name, state in self.survey.reached.items()
@@ -83,6 +94,7 @@ class _Setup:
         for node in self.facts:
             upgrade = f"upgrade from {node.package}" if self._is_outdated(node) else "compare its settings"
             self.display.node(node.login, f"would {upgrade if node.package else 'install'}")
+        self._warn_about_absent_members()
 
     def execute(self) -> None:
         self._check()
@@ -92,8 +104,11 @@ class _Setup:
         hosts, mesh_changed = self._connect()
         configured = self._configure(hosts)
         has_scheduler = any(path.startswith("verwalter/scheduler/") for path in self.etc or ())
-        wait_until_joined(self.cluster, hosts, self.display, leader=self.cluster.file.default_sandbox or has_scheduler)
-        readmitted = readmit(self.cluster, hosts, self.display)
+        can_elect = self.survey.has_majority or not self.survey.unreachable
+        present = _with_hosts(self.cluster, hosts)
+        leader = can_elect and (self.cluster.file.default_sandbox or has_scheduler)
+        wait_until_joined(present, hosts, self.display, leader=leader)
+        readmitted = can_elect and readmit(present, hosts, self.display)
         self._report(hosts, changed=installed or allowed or mesh_changed or configured or readmitted)
 
     def _check(self) -> None:
@@ -106,14 +121,28 @@ class _Setup:
             self.cluster.name, file, generate_key(), default_sandbox=is_fresh
         )
         self._say_what_was_found()
+        self._warn_about_downgrade()
         settings = self.record.settings
         self.etc = self._choose_etc(settings)
         file.hosts = planning.known_hosts(self.survey, file)
         file.default_sandbox = settings.default_sandbox if options.default_sandbox is None else options.default_sandbox
         network = options.encrypt_network or settings.wireguard_network
         file.wireguard_network = network or (wireguard.DEFAULT_NETWORK if options.encrypt else None)
+        planning.require_all_members_for(self.survey, self._settings(), moves_a_member=self._moves_a_member())
         if file.etc is not None and not any(node.package for node in self.facts):  # no node can validate the files yet
             node_config.validate_locally(Path(file.etc) / "verwalter")
+
+    def _settings(self) -> Settings:
+        file = self.cluster.file
+        digest = planning.etc_digest(self.etc) if self.etc is not None else self.record.settings.etc
+        return Settings(default_sandbox=file.default_sandbox, wireguard_network=file.wireguard_network, etc=digest)
+
+    def _moves_a_member(self) -> bool:
+        """Whether `--listen` gives a member another address than the one at which the others know it."""
+        members = [(self.record.members[node.name], node) for node in self.facts if node.name in self.survey.configured]
+        return bool(self.options.listen) and any(
+            (member.wireguard.host if member.wireguard else member.address) != node.address for member, node in members
+        )
 
     def _gather_facts(self, login: str) -> Facts:
         """A member keeps its address, although this computer may reach it by another one."""
@@ -139,6 +168,13 @@ class _Setup:
             say(f"warning: {reason}; {name} is left as it is until you name it in `manor setup`")
         if is_rotating(self.record):
             say("warning: a key rotation is unfinished; run `manor key rotate`")
+
+    def _warn_about_downgrade(self) -> None:
+        names = ", ".join(sorted({entry.name for entry in live_tokens(self.record) if entry.limit_reads}))
+        if names and any(
+            node.package and is_downgrade(node.package, self.packages[node.login].version) for node in self.facts
+        ):
+            self.display.say(f"warning: a release that cannot limit a token's reads disables these tokens: {names}")
 
     def _choose_etc(self, settings: Settings) -> EtcFiles | None:
         file = self.cluster.file
@@ -176,11 +212,10 @@ class _Setup:
         for login in (*old, *new):
             ensure_built(packages[login], display)
         if old:
-            members = tuple(
+            members = [
                 host for host in cluster.file.hosts if host.name in self.survey.configured and host.login not in new
-            )
-            running = replace(cluster, file=msgspec.structs.replace(cluster.file, hosts=members))
-            upgrade(running, {login: packages[login] for login in old}, display)
+            ]
+            upgrade(_with_hosts(cluster, members), {login: packages[login] for login in old}, display)
         in_parallel(lambda login: install(cluster.remote(login), login, packages[login], display), new)
         with_ingress = self.logins if cluster.file.default_sandbox else []
         added = in_parallel(
@@ -207,7 +242,9 @@ class _Setup:
         sandboxes |= {"default-sandbox": DEFAULT_SANDBOX_KEY} if file.default_sandbox else {}
         self.record = local_copy.with_secret_keys(cluster, self.record, sandboxes)
         local_copy.save_credentials(cluster, self.record, sandboxes)
-        file.hosts = tuple(hosts)
+        up = {host.name: host for host in hosts}
+        members = {host.name: host for host in file.hosts if host.name in up or host.name in self.survey.unreachable}
+        file.hosts = tuple((members | up).values())
         file.id = file.id if file.id == self.record.id else None
         cluster.save()
 
@@ -216,16 +253,17 @@ class _Setup:
         if for_new_nodes is not None:
             for login in self._new_logins():
                 requests[login] |= {"etc": for_new_nodes, "keys": node_config.sandbox_keys(cluster, for_new_nodes)}
+        for login in filter(self.survey.is_returning, requests):
+            requests[login] |= {"is_returning": True}
         node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
 
-        digest = planning.etc_digest(self.etc) if self.etc is not None else self.record.settings.etc
-        settings = Settings(default_sandbox=file.default_sandbox, wireguard_network=file.wireguard_network, etc=digest)
+        settings = self._settings()
         record = {"record": with_settings(self.record, settings)}
         changed = in_parallel(
             lambda host: node_config.configure(cluster, host, requests[host.login] | record, self.display), hosts
         )
         if self.etc is not None:
-            file.etc_digest = digest
+            file.etc_digest = settings.etc
         cluster.save()
         return any(changed)
 
@@ -239,7 +277,15 @@ class _Setup:
         if source is None or not self._new_logins():
             return None
         copied = node_config.copy_etc(self.cluster, source)
-        return planning.etc_for_new_node(self.record.settings, self.etc, copied, delete=self.options.delete)
+        settings = msgspec.structs.replace(self.record.settings, default_sandbox=self.cluster.file.default_sandbox)
+        return planning.etc_for_new_node(settings, self.etc, copied, delete=self.options.delete)
+
+    def _warn_about_absent_members(self) -> None:
+        for name, reason in self.survey.unreachable.items():
+            self.display.say(
+                f"warning: {reason}; {name} is down and is left out. Run `manor setup` again when it is back, "
+                f"or `manor node forget {name}`"
+            )
 
     def _report(self, hosts: Sequence[Host], *, changed: bool) -> None:
         display = self.display
@@ -247,11 +293,17 @@ class _Setup:
             display.node(host.login, "ready")
         if not changed:
             display.say("nothing had to be changed")
-        if limits := fault_tolerance(len(hosts)):
+        self._warn_about_absent_members()
+        if limits := fault_tolerance(len(self.cluster.file.hosts)):
             display.say(f"note: {limits}")
         option = "" if self.cluster.name == DEFAULT else f" --cluster {self.cluster.name}"
         display.say(f"next: `manor deploy{option}` in a project, or `manor pages{option}` for the web UI")
-        display.done({"hosts": [host.name for host in hosts], "changed": changed})
+        down = {"down": list(self.survey.unreachable)} if self.survey.unreachable else {}
+        display.done({"hosts": [host.name for host in hosts], "changed": changed} | down)
+
+
+def _with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
+    return replace(cluster, file=msgspec.structs.replace(cluster.file, hosts=tuple(hosts)))
 
 
 def choose_packages(facts: Sequence[Facts], options: SetupOptions) -> dict[str, Package]:

@@ -45,6 +45,7 @@ cat /etc/machine-id 2>/dev/null | put machine_id
 ip -o address show 2>/dev/null | awk '{{ sub("/.*", "", $4); print $4 }}' | put addresses
 grep -sv PrivateKey /etc/wireguard/manor0.conf | put wireguard
 find /etc/verwalter/scheduler /etc/lithos/sandboxes -type f -print -quit 2>/dev/null | put etc
+grep -s '^[^#]*roles[-_]from[-_]releases' /etc/verwalter/verwalter.yaml | put roles_from_releases
 [ ! -e /etc/manor/cluster.key ] || /usr/lib/manor/bin/python3 -ISc 'import http.client as h, sys
 c = h.HTTPConnection("127.0.0.1", {CANTAL_PORT}, timeout=20)
 c.request("GET", "/v1/peers", headers={{"Accept": "application/json"}})
@@ -205,4 +206,5 @@ def parse_state(output: str) -> NodeState:
         daemon_options=text("/etc/default/cantal"),
         wireguard=text("wireguard"),
         has_etc=bool(text("etc")),
+        has_fixed_roles=not text("roles_from_releases"),
     )

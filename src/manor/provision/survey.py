@@ -41,6 +41,19 @@ class Survey:
     def configured(self) -> dict[str, NodeState]:
         return {name: state for name, state in self.reached.items() if not state.is_blank}
 
+    @property
+    def seen_running(self) -> set[str]:
+        """The nodes that the reached members hear from."""
+        return {peer.hostname for state in self.configured.values() for peer in state.peers if peer.available}
+
+    @property
+    def has_majority(self) -> bool:
+        return 2 * len(self.configured) > len(self.logins)
+
+    def is_returning(self, login: str) -> bool:
+        """Whether a named machine has keys and tokens from an earlier membership, which must not be merged in."""
+        return login in self.joining and not self.joining[login].is_blank and bool(self.configured)
+
     def require_record(self) -> Record:
         if self.record is None:
             reasons = [*self.unreachable.values(), *(f"{login}: {NOT_SET_UP}" for login in self.joining)]
@@ -125,11 +138,11 @@ def _candidate_logins(
     user = start[0][: start[0].rfind("@") + 1]
     candidates = {}
     for name, member in record.live_members.items():
-        address = member.wireguard.endpoint.rpartition(":")[0].strip("[]") if member.wireguard else member.address
+        address = member.wireguard.host if member.wireguard else member.address
         candidates[name] = [user + member.login.rpartition("@")[2], member.login, user + (address or name), user + name]
     for state in ours.values():
         for peer in state.peers:
-            if peer.available and peer.hostname not in record.members and not record.has_removed(state.name):
+            if peer.available and peer.hostname not in record.members and state.name in record.live_members:
                 addresses = [address.rpartition(":")[0].strip("[]") for address in peer.addresses[:1]]
                 candidates[peer.hostname] = [user + host for host in (peer.hostname, *addresses)]
     remote = {name: [login for login in logins if " " not in login] for name, logins in candidates.items()}
@@ -155,7 +168,8 @@ def _describe(
         state = read[login]
         is_renamed = login in ours and ours[login].name != name and any(host.login == login for host in saved.hosts)
         if name not in record.members:
-            survey.unlisted[name] = state if isinstance(state, str) else f"{login}: is not the node {name}"
+            if login not in named:
+                survey.unlisted[name] = state if isinstance(state, str) else f"{login}: is not a recorded member"
         elif is_renamed or (login in blank and not has_records):  # an older release's removal leaves no tombstone
             survey.record = record = without_member(record, name)
         elif name in login_of:

@@ -61,11 +61,11 @@ systemctl $action wg-quick@manor0 || {
 }
 echo changed
 """
-# $1: seconds to wait. Prints the public keys of the peers that have not completed a handshake.
+# $1: seconds to wait; $2: public keys. Prints those of them that have not completed a handshake.
 _SILENT_PEERS: Final = """
 for _ in $(seq "$1"); do
     handshakes="$(wg show manor0 latest-handshakes)"
-    silent="$(echo "$handshakes" | awk '$2 == "0" { print $1 }')"
+    silent="$(echo "$handshakes" | awk -v wanted="$2" '$2 == "0" && index(wanted, $1) { print $1 }')"
     [ -n "$silent" ] || break
     sleep 1
 done
@@ -88,7 +88,10 @@ def parse_network(text: str) -> str:
 def join_mesh(
     cluster: Cluster, network: str, facts: Sequence[Facts], display: Display, *, interface_given: bool
 ) -> tuple[dict[str, WireguardPeer], bool]:
-    """Connect all machines. Returns their peers by login, and whether anything changed. Raises SetupFailed."""
+    """Connect all machines. Returns their peers by login, and whether anything changed. Raises SetupFailed.
+
+    Saved hosts without `facts` are down, and keep their place in the mesh.
+    """
     known = {host.login: host.wireguard for host in cluster.file.hosts if host.wireguard is not None}
     addresses = assign_addresses(network, [one.login for one in facts], known)
 
@@ -105,17 +108,18 @@ def join_mesh(
         return one.login, WireguardPeer(address=addresses[one.login], public_key=key, endpoint=endpoint)
 
     def verify(login: str) -> None:
-        keys = cluster.remote(login).run(_SILENT_PEERS, str(HANDSHAKE_WITHIN_S)).split()
-        if silent := [f"{other} at {peer.endpoint}" for other, peer in peers.items() if peer.public_key in keys]:
+        wanted = " ".join(peer.public_key for peer in present.values())
+        keys = cluster.remote(login).run(_SILENT_PEERS, str(HANDSHAKE_WITHIN_S), wanted).split()
+        if silent := [f"{other} at {peer.endpoint}" for other, peer in present.items() if peer.public_key in keys]:
             raise SetupFailed(
                 f"{login}: no WireGuard handshake with {', '.join(silent)}; "
                 f"open UDP port {PORT}, or choose another interface with --listen"
             )
 
-    peers = dict(in_parallel(prepare, facts))
-    changed = in_parallel(lambda login: _configure(cluster, login, network, peers), peers)
-    in_parallel(verify, peers)
-    return peers, any(changed)
+    present = dict(in_parallel(prepare, facts))
+    changed = in_parallel(lambda login: _configure(cluster, login, network, known | present), present)
+    in_parallel(verify, present)
+    return present, any(changed)
 
 
 def leave_mesh(cluster: Cluster, removed: Host, display: Display) -> None:
