@@ -55,12 +55,17 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     daemon_options: str = ""  # /etc/default/cantal
     wireguard: str = ""  # manor0.conf without the private key
     has_etc: bool = False  # an administrator has installed a scheduler or sandboxes
+    is_downgraded: bool = False  # it has a record, but its package is too old to change that
     has_fixed_roles: bool = False  # verwalter.yaml does not mention `roles-from-releases`
 
     @property
     def is_blank(self) -> bool:
         """A machine without a cluster key belongs to no cluster, whatever else is left on it."""
         return not self.cluster_keys
+
+    @property
+    def stores_record(self) -> bool:
+        return self.record is not None and not self.is_downgraded
 
     @property
     def is_new(self) -> bool:

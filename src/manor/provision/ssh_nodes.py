@@ -20,7 +20,7 @@ from manor.provision.clusters import CANTAL_PORT, Cluster, Host
 from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files
-from manor.provision.record import Record, tokens_file
+from manor.provision.record import Record, live_tokens, tokens_file_for_older_releases
 from manor.provision.remote import RemoteFailed, connection_errors
 from manor.provision.survey import Survey
 
@@ -45,6 +45,7 @@ cat /etc/machine-id 2>/dev/null | put machine_id
 ip -o address show 2>/dev/null | awk '{{ sub("/.*", "", $4); print $4 }}' | put addresses
 grep -sv PrivateKey /etc/wireguard/manor0.conf | put wireguard
 find /etc/verwalter/scheduler /etc/lithos/sandboxes -type f -print -quit 2>/dev/null | put etc
+ls /usr/lib/manor/lib/python3*/site-packages/manor/provision/node_store.py 2>/dev/null | put node_store
 grep -s '^[^#]*roles[-_]from[-_]releases' /etc/verwalter/verwalter.yaml | put roles_from_releases
 [ ! -e /etc/manor/cluster.key ] || /usr/lib/manor/bin/python3 -ISc 'import http.client as h, sys
 c = h.HTTPConnection("127.0.0.1", {CANTAL_PORT}, timeout=20)
@@ -120,10 +121,10 @@ class SshNodes:
 
         def share(name: str) -> None:
             state, remote = survey.reached[name], self._cluster.remote(survey.logins[name])
-            if state.record is not None:
+            if state.stores_record:
                 remote.run(f"exec {NODE_STORE} install", data=msgspec.json.encode(record))
             elif state.tokens is not None:
-                content = tokens_file(record).encode()
+                content = tokens_file_for_older_releases(live_tokens(record)).encode()
                 remote.run(_WRITE_TOKENS, str(len(content)), data=content)
 
         in_parallel(share, survey.configured)
@@ -206,5 +207,6 @@ def parse_state(output: str) -> NodeState:
         daemon_options=text("/etc/default/cantal"),
         wireguard=text("wireguard"),
         has_etc=bool(text("etc")),
+        is_downgraded=not text("node_store"),
         has_fixed_roles=not text("roles_from_releases"),
     )
