@@ -490,6 +490,17 @@ def test_forged_packets_are_counted_and_change_nothing() -> None:
     assert sum(node.bad_packets.values()) == 1
 
 
+def test_a_clone_is_reported_but_not_an_own_packet_that_was_sent_to_a_former_id() -> None:
+    made = world(2)
+    live_until(made, 20)
+    machine, former = made.machines.values()
+    own = encode(packet(sender=machine.id, sealed=False), None)
+    machine.node.receive(own, former.id)
+    assert "packets" not in machine.node.errors
+    machine.node.receive(own, "192.0.2.9")
+    assert machine.node.errors["packets"] == f"machine id {machine.id} is also used by 192.0.2.9"
+
+
 def test_no_single_packet_ends_all_elections() -> None:
     """Without a key one with the highest epoch there is left none for those who believed it."""
     made = world(3)

@@ -446,7 +446,9 @@ class Node:
         if packet.cluster != self.identity.cluster:
             raise BadPacket("other cluster", packet.cluster)
         if packet.sender == self.identity.id:
-            self.errors.set("packets", f"machine id {packet.sender} is also used by {address}")
+            # A reinstalled node gets its own packets: its former id has the same address.
+            if address not in map(self._address, (*self.membership.members, *self.membership.outsiders)):
+                self.errors.set("packets", f"machine id {packet.sender} is also used by {address}")
             raise BadPacket("bears the machine id of this node")
         if not packet.sealed and self._address(packet.sender) != address:
             raise BadPacket("unknown sender", f"cantal does not know {packet.sender} under this address")
