@@ -1,6 +1,5 @@
 """The catalogue of faults, and the seeded list of them that a run follows and saves."""
 
-import itertools
 import random
 from collections.abc import Callable
 from typing import NamedTuple
@@ -14,7 +13,6 @@ from tests.chaos.testbed import INSTANCES
 CONFIG_FILES = ("verwalter/scheduler/v1/roles.yaml", "lithos/sandboxes/site.yaml")
 KILLED_SHARE = 0.3
 LENGTH = 60  # faults in an episode
-PLANNED_EVERY = 5  # episodes
 
 
 class Kind(NamedTuple):
@@ -57,6 +55,8 @@ PLANNED = [
     Kind(operators.edit_bad_config, 2, (2, 12), CONFIG_FILES),
 ]
 KINDS = {kind.inject.__name__: kind for kind in UNPLANNED + PLANNED}
+# In operators' episodes. The commands that replace containers or daemons have the most ways to go wrong.
+OPERATORS_FACTORS = {operators.deploy: 3, operators.upgrade: 7, operators.roll_back: 1.5}
 
 
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -87,14 +87,32 @@ class Episode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def generate(seed, length=LENGTH):
-    """Yield episodes without end. Some have planned changes only, so that no request may fail in them."""
+    """Yield episodes without end. Three of four are operators'; in two of those nothing fails, so no request may."""
     rng = random.Random(seed)
-    for number in itertools.count(1):
-        kinds, count = (UNPLANNED + PLANNED, length) if number % PLANNED_EVERY != 2 else (PLANNED, max(4, length // 10))
-        chosen = rng.choices(kinds, [kind.weight for kind in kinds], k=count)
-        # Long commands start in the first half, so that other faults hit them.
-        chosen.sort(key=lambda kind: rng.random() / (2 if kind.kill_within_s > 3 else 1))
-        yield Episode(rng.choice((2, 3, 3, 3)), [_draw(rng, kind) for kind in chosen])
+    while True:
+        yield _episode_of_faults(rng, length)
+        yield _episode_of_operators(rng, max(4, length // 5), faults_per_command=0)
+        yield _episode_of_operators(rng, max(4, length // 5), faults_per_command=2)
+        yield _episode_of_operators(rng, max(4, length // 5), faults_per_command=0)
+
+
+def _episode_of_faults(rng, count):
+    chosen = _choose(rng, UNPLANNED + PLANNED, count)
+    # Long commands start in the first half, so that other faults hit them.
+    chosen.sort(key=lambda kind: rng.random() / (2 if kind.kill_within_s > 3 else 1))
+    return Episode(rng.choice((2, 3, 3, 3)), [_draw(rng, kind) for kind in chosen])
+
+
+def _episode_of_operators(rng, count, *, faults_per_command):
+    """Commands are spread evenly, because a third deployment or a second setup at one time would be skipped."""
+    weights = [kind.weight * OPERATORS_FACTORS.get(kind.inject, 1) for kind in PLANNED]
+    commands = rng.choices(PLANNED, weights, k=count)
+    chosen = [kind for command in commands for kind in (command, *_choose(rng, UNPLANNED, faults_per_command))]
+    return Episode(rng.choice((2, 2, 3)), [_draw(rng, kind) for kind in chosen])
+
+
+def _choose(rng, kinds, count):
+    return rng.choices(kinds, [kind.weight for kind in kinds], k=count)
 
 
 def _draw(rng, kind):

@@ -1,7 +1,6 @@
 """`make test-chaos`: a short run with a fixed seed, then one planted defect per invariant, all on one cluster."""
 
 import contextlib
-import itertools
 import os
 import re
 import subprocess
@@ -25,6 +24,13 @@ pytestmark = [
 
 SEED = 11
 HARMLESS = Fault("packet_loss", "node3", seconds=3, target=1)
+ROLES_FILE = "verwalter/scheduler/v1/roles.yaml"
+UPGRADE_DURING_A_BROKEN_DEPLOYMENT = [
+    Fault("edit_bad_config", "node3", seconds=10.9, target=ROLES_FILE),
+    Fault("deploy_broken", "node2"),
+    Fault("upgrade", "node1", kill_after=3.3),
+    Fault("edit_bad_config", "node2", seconds=3.8, target=ROLES_FILE),
+]
 
 
 @pytest.fixture(scope="module")
@@ -46,17 +52,20 @@ def assert_survives(run, episode):
 
 
 def test_random_faults_violate_no_invariant(run):
-    for episode in itertools.islice(plan.generate(SEED, length=24), 2):
-        assert_survives(run, episode)
+    assert_survives(run, next(plan.generate(SEED, length=24)))
+    assert_survives(run, Episode(2, UPGRADE_DURING_A_BROKEN_DEPLOYMENT))
     assert run.injected.total() >= 15 and run.totals["acknowledged rows"] > 100
 
 
 def test_a_job_outlives_its_verwalter_and_keeps_its_result(run):
     def long_job():
         at, node, name, *_ = (run.bed.ledger / "starts").read_text().splitlines()[-1].split()
-        return name == "tick" and float(at) // 60 % 2 == 1 and 1 < time.time() - float(at) < 10 and node
+        return name == "tick" and float(at) > requested + 1 and 1 < time.time() - float(at) < 10 and node
 
+    (run.bed.ledger / "long").touch()
+    requested = time.time()
     node, _ = wait_until("a long job", long_job, within_s=240)
+    (run.bed.ledger / "long").unlink()
     began = time.time()
     assert_survives(run, Episode(1, [Fault("kill_daemon", node, target="verwalter")]))
 
