@@ -1,11 +1,7 @@
 """Two administrators and a CI token on real nodes: adoption, login, revocation and rotation while a node is down."""
 
 import json
-import os
-import re
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -20,30 +16,11 @@ from manor.provision.key_files import parse_identities
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_cluster
 from tests.demo.machines import machines
+from tests.docs.procedures import Computer
 
-MANOR = Path(sys.executable).with_name("manor")
 ROOT = Path(__file__).parents[2]
 CLUSTER_KEY = "/etc/manor/cluster.key"
-
-
-def documented_commands(heading):
-    section = (ROOT / "docs/howto/teams.md").read_text().partition(f"## {heading}\n")[2].partition("\n#")[0]
-    return [line.split() for line in re.findall(r"(?m)^\$ manor (.*)", section)]
-
-
-class Computer:
-    def __init__(self, cluster, directory):
-        self.directory = directory
-        self.environment = os.environ | {"XDG_CONFIG_HOME": str(directory), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
-
-    def __call__(self, *words, status=0):
-        done = subprocess.run([MANOR, *words], env=self.environment, capture_output=True, text=True, cwd="/")
-        assert done.returncode == status, done.stdout + done.stderr
-        return done
-
-    @property
-    def token(self):
-        return (self.directory / "manor/clusters/default/token").read_text().strip()
+CAROLS_ACCOUNT = "useradd -m -p '*' carol; cp -r /root/.ssh ~carol; chown -R carol ~carol"
 
 
 @pytest.mark.slow
@@ -71,30 +48,41 @@ def test_two_computers_share_a_cluster(tmp_path):
             nodes = cluster.agent("node1", VERWALTER_PORT, ann.token).get("/v1/nodes")
             return {name for name, node in nodes.items() if node["state"] == "alive"}
 
-        ann("setup", "node1", "node2", "--etc", str(ROOT / "examples/django/nodes"))
+        ann.manor("setup", "node1", "node2", "--etc", str(ROOT / "examples/django/nodes"))
         first_key, started = contents(CLUSTER_KEY, "node1"), daemons()
-        ci = ann("token", "create", "ci", "--role", "deployer").stdout.strip()
+        ci = ann.manor("token", "create", "ci", "--role", "deployer").stdout.strip()
 
         # As an older release left them: no record. A colleague adopts the cluster and adds a node.
         for node in ("node1", "node2"):
             cluster.run(node, "sh", "-c", "cd /etc/manor && rm cluster.json cluster.sealed node.key node.pub")
-        assert "run `manor setup node2` first" in bob("login", "node2", status=1).stderr
-        assert "found node2, node1 in the existing cluster" in bob("setup", "node2", "node3").stdout
+        assert "run `manor setup node2` first" in bob.manor("login", "node2", status=1).stderr
+        assert "found node2, node1 in the existing cluster" in bob.manor("setup", "node2", "node3").stdout
         assert contents(CLUSTER_KEY) == first_key and len(contents(DEFAULT_SANDBOX_KEY)) == 1
         assert len(contents("/etc/lithos/sandboxes/site.yaml")) == len(contents("/etc/lithos/keys/site.key")) == 1
         assert [statuses(token, *cluster.names) for token in (ann.token, bob.token, ci)] == [{200}] * 3
-        assert "found node3 in the existing cluster" in ann("setup").stdout
-        assert "nothing had to be changed" in bob("setup").stdout
+        assert "found node3 in the existing cluster" in ann.manor("setup").stdout
+        assert "nothing had to be changed" in bob.manor("setup").stdout
 
         nodes = SshNodes(SavedCluster("rival", tmp_path, ClusterFile(ssh=" ".join(cluster.ssh))))
         with nodes.locked(survey_cluster(nodes, ClusterFile(), ["node3"])):
-            assert "node1: is being changed by " in ann("setup", status=1).stderr
+            assert "node1: is being changed by " in ann.manor("setup", status=1).stderr
 
-        shutil.rmtree(bob.directory)
-        assert "(node1, node2, node3) as bob@laptop" in bob("login", "node3", "--name", "bob@laptop").stdout
-        (tmp_path / "ci-token").write_text(ci)
-        runner = Computer(cluster, tmp_path / "runner")
-        assert runner("login", "node1", "--token-file", str(tmp_path / "ci-token")).stdout.endswith(" as ci\n")
+        shutil.rmtree(bob.config / "manor")
+        assert "(node1, node2, node3) as bob@laptop" in bob.manor("login", "node3", "--name", "bob@laptop").stdout
+        dan = Computer(cluster, tmp_path / "dan")
+        dan.follow("Several administrators")
+        assert statuses(dan.token, *cluster.names) == {200}
+
+        cluster.run("node1", "sh", "-ec", CAROLS_ACCOUNT)
+        carol = Computer(cluster, tmp_path / "carol", ann.directory)
+        ann.follow("Colleagues without root")
+        wait_until(
+            "node1 knows the token",
+            lambda: statuses((ann.directory / "carol.token").read_text().strip(), "node1") == {200},
+            within_s=60,
+        )
+        assert carol.follow("Logging in with a token")[0].endswith(" as carol\n")
+        assert "node3" in carol.manor("node", "list").stdout
 
         # Bob leaves while a node is down.
         (old_identity,) = parse_identities(*contents(DEFAULT_SANDBOX_KEY))
@@ -105,7 +93,7 @@ def test_two_computers_share_a_cluster(tmp_path):
             lambda: all(sum(not peer["available"] for peer in agent.get("/v1/peers")["peers"]) for agent in peers),
             within_s=120,
         )
-        warnings = [ann(*words).stderr for words in documented_commands("Removing a colleague")]
+        warnings = ann.follow("Removing a colleague")
         assert ["node3 fetches the change" in text for text in warnings] == [False, True, True]
         assert is_rejected(bob.token, "node1", "node2")
         cluster.start_node("node3")
@@ -118,11 +106,11 @@ def test_two_computers_share_a_cluster(tmp_path):
         assert contents(DEFAULT_SANDBOX_PUBLIC_KEY) == {f"{x25519.Identity.from_str(new_identity).to_public()}\n"}
 
         # A stale computer brings back neither the key nor a node.
-        ann("setup", "--remove", "node3")
-        assert "node3 is no longer in the cluster" in bob("setup").stdout
+        ann.manor("setup", "--remove", "node3")
+        assert "node3 is no longer in the cluster" in bob.manor("setup").stdout
         assert not cluster.file("node3", CLUSTER_KEY).exists()
         assert contents(CLUSTER_KEY, "node1", "node2") == {new_key}
         assert statuses(ci, "node1", "node2") == {200}
-        names = {token["name"] for token in json.loads(ann("token", "list", "--json").stdout)}
+        names = {token["name"] for token in json.loads(ann.manor("token", "list", "--json").stdout)}
         assert "ci" in names and "bob@laptop" not in names
         assert daemons() == started

@@ -1,24 +1,18 @@
-"""The node procedures of docs/operations.md, run as they are written, on three real nodes with a database."""
+"""The procedures of docs/operations.md, run as they are written, on real nodes with a database."""
 
 import json
-import os
 import re
-import shlex
 import shutil
-import subprocess
-import sys
-import time
-from pathlib import Path
 
 import pytest
 
 from manor.demo.wait import wait_until
 from manor.packaging.deb import build_package
 from tests.demo.machines import machines
+from tests.docs.procedures import Computer
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1200)]
 
-PAGE = Path(__file__).parents[2] / "docs/operations.md"
 WITHIN_S = 180
 DOCKERFILE = 'FROM scratch\nCOPY busybox /bin/busybox\nRUN ["/bin/busybox", "--install", "-s", "/bin"]\n'
 COMPOSE = """
@@ -34,29 +28,12 @@ volumes: {data: {}}
 """
 
 
-class Operator:
-    def __init__(self, cluster, directory):
-        self.cluster, self.project = cluster, directory / "shop"
-        settings = {"XDG_CONFIG_HOME": str(directory), "MANOR_SSH_COMMAND": shlex.join(cluster.ssh)}
-        self.environment = os.environ | settings
-        self.project.mkdir()
-        shutil.copy("/bin/busybox", self.project)
-        (self.project / "Dockerfile").write_text(DOCKERFILE)
-        (self.project / "compose.yaml").write_text(COMPOSE)
-
-    def manor(self, *words, status=0):
-        command = [Path(sys.executable).with_name("manor"), *words]
-        done = subprocess.run(command, cwd=self.project, env=self.environment, input="", capture_output=True, text=True)
-        print(time.strftime("%X"), words, done.stdout[-1000:], done.stderr[-1000:])
-        assert status in (None, done.returncode)
-        return done
-
-    def follow(self, heading, *more_words, status=0):
-        """Run the first block of commands below a heading, and return their output."""
-        block = re.search(r"```sh\n(.*?)```", PAGE.read_text().partition(f"### {heading}\n")[2], re.DOTALL)[1]
-        commands = [shlex.split(line, comments=True)[1:] for line in block.splitlines()]
-        results = [self.manor(*words, *more_words, status=status) for words in commands]
-        return "".join(done.stdout + done.stderr for done in results)
+class Operator(Computer):
+    def __init__(self, cluster, config):
+        super().__init__(cluster, config, config / "shop")
+        shutil.copy("/bin/busybox", self.directory)
+        (self.directory / "Dockerfile").write_text(DOCKERFILE)
+        (self.directory / "compose.yaml").write_text(COMPOSE)
 
     def wait_for_nodes(self, **expected):
         def states():
@@ -76,17 +53,37 @@ class Operator:
 
 def test_remove_add_again_and_recover(tmp_path):
     build_package()
-    with machines(3) as cluster:
+    with machines(4) as cluster:
         operator = Operator(cluster, tmp_path)
-        operator.manor("setup", *cluster.names)
+        operator.manor("setup", "node1", "node2", "node3")
         operator.manor("deploy")
-        for step in (drain, remove, add_again, recover, return_and_rejoin, reinstall):
+        operator.manor("volumes", "move", "shop/data", "node3")
+        steps = (inspect, restart_daemons, drain, back_up, remove, add_again, replace, recover, return_and_rejoin)
+        for step in (*steps, reinstall, lose_power, abandon_and_promote):
             step(operator)
 
 
+def inspect(operator):
+    (findings,) = operator.follow("Checking machines")
+    assert all(name in findings for name in ("node1", "node2", "node3"))
+    (listing,) = operator.follow("Nodes")
+    assert re.search(r"(?m)^node3 +alive.* shop/data$", listing)
+
+
+def restart_daemons(operator):
+    starts = operator.database("cat /data/starts")
+    operator.follow("Restarting the daemons")
+    operator.wait_for_nodes(node1="alive", node2="alive", node3="alive")
+    assert operator.database("cat /data/starts") == starts
+
+
 def drain(operator):
-    operator.manor("volumes", "move", "shop/data", "node3")
-    assert "node2 is drained" in operator.follow("Maintenance")
+    assert "node2 is drained" in operator.follow("Maintenance")[0]
+
+
+def back_up(operator):
+    operator.database("echo january > /data/row")
+    operator.follow("Backups")
 
 
 def remove(operator):
@@ -113,17 +110,25 @@ def add_again(operator):
     assert operator.database("cat /data/starts") == starts
 
 
+def replace(operator):
+    starts = operator.database("cat /data/starts")
+    operator.cluster.kill_node("node1")
+    setup, _ = operator.follow("Replacing a dead node")
+    assert "node1 is down and is left out" in setup
+    operator.wait_for_nodes(node2="alive", node3="alive", node4="alive")
+    assert operator.database("cat /data/starts") == starts
+
+
 def recover(operator):
     """The database is on node2."""
     for name in ("node2", "node3"):
         operator.cluster.kill_node(name)
-    refusal = operator.follow("Recovering a lost majority", status=1)
+    (refusal,) = operator.follow("Recovering a lost majority", status=1)
     assert "volume shop/data is on node2" in refusal and "lost its majority" in refusal
-    operator.follow("Recovering a lost majority", "--yes")
-    operator.wait_for_nodes(node1="alive")
-    (operator.project / "row").write_text("january\n")
-    subprocess.run(["tar", "-czf", "backup.tar.gz", "row"], cwd=operator.project, check=True)
-    operator.manor("volumes", "load", "shop/data", "backup.tar.gz", "--node", "node1")
+    assert re.search("votes needed +2 of 3", operator.follow("No leader")[0])
+    operator.follow("Recovering a lost majority", answer="y")
+    operator.wait_for_nodes(node4="alive")
+    operator.follow("Restoring a volume")
     assert operator.database("cat /data/row") == "january\n"
     operator.database("echo july > /data/row")
 
@@ -131,13 +136,13 @@ def recover(operator):
 def return_and_rejoin(operator):
     cluster = operator.cluster
     cluster.start_node("node2")
-    operator.wait_for_nodes(node1="alive", node2="forgotten")
+    operator.wait_for_nodes(node4="alive", node2="forgotten")
     assert "node2 was removed from the cluster" in operator.manor("status", status=1).stdout
     wait_until(
         "node2 to stop its database", lambda: "shop/db" not in cluster.run("node2", "lithos_ps"), within_s=WITHIN_S
     )
     operator.manor("setup", "node2")
-    operator.wait_for_nodes(node1="alive", node2="alive")
+    operator.wait_for_nodes(node4="alive", node2="alive")
     wait_until("a stale copy", lambda: "node2 (stale)" in operator.manor("volumes").stdout, within_s=WITHIN_S)
     assert operator.database("cat /data/row") == "july\n"
 
@@ -152,6 +157,30 @@ def reinstall(operator):
     """
     cluster.run("node2", "sh", "-ec", script)
     assert "node2: rejoining" in operator.manor("setup", "node2").stdout
-    assert json.loads(cluster.run("node1", "verwalter-ctl", "--json", "election"))["counted"] == 2
+    assert json.loads(cluster.run("node4", "verwalter-ctl", "--json", "election"))["counted"] == 2
     assert "share a host name" not in operator.manor("status", status=None).stdout
     assert operator.database("cat /data/row") == "july\n"
+
+
+def lose_power(operator):
+    for switch in (operator.cluster.kill_node, operator.cluster.start_node):
+        for name in ("node2", "node4"):
+            switch(name)
+
+    def is_back():
+        (report,) = operator.follow("Power loss of the whole cluster", status=None)  # a busy CPU is a problem too
+        return re.search(r"(?m)^shop .* 1/1", report) and len(re.findall(r"(?m)^node[24] +alive", report)) == 2
+
+    wait_until("both nodes and the database", lambda: bool(is_back()), within_s=WITHIN_S)
+    assert operator.database("cat /data/row") == "july\n"
+
+
+def abandon_and_promote(operator):
+    """node4 has July's data, and node2 a stale copy from June."""
+    operator.follow("Leaving volumes behind")
+    assert operator.cluster.file("node4", "/var/lib/manor/volumes/shop/data/row").read_text() == "july\n"
+    operator.wait_for_nodes(node2="alive")
+    assert "shop/db" not in operator.cluster.run("node2", "lithos_ps")
+    listing, warning = operator.follow("Using a stale copy", answer="y")
+    assert "node2 (stale)" in listing and "lacks all writes" in warning
+    assert operator.database("cat /data/row") == "june\n"

@@ -11,6 +11,7 @@ import pytest
 from manor.demo.wait import wait_until
 from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
+from tests.docs.procedures import Computer
 from tests.system import releases
 from tests.vagga.oci_images import busybox_layer, write_layout
 
@@ -75,7 +76,7 @@ def test_a_compose_project_of_the_second_release(tmp_path):
         before, sandbox = containers(), cluster.run("node1", "cat", SANDBOX)
         assert "node1, node2 is too old" in user.manor(project, "deploy", status=1)
 
-        user.manor(project, "setup")
+        Computer(cluster, tmp_path).follow("Upgrades")
         old_manor("deploy")  # a colleague who has not upgraded; nothing has changed
         assert fetch_everywhere("http://db/words") == {"one\n"}
         assert (containers(), cluster.run("node1", "cat", SANDBOX)) == (before, sandbox)
