@@ -28,7 +28,7 @@ import msgspec
 from manor.kernel import pidfds
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
-from manor.lithos.process_config import INGRESS_PORTS_FILE
+from manor.lithos.process_config import INGRESS_PORTS_FILE, IngressPort
 from manor.verwalter.ingress.metrics import count_requests
 from manor.verwalter.ingress.nginx import (
     PLAN_FILE,
@@ -115,6 +115,7 @@ class Nginx:
         self._master: int | None = None  # a pidfd
         self._config = ""
         self._bound: set[Listener] = set()
+        self._ports: list[IngressPort] | None = None  # as last written for lithos
         self._half_taken: set[Listener] = set()  # another program has the port on IPv6
 
     @property
@@ -169,8 +170,9 @@ class Nginx:
                 if path.name not in config and path.name not in self._config:
                     path.unlink()
             self._config, self._bound = config, available
-        ports = public_ports(plan, available - self._half_taken)
-        write_whole(self._directory / INGRESS_PORTS_FILE, msgspec.json.encode(ports))
+        if (ports := public_ports(plan, available - self._half_taken)) != self._ports:
+            write_whole(self._directory / INGRESS_PORTS_FILE, msgspec.json.encode(ports))
+            self._ports = ports
         return list(dict.fromkeys(problems))
 
     def close(self) -> None:
