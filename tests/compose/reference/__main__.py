@@ -5,23 +5,16 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from manor.demo import base_image
-from manor.demo.main import CACHE
-from tests.compose.reference.scenario import RECORDING, TIMEOUT_S, copy_project, observe
-from tests.demo.machines import machines
-
-PACKAGES = ("docker.io", "docker-cli", "docker-compose", "docker-buildx", "iptables")
+from tests.compose.reference.scenario import RECORDING, copy_project, observe
+from tests.demo.docker import docker_node, run
 
 
 class Docker:
     def __init__(self, cluster, project):
-        self.cluster, self._project, self._node = cluster, project, cluster.names[0]
+        self.cluster, self._project = cluster, project
 
     def _run(self, script, data=b""):
-        command = [*self.cluster.ssh, self._node, f"systemctl start docker && mkdir -p app && cd app && {script}"]
-        result = subprocess.run(command, input=data, capture_output=True, timeout=2 * TIMEOUT_S)
-        assert result.returncode == 0, f"{script}: {result.stdout.decode()[-2000:]}{result.stderr.decode()[-2000:]}"
-        return result.stdout.decode()
+        return run(self.cluster, script, data)
 
     def versions(self):
         return {
@@ -42,9 +35,7 @@ class Docker:
 
 
 def main():
-    base_image.RELEASE, base_image.PACKAGES = "trixie", (*base_image.PACKAGES, *PACKAGES)
-    base = base_image.base_tree(CACHE.with_name("manor-docker"), print)
-    with tempfile.TemporaryDirectory() as directory, machines(1, base=base) as cluster:
+    with tempfile.TemporaryDirectory() as directory, docker_node() as cluster:
         project = copy_project(Path(directory))
         docker = Docker(cluster, project)
         recording = docker.versions() | {"observations": observe(docker, project)}

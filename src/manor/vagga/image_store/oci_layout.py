@@ -62,10 +62,14 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
 
 
 def link_for_buildah(place: Path, architecture: str | None, to: Path) -> None:
-    """Hard-link an image into a new `dir:` directory. A history is optional in OCI, but buildah fails without one."""
+    """Hard-link an image into a new `dir:` directory, without its volumes, whose changes older buildah discards.
+
+    A history is optional in OCI, but buildah fails without one.
+    """
     layers = read_layout(place, architecture).layers
     manifest = _read_manifest(place, architecture or host_architecture())
     document = _read(place, manifest["config"])
+    (document.get("config") or {}).pop("Volumes", None)
     if sum(not entry.get("empty_layer") for entry in document.get("history") or ()) != len(layers):
         document["history"] = [{"created": "1970-01-01T00:00:00Z"}] * len(layers)
     link_image(place, architecture, msgspec.json.encode(document), to)

@@ -12,10 +12,11 @@ import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
+from manor.vagga.inputs.dockerfile_words import expand
 
 KEYWORDS: Final = (
     "ADD", "ARG", "CMD", "COPY", "ENTRYPOINT", "ENV", "EXPOSE", "FROM", "HEALTHCHECK", "LABEL", "MAINTAINER", "ONBUILD",
@@ -23,7 +24,6 @@ KEYWORDS: Final = (
 )  # fmt: skip
 _SOURCE: Final = re.compile(r"(?<=[-=,]from=)[^\s,]+")  # `--from=X`, `--mount=type=bind,from=X`
 _START_INTERVAL: Final = re.compile(r"--start-interval=(\S*)\s+")
-_VARIABLE: Final = re.compile(r"\$(\w+)|\$\{(\w+)(?:(:?)([-+])((?:[^{}]|\{\w+\})*))?\}")
 _HEREDOC: Final = re.compile(r"""'[^']*'|"[^"]*"|(?<![^\s0-9])<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
 
 
@@ -34,7 +34,9 @@ class BaseImage(NamedTuple):
     architecture: str | None = None
 
 
-class _Instruction(NamedTuple):
+class Instruction(NamedTuple):
+    """`flags` is empty or ends with a space. `heredocs` are the lines that follow, with their end markers."""
+
     line: int
     keyword: str
     flags: str
@@ -42,11 +44,23 @@ class _Instruction(NamedTuple):
     heredocs: list[str]
 
 
+class Heredoc(NamedTuple):
+    name: str
+    text: str
+    is_literal: bool
+
+
+class Rewriter(Protocol):
+    def begin_stage(self, number: int, base: int | BaseImage) -> None: ...
+
+    def rewrite(self, one: Instruction) -> list[Instruction]: ...
+
+
 @dataclass(slots=True)
 class _Stage:
     name: str
     base: BaseImage
-    body: list[_Instruction] = field(default_factory=list)
+    body: list[Instruction] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -92,25 +106,26 @@ class ParsedDockerfile:
 
     Attributes:
         images: those that FROM and `--from` refer to, with the line of their first use.
-        heredoc_line: the first line with a here-document that buildah itself must support, if there is one.
+        heredoc_line: the first line with a here-document that is not a shell script, if there is one.
+        given_args, global_args: the build's arguments, and these with the defaults from before the first FROM.
         uses_ssh: whether a RUN mounts the SSH agent.
         start_interval_s: of the HEALTHCHECK that the result has. Older buildah rejects the option.
     """
 
     def __init__(self, text: str, file: str, target: str | None, args: Mapping[str, str]) -> None:
         self._file = file
-        self._escape = "`" if re.match(r"(?i)(?:#.*=.*\n){0,3}#\s*escape\s*=\s*`", text) else "\\"
-        self._variables = dict(args)
-        self._preamble: list[_Instruction] = []
+        self.escape = "`" if re.match(r"(?i)(?:#.*=.*\n){0,3}#\s*escape\s*=\s*`", text) else "\\"
+        self.given_args, self.global_args = dict(args), dict(args)
+        self._preamble: list[Instruction] = []
         self._stages: list[_Stage] = []
         self._by_name: dict[str, int] = {}
         for instruction in self._instructions(text):
             self._add(instruction, args)
         if not self._stages:
-            raise self._error(1, "there is no FROM instruction; add one")
+            raise self.error(1, "there is no FROM instruction; add one")
         if target is not None and target.lower() not in self._by_name:
             known = ", ".join(stage.name for stage in self._stages if stage.name) or "none"
-            raise self._error(1, f"there is no stage `{target}`; correct `target` (stages: {known})")
+            raise self.error(1, f"there is no stage `{target}`; correct `target` (stages: {known})")
         self._needed = {self._by_name[target.lower()] if target else len(self._stages) - 1}
         self.images: dict[BaseImage, int] = {}
         for number in reversed(range(len(self._stages))):
@@ -125,14 +140,18 @@ class ParsedDockerfile:
         self.start_interval_s = self._start_interval(max(self._needed))
 
     def render(
-        self, local_names: Mapping[BaseImage, str], digest: Callable[[str | None], str], prologue: Sequence[str] = ()
+        self,
+        local_names: Mapping[BaseImage, str],
+        digest: Callable[[str | None], str],
+        prologue: Sequence[str] = (),
+        rewriter: Rewriter | None = None,
     ) -> str:
         """Write the needed stages with their images renamed, and `prologue` at the start of each that has a RUN.
 
         Older buildah leaves bind mounts out of its cache keys, so their `digest` is added as an ARG. It is called
         with a path of the context, or with None if the source is a stage or an image.
         """
-        lines = ["# escape=`"] * (self._escape == "`") + [f"ARG {one.rest}" for one in self._preamble]
+        lines = ["# escape=`"] * (self.escape == "`") + [f"ARG {one.rest}" for one in self._preamble]
         for number in sorted(self._needed):
 
             def rename(source: BaseImage, number: int = number) -> str:
@@ -144,9 +163,15 @@ class ParsedDockerfile:
             platform = f"--platform=linux/{stage.base.architecture} " if stage.base.architecture else ""
             lines += [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
             lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
-            for one in stage.body[1:]:
-                flags = _SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags)
-                flags = re.sub(r"--link(=\w+)?\s+", "", flags)  # a caching hint that older buildah rejects
+            if rewriter is not None:
+                is_stage = self._is_stage(stage.base.name, before=number)
+                rewriter.begin_stage(number, self._by_name[stage.base.name.lower()] if is_stage else stage.base)
+            body = [
+                one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags))
+                for one in stage.body[1:]
+            ]
+            for one in body if rewriter is None else [new for old in body for new in rewriter.rewrite(old)]:
+                flags = re.sub(r"--link(=\w+)?\s+", "", one.flags)  # a caching hint that older buildah rejects
                 flags = _START_INTERVAL.sub("", flags)
                 if digests := [digest(source) for source in _bind_sources(flags)]:
                     lines.append(f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
@@ -173,7 +198,7 @@ class ParsedDockerfile:
                 words = [self._expand(word, state.variables) for word in _words(one.rest)]
                 origin = next((self._expand(name).lower() for name in _SOURCE.findall(one.flags)), None)
                 if one.keyword in ("ENV", "ARG") and words:
-                    state.define(one.keyword, words, self._variables)
+                    state.define(one.keyword, words, self.global_args)
                 elif one.keyword == "WORKDIR" and words:
                     state.workdir = state.absolute(words[0])
                 elif one.keyword in ("COPY", "ADD") and words:
@@ -183,12 +208,12 @@ class ParsedDockerfile:
             states[number] = state
         return states[max(self._needed)].copies
 
-    def _add(self, instruction: _Instruction, args: Mapping[str, str]) -> None:
+    def _add(self, instruction: Instruction, args: Mapping[str, str]) -> None:
         line, keyword, flags, rest, _ = instruction
         if keyword == "FROM":
             found = re.fullmatch(r"(?i)(\S+)(?:\s+AS\s+(\S+))?", self._expand(rest))
             if found is None:
-                raise self._error(line, "expected `FROM IMAGE [AS NAME]`; if the image is an ARG, set it in `args`")
+                raise self.error(line, "expected `FROM IMAGE [AS NAME]`; if the image is an ARG, set it in `args`")
             platform = re.search(r"--platform=linux/(\w+)", self._expand(flags))
             stage = _Stage((found[2] or "").lower(), BaseImage(found[1], platform[1] if platform else None))
             self._by_name |= dict.fromkeys(filter(None, (stage.name, str(len(self._stages)))), len(self._stages))
@@ -197,13 +222,13 @@ class ParsedDockerfile:
             self._stages[-1].body.append(instruction)
             return
         if keyword != "ARG":
-            raise self._error(line, f"{keyword} comes before the first FROM; move it below")
+            raise self.error(line, f"{keyword} comes before the first FROM; move it below")
         self._preamble.append(instruction)
         try:
             for name, _, value in (word.partition("=") for word in shlex.split(rest, comments=True)):
-                self._variables[name] = args.get(name, self._expand(value))
+                self.global_args[name] = args.get(name, self._expand(value))
         except ValueError:
-            raise self._error(line, "a quote is not closed; close it") from None
+            raise self.error(line, "a quote is not closed; close it") from None
 
     def _start_interval(self, number: int) -> float | None:
         stage = self._stages[number]
@@ -215,7 +240,7 @@ class ParsedDockerfile:
         try:
             return None if found is None else _go_duration(found[1].strip("\"'"))
         except ValueError:
-            raise self._error(check.line, "`--start-interval` is not a duration; write one such as `2s`") from None
+            raise self.error(check.line, "`--start-interval` is not a duration; write one such as `2s`") from None
 
     def _sources(self, stage: _Stage) -> Iterator[tuple[int, BaseImage]]:
         yield stage.body[0].line, stage.base
@@ -226,38 +251,42 @@ class ParsedDockerfile:
         return self._by_name.get(name.lower(), before) < before
 
     def _expand(self, text: str, variables: Mapping[str, str] | None = None) -> str:
-        def substitute(found: re.Match[str]) -> str:
-            value = (self._variables if variables is None else variables).get(found[1] or found[2])
-            is_set = bool(value) if found[3] else value is not None
-            return self._expand(found[5], variables) if found[4] == ("+" if is_set else "-") else value or ""
+        return expand(text, self.global_args if variables is None else variables, self.escape)
 
-        return re.sub("[\"']", "", _VARIABLE.sub(substitute, text))
-
-    def _instructions(self, text: str) -> Iterator[_Instruction]:
+    def _instructions(self, text: str) -> Iterator[Instruction]:
         lines = enumerate(re.split(r"\r\n|\n|\r", text), start=1)
         code = ((number, line.rstrip()) for number, line in lines if line.strip() and line.lstrip()[0] != "#")
         for number, line in code:
             parts = [line.lstrip()]
-            while parts[-1].endswith(self._escape):
+            while parts[-1].endswith(self.escape):
                 parts[-1:] = [parts[-1][:-1], next(code, (0, ""))[1]]
             found = re.fullmatch(r"\s*(\S*)\s*((?:--\S+\s+)*)(.*)", "".join(parts))
             assert found is not None
             if (keyword := found[1].upper()) not in KEYWORDS:
-                raise self._error(
-                    number, f"unknown instruction {found[1][:20]!r}; is a `\\` missing on the line above?"
-                )
+                raise self.error(number, f"unknown instruction {found[1][:20]!r}; is a `\\` missing on the line above?")
             heredocs = []
             for dash, _, end in _HEREDOC.findall(found[3]) if keyword in ("RUN", "COPY", "ADD") else ():
                 while end:
                     if (following := next(lines, None)) is None:
-                        raise self._error(number, f"the here-document does not end; add a line `{end}`")
+                        raise self.error(number, f"the here-document does not end; add a line `{end}`")
                     heredocs.append(following[1])
                     if following[1].lstrip("\t" if dash else "") == end:
                         break
-            yield _inline_heredocs(_Instruction(number, keyword, found[2], found[3].rstrip(), heredocs))
+            yield _inline_heredocs(Instruction(number, keyword, found[2], found[3].rstrip(), heredocs))
 
-    def _error(self, line: int, text: str) -> ConfigurationError:
+    def error(self, line: int, text: str) -> ConfigurationError:
         return ConfigurationError(f"{self._file}:{line}:1: {text}")
+
+
+def heredoc_files(instruction: Instruction) -> list[Heredoc]:
+    """The here-documents of an instruction, in order."""
+    documents, lines = [], iter(instruction.heredocs)
+    for dash, quote, name in _HEREDOC.findall(instruction.rest):
+        if name:
+            stripped = (line.lstrip("\t" if dash else "") for line in lines)
+            text = "".join(f"{line}\n" for line in itertools.takewhile(name.__ne__, stripped))
+            documents.append(Heredoc(name, text, bool(quote)))
+    return documents
 
 
 def _go_duration(text: str) -> float:
@@ -275,7 +304,7 @@ def _bind_sources(flags: str) -> Iterator[str | None]:
             yield None if "from" in options else options.get("source") or options.get("src") or "."
 
 
-def _inline_heredocs(instruction: _Instruction) -> _Instruction:
+def _inline_heredocs(instruction: Instruction) -> Instruction:
     """Turn a RUN with here-documents into one line for the shell, which every version of buildah accepts."""
     rest, heredocs = instruction.rest, instruction.heredocs
     if instruction.keyword != "RUN" or not heredocs:

@@ -23,14 +23,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed
-from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image
+from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image, read_layout
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
+from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.downloads import IMAGE_TRANSPORTS, Fetcher, image_cache_inputs, image_problem
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import ProjectPath, normal
+from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.settings import LAYERS_MAX_BYTES, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, HOST_FILES, PATH
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
@@ -51,7 +53,11 @@ SANDBOX_FILES: Final = {
     "subgid": "root:1:65535\n",
     "containers/policy.json": '{"default": [{"type": "insecureAcceptAnything"}]}',  # skopeo has applied the user's
     "containers/storage.conf": '[storage]\ndriver = "overlay"\ngraphroot = "/cache/storage"\nrunroot = "/job/run"\n',
-    "containers/containers.conf": '[network]\nnetwork_backend = "cni"\nnetwork_config_dir = "/job/network"\n',
+    "containers/containers.conf": (
+        '[engine]\nhelper_binaries_dir = ["/etc/containers"]\n'
+        '[network]\nnetwork_backend = "netavark"\nnetwork_config_dir = "/job/network"\n'
+    ),
+    "containers/netavark": "",  # buildah insists on finding it, but does not run it for the host's network
     "containers/ignore": "",
 }
 SANDBOX_ENVIRON: Final = {
@@ -94,6 +100,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             "target": self.target,
             "args": {name: hashlib.sha256(value.encode()).hexdigest() for name, value in self.args.items()},
             "architecture": self.architecture,
+            # Without this, an image that was cached with the builder's own TARGETARCH would be used again.
+            **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
             "images": [image_cache_inputs(_reference(image), files) for image in self._parse(files).images],
             "files": content_fields(files, self._select_context(files)),
         }
@@ -114,11 +122,6 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         """Return the directory of the built image, which lasts until the step ends."""
         parsed = self._parse(guest.files)
         version = _buildah_version()
-        if parsed.heredoc_line is not None and version < HEREDOCS_SINCE:
-            raise PreparationError(
-                f"{self._file}:{parsed.heredoc_line}:1: this here-document needs buildah 1.33, and this is"
-                f" {version[0]}.{version[1]}; upgrade it, or move the text into a file"
-            )
         bases = {BaseImage(name, architecture): Path(place) for name, architecture, place in guest.fetch()}
         if bases.keys() != parsed.images.keys():
             raise InputChanged(f"`{self._file}` keeps changing during the build; run it again when it is stable")
@@ -137,8 +140,19 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
         # With this, Python validates byte code by hash. By default it uses file times, which only Compose images keep.
         prologue.append(f"ARG SOURCE_DATE_EPOCH={EPOCH_MIN}")
-        (job / "Dockerfile").write_text(parsed.render(names, partial(_mount_digest, guest, linked), prologue))
-        options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
+        (job / "staged").mkdir()
+        configs = {
+            image: read_layout(place, image.architecture or self.architecture).config for image, place in bases.items()
+        }
+        staged = StagedContext(job / "project" / context[0].place, job.resolve() / "staged")
+        translation = Translation(parsed, configs, staged, version)
+        text = parsed.render(names, partial(_mount_digest, guest, linked), prologue, translation)
+        (job / "Dockerfile").write_text(text)
+        shared[SCRIPTS] = str(job / "staged")
+        options.append(f"--build-context={STAGED}=/job/staged")
+        # buildah would set TARGETARCH and its kin from each stage's own platform.
+        declared = {name: value for name, value in parsed.given_args.items() if name in self.args or name in text}
+        options += [f"--build-arg={name}={value}" for name, value in declared.items()]
         options += [f"--arch={self.architecture}"] * bool(self.architecture) + ["--no-cache"] * guest.force
         commands += [
             # Only Docker's format has HEALTHCHECK and SHELL.
@@ -156,7 +170,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             for path in (export, job / "config.json"):
                 refuse_link(path)
-            config = _with_start_interval((job / "config.json").read_bytes(), parsed.start_interval_s)
+            config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
             link_image(export, self.architecture, config, result)
             for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
                 remove_tree(export / BLOBS / name)
@@ -181,12 +195,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return [one for one in found if one.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
 
 
-def _with_start_interval(config: bytes, seconds: float | None) -> bytes:
-    """Put the option that buildah was not given into the image's config."""
-    if seconds is None:
-        return config
+def _completed(config: bytes, start_interval_s: float | None, volumes: set[str]) -> bytes:
+    """Put what buildah was not given into the image's config."""
     document = json.loads(config)
-    document["config"].setdefault("Healthcheck", {})["StartInterval"] = round(seconds * 1e9)
+    settings = document["config"]
+    if start_interval_s is not None:
+        settings.setdefault("Healthcheck", {})["StartInterval"] = round(start_interval_s * 1e9)
+    if volumes:
+        settings["Volumes"] = {path: {} for path in sorted(volumes.union(settings.get("Volumes") or ()))}
     return json.dumps(document).encode()
 
 
@@ -245,6 +261,7 @@ def _run_sandboxed(
     (job / "etc/containers").mkdir(parents=True)
     for name, text in SANDBOX_FILES.items():
         (job / "etc" / name).write_text(text)
+    (job / "etc/containers/netavark").chmod(0o755)
     (job / "script").write_text("".join(f"{shlex.join(words)}\n" for words in commands))
     words = [BWRAP, "--cap-add", "ALL", "--unshare-pid", "--unshare-ipc", "--new-session", "--chdir", "/"]
     words += ["--proc", "/proc", "--dev", "/dev", "--dir", "/run", "--dir", "/tmp"]

@@ -1,0 +1,256 @@
+"""Rewrite instructions so that every supported buildah gives Docker's result, and refuse those for which none does."""
+
+from __future__ import annotations
+
+import copy
+import json
+import posixpath
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from manor.vagga.errors import ConfigurationError
+from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.inputs import dockerfile_words as words
+from manor.vagga.inputs.dockerfile_syntax import BaseImage, Instruction, ParsedDockerfile, heredoc_files
+from manor.vagga.inputs.staged_context import CannotStage, StagedContext
+
+STAGED: Final = "vagga-staged"  # the name of the second context
+SCRIPTS: Final = "/dev/pipes"  # where RUN finds that context; it sees the sandbox's /dev
+CHECKSUM_SINCE: Final = (1, 33)
+SECRET_VARIABLES_SINCE: Final = (1, 38)
+PRIVATE_WRITES_SINCE: Final = (1, 39)  # before, writes to a bind mount change its source
+ELSEWHERE: Final = "or build the image with Docker and use it by name"
+
+_FLAGS: Final = {
+    "ADD": ("chown", "chmod", "link", "checksum"),
+    "COPY": ("chown", "chmod", "link", "from", "parents", "exclude"),
+    "RUN": ("mount", "network", "security"),
+    "HEALTHCHECK": ("interval", "timeout", "start-period", "start-interval", "retries"),
+}
+_TARGET: Final = ("target", "dst", "destination")
+_GIT_SOURCE: Final = re.compile(r"git@|(?:git|ssh)://|https?://.*\.git(?:[#?]|$)")
+_PATTERN_VARIABLE: Final = re.compile(r"(?<![\\`])\$\{\w+(?:[#%/]|[-+?])(?:[^{}]|\{\w+\})*\}")
+
+Flags = list[tuple[str, str]]
+
+
+@dataclass(slots=True)
+class _Scope:
+    """What the instructions of a stage have set so far."""
+
+    environment: dict[str, str]
+    workdir: str
+    user: str
+    volumes: set[str]
+    shell: list[str] | None = None
+    arguments: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return self.arguments | self.environment
+
+    def absolute(self, path: str) -> str:
+        return posixpath.normpath(posixpath.join(self.workdir, path))
+
+
+class Translation:
+    """Takes the stages of a Dockerfile in order. Raises ConfigurationError.
+
+    VOLUME is left out, because older buildah discards what a later RUN writes there; see `volumes`.
+    """
+
+    def __init__(
+        self,
+        parsed: ParsedDockerfile,
+        bases: Mapping[BaseImage, RuntimeConfig],
+        staged: StagedContext,
+        version: tuple[int, ...],
+    ) -> None:
+        self._parsed, self._bases, self._staged, self._version = parsed, bases, staged, version
+        self._scopes: dict[int, _Scope] = {}
+        self._scope = _Scope({}, "/", "", set())
+        self._written_stages: set[str] = set()
+
+    @property
+    def volumes(self) -> set[str]:
+        """Those of the last stage."""
+        return self._scope.volumes
+
+    def begin_stage(self, number: int, base: int | BaseImage) -> None:
+        if isinstance(base, int):
+            self._scope = copy.deepcopy(self._scopes[base])
+        else:
+            config = self._bases.get(base, RuntimeConfig())
+            self._scope = _Scope(
+                config.variables, config.working_dir or "/", config.user or "", set(config.volumes or ()), config.shell
+            )
+        self._scopes[number] = self._scope
+
+    def rewrite(self, one: Instruction) -> list[Instruction]:
+        flags = [(name, value) for name, _, value in (flag[2:].partition("=") for flag in words.split(one.flags))]
+        for name, _ in flags:
+            if name not in _FLAGS.get(one.keyword, ()):
+                raise self._refuse(one, f"`{one.keyword} --{name}`", "remove it")
+        if one.keyword not in ("RUN", "CMD", "ENTRYPOINT", "HEALTHCHECK", "SHELL", "ONBUILD"):
+            one = one._replace(rest=_PATTERN_VARIABLE.sub(lambda found: self._literal(one, found[0]), one.rest))
+        arguments = words.split(one.rest, self._parsed.escape)
+        try:
+            match one.keyword:
+                case "ARG":
+                    return self._declare(one, arguments)
+                case "ENV":
+                    self._set_environment(one, arguments)
+                case "USER":
+                    self._scope.user = self._expand(one.rest)
+                case "VOLUME":
+                    self._scope.volumes.update(map(self._expand, arguments))
+                    return []
+                case "EXPOSE":
+                    ports = [port for argument in arguments for port in self._expand(argument).split()]
+                    return [one._replace(rest=" ".join(map(_without_range, ports)))]
+                case "SHELL":
+                    self._scope.shell = arguments
+                case "CMD" | "ENTRYPOINT" if self._scope.shell and words.json_form(one.rest) is None:
+                    return [one._replace(rest=json.dumps([*self._scope.shell, one.rest]))]
+                case "WORKDIR":
+                    return self._change_directory(one)
+                case "RUN":
+                    return [self._run(one, flags)]
+                case "COPY" | "ADD":
+                    return [self._copy(one, flags, arguments)]
+        except CannotStage as error:
+            raise self._parsed.error(one.line, str(error)) from None
+        return [one]
+
+    def _declare(self, one: Instruction, arguments: list[str]) -> list[Instruction]:
+        for name, has_default, default in (argument.partition("=") for argument in arguments):
+            value = self._expand(default) if has_default else self._parsed.global_args.get(name)
+            if (value := self._parsed.given_args.get(name, value)) is not None:
+                self._scope.arguments[name] = value
+        return [one._replace(rest=argument) for argument in arguments]  # older buildah reads only the first
+
+    def _set_environment(self, one: Instruction, arguments: list[str]) -> None:
+        if arguments and "=" not in arguments[0]:  # ENV NAME VALUE
+            arguments = [f"{arguments[0]}={one.rest.removeprefix(arguments[0]).lstrip()}"]
+        pairs = (argument.partition("=") for argument in arguments)
+        self._scope.environment |= {self._expand(name): self._expand(value) for name, _, value in pairs}
+
+    def _change_directory(self, one: Instruction) -> list[Instruction]:
+        """Docker creates the directory at once, for the current user."""
+        self._scope.workdir = self._scope.absolute(self._expand(one.rest))
+        if self._scope.user in ("", "0", "root"):
+            return [one]
+        paths = self._paths(f"{self._staged.documents({})}/", f"{self._scope.workdir.rstrip('/')}/")
+        return [Instruction(one.line, "COPY", f"--from={STAGED} --chown={self._scope.user} ", paths, []), one]
+
+    def _run(self, one: Instruction, flags: Flags) -> Instruction:
+        mounts = []
+        for name, value in flags:
+            if name == "mount":
+                mounts.append((name, self._mount(one, self._expand(value))))
+            elif value not in ("default", "host", "sandbox"):
+                raise self._refuse(one, f"`RUN --{name}={value}`", "remove it")
+        if one.heredocs:  # a script with its own interpreter; others have become shell commands
+            document = heredoc_files(one)[0]
+            directory = self._staged.documents({document.name: document.text}, 0o755)
+            one = one._replace(rest=f"{SCRIPTS}/{directory}/{document.name}", heredocs=[])
+        return one._replace(flags=_written(mounts))
+
+    def _mount(self, one: Instruction, text: str) -> str:
+        options = {"type": "bind"} | dict(option.partition("=")[::2] for option in text.split(","))
+        if "env" in options and self._version < SECRET_VARIABLES_SINCE:
+            raise self._refuse(one, "a secret in `env=`", "read it from /run/secrets", SECRET_VARIABLES_SINCE)
+        if target := [options.pop(name) for name in _TARGET if name in options]:
+            options["target"] = self._scope.absolute(target[-1])
+        if options.get("sharing") == "private":  # builds of one Dockerfile take turns anyway
+            options["sharing"] = "locked"
+        self._check_unwritten(one, options.get("from"))
+        if {options.pop(name, "false") for name in ("rw", "readwrite")} != {"false"}:
+            options["rw"] = ""
+            if options["type"] == "bind" and self._version < PRIVATE_WRITES_SINCE:
+                self._keep_writes_private(options)
+        return ",".join(f"{name}={value}" if value else name for name, value in options.items())
+
+    def _keep_writes_private(self, options: dict[str, str]) -> None:
+        if "from" in options:
+            self._written_stages.add(options["from"])
+        else:
+            source = options.pop("src", None) or options.get("source") or "."
+            options |= {"from": STAGED, "source": self._staged.private_copy(source)}
+
+    def _check_unwritten(self, one: Instruction, source: str | None) -> None:
+        if source in self._written_stages:
+            what = "reading a stage after it was mounted with `rw`"
+            raise self._refuse(one, what, "copy its files instead of mounting them", PRIVATE_WRITES_SINCE)
+
+    def _copy(self, one: Instruction, flags: Flags, arguments: list[str]) -> Instruction:
+        flags = [(name, self._expand(value)) for name, value in flags if name != "link"]
+        given = dict(flags)
+        self._check_unwritten(one, given.get("from"))
+        if len(arguments) < 2:
+            raise self._parsed.error(one.line, f"{one.keyword} needs a source and a destination; add them")
+        *sources, destination = map(self._expand, arguments)
+        if "checksum" in given and self._version < CHECKSUM_SINCE:
+            raise self._refuse(one, "`ADD --checksum`", "check the file with `RUN sha256sum -c`", CHECKSUM_SINCE)
+        if one.keyword == "ADD" and any(map(_GIT_SOURCE.match, sources)):
+            raise self._refuse(one, "ADD of a git repository", "use `RUN git clone`")
+        symbolic_mode = "" if given.get("chmod", "0").isdigit() else given["chmod"]
+        parents = given.get("parents", "false") != "false"
+        exclude = [value for name, value in flags if name == "exclude"]
+        kept = [(name, value) for name, value in flags if name not in ("parents", "exclude")]
+        if one.heredocs:
+            source = self._documents(one, len(sources), symbolic_mode)
+        elif not (symbolic_mode or parents or exclude):
+            return one._replace(flags=_written(kept))
+        elif "from" in given or one.keyword == "ADD":
+            flag = f"--chmod={symbolic_mode}" if symbolic_mode else "--parents" if parents else "--exclude"
+            what = f"`{flag}` with `{'--from' if 'from' in given else 'ADD'}`"
+            raise self._refuse(one, what, "write the mode in octal" if symbolic_mode else "name the paths to copy")
+        else:
+            source = self._staged.copy(sources, parents=parents, exclude=exclude, symbolic_mode=symbolic_mode)
+        kept = [(name, value) for name, value in kept if name != "from" and not (name == "chmod" and symbolic_mode)]
+        return Instruction(one.line, "COPY", _written([("from", STAGED), *kept]), self._paths(source, destination), [])
+
+    def _documents(self, one: Instruction, source_count: int, symbolic_mode: str) -> str:
+        documents = heredoc_files(one)
+        if len(documents) != source_count:
+            raise self._refuse(one, "a here-document beside other sources", "copy them separately")
+        texts = {
+            name: text if is_literal else words.expand(text, self._scope.variables, is_document=True)
+            for name, text, is_literal in documents
+        }
+        directory = self._staged.documents(texts, symbolic_mode=symbolic_mode)
+        return f"{directory}/{documents[0].name if len(documents) == 1 else ''}"
+
+    def _paths(self, *paths: str) -> str:
+        escape = self._parsed.escape
+        return json.dumps(
+            [re.sub(f"[$'\"{re.escape(escape)}]", lambda found: escape + found[0], path) for path in paths]
+        )
+
+    def _expand(self, text: str) -> str:
+        return words.expand(text, self._scope.variables, self._parsed.escape)
+
+    def _literal(self, one: Instruction, variable: str) -> str:
+        """The value of a form of `${…}` that older buildah lacks."""
+        if f"'{variable}'" in one.rest:
+            return variable
+        if not re.fullmatch(r"[\w@%+=:,./~^-]*", value := self._expand(variable)):
+            raise self._refuse(one, f"`{variable}` with special characters in its value", "compute it in a RUN")
+        return value
+
+    def _refuse(self, one: Instruction, what: str, remedy: str, since: tuple[int, ...] = ()) -> ConfigurationError:
+        cause = f"needs buildah {since[0]}.{since[1]}" if since else "is not supported by buildah"
+        return self._parsed.error(one.line, f"{what} {cause}; {remedy}, {ELSEWHERE}")
+
+
+def _without_range(port: str) -> str:
+    if (found := re.fullmatch(r"([0-9]{1,5})-([0-9]{1,5})(/\w+)?", port)) is None:
+        return port
+    return " ".join(f"{number}{found[3] or ''}" for number in range(int(found[1]), int(found[2]) + 1)) or port
+
+
+def _written(flags: Flags) -> str:
+    return "".join(f'--{name}="{value}" ' if " " in value else f"--{name}={value} " for name, value in flags)

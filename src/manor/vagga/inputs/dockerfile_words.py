@@ -1,0 +1,106 @@
+"""Quotes, escapes and variables in the arguments of Dockerfile instructions, as BuildKit reads them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Mapping
+from typing import Final
+
+_NAME: Final = re.compile(r"\$(\w+)|\$\{(\w+)(:?[-+?]|##?|%%?|//?|(?=\}))")
+
+
+def json_form(text: str) -> list[str] | None:
+    """The arguments of an instruction, if they are written as a JSON list."""
+    with contextlib.suppress(ValueError):
+        if text.startswith("[") and all(isinstance(word, str) for word in json.loads(text)):
+            return list(json.loads(text))
+    return None
+
+
+def split(text: str, escape: str = "\\") -> list[str]:
+    """The arguments of an instruction in either of its forms, still to be expanded."""
+    if (listed := json_form(text)) is not None:
+        return listed
+    escaped = f"{re.escape(escape)}."
+    return re.findall(rf"""(?:{escaped}|"(?:{escaped}|[^"])*"|'[^']*'|\S)+""", text)
+
+
+def expand(text: str, variables: Mapping[str, str], escape: str = "\\", *, is_document: bool = False) -> str:
+    """Substitute variables and remove quotes. In a here-document, quotes are text."""
+    return _Reader(text, variables, escape, is_document).read()
+
+
+class _Reader:
+    def __init__(self, text: str, variables: Mapping[str, str], escape: str, is_document: bool) -> None:
+        self._text, self._variables, self._escape, self._is_document = text, variables, escape, is_document
+        self._at = 0
+
+    def read(self, until: str = "", *, is_quoted: bool = False, is_pattern: bool = False) -> str:
+        """Read up to one of the characters of `until`, and stop before it."""
+        parts = []
+        while (character := self._peek()) and character not in until:
+            if found := _NAME.match(self._text, self._at):
+                self._at = found.end()
+                parts.append(self._substitute(found[1] or found[2], found[3]))
+                continue
+            self._at += 1
+            if character == self._escape and (not is_quoted or self._peek() in ('"', "$", self._escape)):
+                parts.append("\\" * is_pattern + self._take())
+            elif character in "'\"" and not (is_quoted or self._is_document):
+                parts.append(self._quoted(character))
+            else:
+                parts.append(character)
+        return "".join(parts)
+
+    def _peek(self) -> str:
+        return self._text[self._at : self._at + 1]
+
+    def _take(self) -> str:
+        self._at += 1
+        return self._text[self._at - 1 : self._at]
+
+    def _quoted(self, quote: str) -> str:
+        if quote == '"':
+            inside = self.read(quote, is_quoted=True)
+        else:
+            inside = self._text[self._at :].partition(quote)[0]
+            self._at += len(inside)
+        self._take()
+        return inside
+
+    def _substitute(self, name: str, operator: str | None) -> str:
+        value = self._variables.get(name, "")
+        if operator is None:
+            return value
+        word = self.read("/}" if "/" in operator else "}", is_pattern=operator[:1] in ("#", "%", "/"))
+        replacement = ""
+        if self._take() == "/":
+            replacement = self.read("}")
+            self._take()
+        is_set = bool(value) if operator.startswith(":") else name in self._variables
+        match operator.removeprefix(":"):
+            case "-":
+                return value if is_set else word
+            case "+":
+                return word if is_set else ""
+            case "#" | "##":
+                return value[_prefix_length(value, _wildcards(word), longest=operator == "##") :]
+            case "%" | "%%":
+                length = _prefix_length(value[::-1], _wildcards(word)[::-1], longest=operator == "%%")
+                return value[: len(value) - length]
+            case "/" | "//":
+                return re.sub("".join(_wildcards(word)), lambda _: replacement, value, count=int(operator == "/"))
+        return value
+
+
+def _wildcards(pattern: str) -> list[str]:
+    """One regular expression for each character of a pattern."""
+    parts = re.findall(r"(?s)\\.|.", pattern)
+    return [{"*": ".*", "?": "."}.get(part) or re.escape(part[-1]) for part in parts]
+
+
+def _prefix_length(value: str, wildcards: list[str], *, longest: bool) -> int:
+    found = re.match("".join(".*?" if part == ".*" and not longest else part for part in wildcards), value)
+    return found.end() if found else 0

@@ -1,0 +1,73 @@
+"""buildah builds what Docker builds. `make test-targets` also tries the version of Debian 13."""
+
+import json
+import os
+
+import pytest
+
+from manor.vagga.image_store.oci_layout import host_architecture
+from tests.demo.docker import debian_13
+from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(params=["installed", "debian-13"] if "MANOR_TARGETS" in os.environ else ["installed"])
+def build(request, project):
+    write_project(project.root)
+    project.settings = f"{{ build-secrets: {{ token: {project.root}/token }} }}"
+    if request.param == "debian-13":
+        newer = debian_13("buildah", ("buildah", "skopeo"))
+        script = f'mount -t overlay overlay -o lowerdir={newer}/usr:/usr /usr && exec "$@"'
+        project.before = ["unshare", "--mount", "sh", "-c", script, "sh"]
+
+    def build(**step):
+        project.config(f"containers: {{ c: {{ setup: [!Dockerfile {json.dumps({'context': 'app'} | step)}] }} }}")
+        project.out("_build", "c")
+        return project.image("c")
+
+    return build
+
+
+def test_files_owners_modes_and_settings_are_those_of_the_recording(build):
+    root = build(args=ARGUMENTS | {"BASE": "oci:base"})
+    config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
+    assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
+
+
+def test_flags_that_are_newer_than_the_recorded_engine_follow_a_changed_context(build, project):
+    text = """\
+        FROM scratch
+        ARG MODE=640
+        COPY --parents tree/**/*.md ./one.txt /parents/
+        COPY --parents tree/./sub /pivot
+        COPY --exclude=sub --exclude=.* --exclude=e* tree /exclude
+        COPY --chmod=u+x,go= one.txt /symbolic
+        COPY --chmod=$MODE one.txt /variable
+    """
+    root = build(text=text)
+    files = {str(path.relative_to(root)): path.stat().st_mode & 0o777 for path in root.rglob("*") if path.is_file()}
+    assert {name: mode for name, mode in files.items() if not name.startswith(("etc/", "config/"))} == {
+        "parents/tree/sub/b.md": 0o644,
+        "parents/one.txt": 0o644,
+        "pivot/sub/b.md": 0o644,
+        "exclude/a.txt": 0o644,
+        "exclude/link": 0o644,
+        "symbolic": 0o700,
+        "variable": 0o640,
+    }
+    project.write("app/tree/sub/b.md", "changed")
+    assert (build(text=text) / "pivot/sub/b.md").read_text() == "changed"
+
+
+def test_a_stage_on_the_builders_platform_knows_the_targets(build):
+    other = "amd64" if host_architecture() == "arm64" else "arm64"
+    text = """\
+        FROM --platform=$BUILDPLATFORM oci:base AS build
+        ARG TARGETARCH TARGETPLATFORM BUILDARCH
+        RUN echo $TARGETARCH $TARGETPLATFORM $BUILDARCH > /result
+        FROM scratch
+        COPY --from=build /result /result
+    """
+    root = build(text=text, architecture=other)
+    assert (root / "result").read_text() == f"{other} linux/{other} {host_architecture()}\n"

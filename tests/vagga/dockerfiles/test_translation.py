@@ -1,0 +1,75 @@
+"""Rewriting and refusing instructions, without buildah."""
+
+import pytest
+
+from manor.vagga.errors import ConfigurationError
+from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
+from manor.vagga.inputs.dockerfile_translation import Translation
+from manor.vagga.inputs.dockerfile_words import expand
+from manor.vagga.inputs.staged_context import StagedContext
+
+BASE = RuntimeConfig(env=["APP=/srv/app"], working_dir="/srv", volumes={"/var/lib/db": {}})
+
+
+@pytest.fixture
+def translate(tmp_path):
+    for name in ("context", "staged"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "context/file").touch()
+    (tmp_path / "context/outside").symlink_to(tmp_path)
+
+    def translate(text, version=(1, 28)):
+        parsed = ParsedDockerfile(f"FROM base AS first\nFROM first\n{text}", "Dockerfile", None, {})
+        staged = StagedContext(tmp_path / "context", tmp_path / "staged")
+        translation = Translation(parsed, {BaseImage("base"): BASE}, staged, version)
+        return parsed.render({}, str, rewriter=translation).splitlines()[-1], translation.volumes
+
+    return translate
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("RUN --network=none true", "3:1: `RUN --network=none` is not supported by buildah; remove it"),
+        ("RUN --security=insecure true", "3:1: `RUN --security=insecure`"),
+        ("RUN --device=gpu true", "3:1: `RUN --device`"),
+        ("RUN --mount=type=secret,id=a,env=A true", "3:1: a secret in `env=` needs buildah 1.38"),
+        ("ADD --checksum=sha256:0 https://example.org/a /", "3:1: `ADD --checksum` needs buildah 1.33"),
+        ("ADD https://example.org/a.git#main /a", "3:1: ADD of a git repository"),
+        ("COPY --from=first --parents a /", "3:1: `--parents` with `--from`"),
+        ("COPY --parents missing /", "3:1: `missing` is not in the build context"),
+        ("COPY --exclude=a outside /", "3:1: the symlink `outside` leads to no file of the build context"),
+        ("COPY --parents outside/staged /", "3:1: the symlink `outside/staged`"),
+        ("COPY --chmod=rwx file /", "3:1: `--chmod=rwx` is not a mode"),
+        ("COPY file", "3:1: COPY needs a source and a destination"),
+        ("RUN --mount=from=first,target=/a,rw true\nCOPY --from=first /a /a", "4:1: reading a stage after"),
+    ],
+)
+def test_what_would_differ_from_docker_is_refused_with_its_line(translate, text, message):
+    with pytest.raises(ConfigurationError) as raised:
+        translate(text)
+    assert str(raised.value).startswith(f"Dockerfile:{message}")
+
+
+def test_a_newer_buildah_gets_what_it_supports(translate):
+    line = "RUN --mount=type=secret,id=a,env=A true"
+    assert translate(line, (1, 39))[0] == line
+
+
+def test_the_base_image_gives_the_directory_variables_and_volumes(translate):
+    line, volumes = translate("VOLUME $APP/media\nRUN --mount=type=cache,target=.cache true")
+    assert (line, volumes) == ("RUN --mount=type=cache,target=/srv/.cache true", {"/var/lib/db", "/srv/app/media"})
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (r"""$A"$A \" \n"'$A'\$A""", r'a/b.ca/b.c " \n$A$A'),
+        ("${EMPTY:-${A}x} ${EMPTY-x} ${EMPTY:+x}${EMPTY+y}", "a/b.cx  y"),
+        (r"${A#*/} ${A%\.?} ${A%\*} ${A//./-}", "b.c a/b a/b.c a/b-c"),
+        ("$ ${ 'open", "$ ${ open"),
+    ],
+)
+def test_variables_and_quotes(text, expected):
+    assert expand(text, {"A": "a/b.c", "EMPTY": ""}) == expected
