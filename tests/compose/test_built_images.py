@@ -2,15 +2,18 @@
 
 import os
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
+from manor.delivery.progress import QuietDisplay
+from manor.deployment.build_images import build as build_images
 from manor.deployment.file_times import image_times, mounted_paths
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import release_of
+from manor.deployment.release import DeployFailed, release_of
 from manor.deployment.volume_notices import review_volumes
 from tests.compose.test_compiler import Compiled
-from tests.vagga.conftest import project  # noqa: F401 (a fixture)
+from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)
 from tests.vagga.oci_images import layer, write_layout
 
 COMPOSE = "services: {web: {image: 'oci:image', volumes: ['assets:/static', './pages:/pages']}}\nvolumes: {assets: }"
@@ -53,3 +56,17 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     spec, changed = build(b"new", 2000)
     (notice,) = review_volumes(spec, changed, first.metadata, [assets, kept])
     assert "warning: the volume `assets` hides files in /static" in notice
+
+
+@pytest.mark.system
+def test_a_failed_build_ends_with_its_own_output(tiny, monkeypatch):  # noqa: F811
+    folder = tiny(
+        containers="""\
+        broken: { setup: [!Container tiny, !Sh "echo reason-$((6 * 7)); echo > /work/said; exit 1"] }
+        fine: { setup: [!Container tiny, !Sh "while ! test -e /work/said; do sleep 0.1; done; sleep 1; echo noise"] }
+        """
+    )
+    monkeypatch.setenv("VAGGA_SETTINGS", folder.settings)
+    with pytest.raises(DeployFailed) as raised:
+        build_images(folder.root, ["broken", "fine"], QuietDisplay(Mock()), ["_build", "-j", "2"])
+    assert "reason-42" in str(raised.value) and "noise" not in str(raised.value)

@@ -54,8 +54,15 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
 
     def relay() -> None:
         assert running.stderr is not None
+        labels, previous = set[str](), ""
         with running.stderr:
             for line in filter(None, map(str.strip, running.stderr)):
+                label = line.partition(" ")[0]
+                if _REPEATED_NAME.match(line):
+                    labels.add(label)
+                if label in labels and label != previous:  # vagga ends with the output of the build that failed
+                    previous = label
+                    last.clear()
                 last.append(line := _REPEATED_NAME.sub("", line))
                 if "vagga: warning: " in line:  # it may be why the release will not start
                     display.say(line)

@@ -30,13 +30,13 @@ class Progress:
 
     def say(self, name: str, lines: Sequence[bytes]) -> None:
         """Show complete lines, given without their line endings."""
+        texts = [line.decode(errors="replace").rstrip("\r") for line in lines]
+        self._said.setdefault(name, deque(maxlen=LAST_LINES)).extend(texts)
         if not self._redraws:
             prefix = f"[{name}] ".encode() if self._several else b""
             sys.stderr.buffer.write(b"".join(prefix + line + b"\n" for line in lines))
             sys.stderr.flush()
             return
-        texts = [line.decode(errors="replace").rstrip("\r") for line in lines]
-        self._said.setdefault(name, deque(maxlen=LAST_LINES)).extend(texts)
         step, last = self._busy.get(name, (name, ""))
         for text in texts:
             if text.startswith(f"{name} "):
@@ -52,6 +52,11 @@ class Progress:
             self._busy.pop(name, None)
             said = self._said.pop(name, ())
             self._draw([f"[{name}] {text}" for text in said] if failed else [])
+
+    def repeat(self, name: str) -> None:
+        """Show a failed build's last output once more, if that of others may have buried it."""
+        if not self._redraws and len(self._said) > 1 and name in self._said:
+            self.say(name, [text.encode() for text in self._said[name]])
 
     def _draw(self, staying: Sequence[str]) -> None:
         back = _BACK_OVER.format(self._drawn) + _CLEAR_BELOW if self._drawn else ""

@@ -50,7 +50,7 @@ def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jo
     """
     waiting, done = list(needs), dict[str, str | None]()
     workers: list[_Worker] = []
-    failures: list[_Result] = []
+    failures: dict[str, _Result] = {}
     progress = Progress(several=len(needs) > 1)
     try:
         while workers or (waiting and not failures):
@@ -63,7 +63,7 @@ def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jo
             result = _collect(worker)
             progress.end(worker.name, failed=result.failure is not None)
             if result.failure is not None:
-                failures.append(result)
+                failures[worker.name] = result
             else:
                 done[worker.name] = result.value
     finally:
@@ -72,7 +72,9 @@ def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jo
                 os.kill(worker.pid, signal.SIGKILL)
             os.waitpid(worker.pid, 0)
     if failures:
-        raise WorkerFailed("\nvagga: ".join(str(failure.failure) for failure in failures), failures[0].exit_status)
+        name, first = next(iter(failures.items()))
+        progress.repeat(name)
+        raise WorkerFailed("\nvagga: ".join(str(failure.failure) for failure in failures.values()), first.exit_status)
     return done
 
 
