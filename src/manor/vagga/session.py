@@ -100,16 +100,16 @@ def parse_flags(words: Sequence[str]) -> tuple[Flags, list[str]]:
 
 
 class Session:
-    """Loads the project and its images on first use."""
+    """Loads the project and its images on first use. With `is_here`, the project is the current directory."""
 
-    def __init__(self, flags: Flags) -> None:
-        self.flags = flags
+    def __init__(self, flags: Flags, *, is_here: bool = False) -> None:
+        self.flags, self._is_here = flags, is_here
 
     @cached_property
     def project(self) -> Project:
         from manor.vagga.project.loader import find_project, read_project
 
-        root, _ = find_project(self.flags.files)
+        root, _ = find_project(self.flags.files, is_here=self._is_here)
         owner = root.stat().st_uid
         if owner != os.getuid() and "ignore_owner_check" not in self.flags:
             if os.getuid() == 0:
@@ -118,7 +118,7 @@ class Session:
                     " run vagga as that user, or with --ignore-owner-check"
                 )
             warn(f"{root} belongs to user {owner}, not to you")
-        return read_project(self.flags.files)
+        return read_project(self.flags.files, is_here=self._is_here)
 
     @cached_property
     def images(self) -> Images:

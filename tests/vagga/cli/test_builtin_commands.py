@@ -149,3 +149,13 @@ def test_the_doctor_knows_old_kernels_old_bubblewrap_and_apparmor(project):
     output = project.run("_doctor").stdout.decode()
     assert "upgrade to 5.12 or newer" in output and "lacks --bind-fd, --ro-bind-fd" in output
     assert "user namespaces: AppArmor restricts" in output and "manor package --apparmor-profile" in output
+
+
+def test_cleaning_a_compose_project_keeps_the_images_that_it_deploys(tiny: Tiny) -> None:
+    project = tiny(containers="old: { setup: [!Text { /file: text }] }")
+    deployed = (project.root / "vagga.yaml").read_text().partition("  old:")[0]
+    project.out("_build", "tiny", "old")
+    (project.root / "vagga.yaml").unlink()
+    project.write(".vagga/.compose/shop/vagga.yaml", deployed)
+    project.out("_clean", "--unused")
+    assert [(project.root / ".vagga" / name).exists() for name in ("tiny", "old")] == [True, False]

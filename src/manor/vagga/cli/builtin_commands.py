@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -182,6 +182,9 @@ def _clean(session: Session, chosen: argparse.Namespace) -> int:
         at_least_s = parse_duration(chosen.at_least) if chosen.at_least else 0.0
     except ValueError as error:
         raise UsageError(f"--at-least: {error}") from None
+    if os.path.isdir(".vagga/.roots") or os.path.isdir(".vagga/.compose"):  # a Compose project has no vagga.yaml
+        generated = sorted(map(str, Path(".vagga/.compose").glob("*/vagga.yaml")))
+        session = Session(replace(session.flags, files=[*generated, *session.flags.files]), is_here=True)
     return clean(session.images, actions, at_least_s, dry_run=chosen.dry_run, as_json=chosen.json)
 
 

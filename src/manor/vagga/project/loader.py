@@ -61,13 +61,13 @@ class Project:
     left_out: list[str] = field(default_factory=list)
 
 
-def find_project(extra_files: Sequence[str] = ()) -> tuple[Path, str]:
+def find_project(extra_files: Sequence[str] = (), *, is_here: bool = False) -> tuple[Path, str]:
     """Return the project's root and the current directory relative to it, or raise ConfigurationError."""
     try:
         here = os.getcwd()
     except FileNotFoundError:
         raise ConfigurationError("the current directory has been deleted; change into another one") from None
-    root = here if extra_files else project_above(here)
+    root = here if extra_files or is_here else project_above(here)
     for directory in (Path(here), *Path(here).parents):
         if (directory / "vagga.yml").exists():
             warn(f"{directory / 'vagga.yml'} is not read; the right name is `vagga.yaml`")
@@ -78,9 +78,9 @@ def find_project(extra_files: Sequence[str] = ()) -> tuple[Path, str]:
     )
 
 
-def read_project(extra_files: Sequence[str] = ()) -> Project:
-    """Load the current project. Raises ConfigError or ConfigurationError."""
-    root, inner = find_project(extra_files)
+def read_project(extra_files: Sequence[str] = (), *, is_here: bool = False) -> Project:
+    """Load the current project, which with `is_here` needs no vagga.yaml. Raises ConfigError or ConfigurationError."""
+    root, inner = find_project(extra_files, is_here=is_here)
     files = _Files(Project(root, inner))
     documents: list[tuple[str, Document[Config]]] = []
     for name in (MAIN_FILE, LOCAL_FILE):
