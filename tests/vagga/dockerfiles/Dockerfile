@@ -6,6 +6,7 @@ FROM $BASE AS tools
 RUN mkdir -p /tools/sub && echo tool > /tools/sub/tool && chown -R app:ssl /tools && chmod 750 /tools/sub
 WORKDIR /inherited
 ENV INHERITED=inherited
+ARG PASSED="passed on" GIVEN
 
 FROM $BASE AS triggers
 ONBUILD COPY one.txt /out/onbuild/
@@ -15,10 +16,11 @@ FROM triggers AS triggered
 
 FROM tools AS mounts
 RUN --mount=type=bind,source=one.txt,target=relative.txt mkdir -p /out/mounts && cp /inherited/relative.txt /out/mounts/inherited-workdir
+RUN echo "$PASSED $GIVEN" > /out/mounts/inherited-arguments
 ARG PLACE=deep
 WORKDIR ../$PLACE/${INHERITED}
 RUN --mount=type=bind,src=tree,dst=./here --mount=type=cache,target=cache cat here/a.txt > /out/mounts/relative && echo x > cache/x
-RUN --mount=target=/context cat /context/two.txt > /out/mounts/default-type
+RUN --mount=target=/context --mount=source=tree cat /context/two.txt a.txt > /out/mounts/defaults
 RUN --mount=type=bind,source=tree,target=/$PLACE/rw,rw echo changed > /deep/rw/a.txt && cat /deep/rw/a.txt > /out/mounts/writable
 RUN --mount=type=bind,source=tree,target=/again cat /again/a.txt > /out/mounts/after-writing
 RUN --mount=type=bind,from=tools,source=/tools/sub,target=/sub cat /sub/tool > /out/mounts/from-stage
@@ -77,6 +79,8 @@ VOLUME /out/volume
 RUN mkdir -p /out/volume && echo kept > /out/volume/after
 RUN ["/bin/sh", "-c", "cd /out && echo x > setuid && chmod 4755 setuid && ln setuid hard-link && mkfifo pipe && mkdir -m 1777 shared"]
 USER app
+WORKDIR /out/shared
+WORKDIR /out/copy/stage/sub
 WORKDIR /out/workdir/new
 RUN echo "$(id) $HOME $PWD" > /out/shared/user
 USER root

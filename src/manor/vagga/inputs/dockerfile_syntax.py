@@ -51,7 +51,8 @@ class Heredoc(NamedTuple):
 
 
 class Rewriter(Protocol):
-    def begin_stage(self, number: int, base: int | BaseImage) -> None: ...
+    def begin_stage(self, number: int, base: int | BaseImage) -> list[str]:
+        """Return the lines to put after FROM."""
 
     def rewrite(self, one: Instruction) -> list[Instruction]: ...
 
@@ -165,7 +166,8 @@ class ParsedDockerfile:
             lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
             if rewriter is not None:
                 is_stage = self._is_stage(stage.base.name, before=number)
-                rewriter.begin_stage(number, self._by_name[stage.base.name.lower()] if is_stage else stage.base)
+                base = self._by_name[stage.base.name.lower()] if is_stage else stage.base
+                lines += rewriter.begin_stage(number, base)
             body = [
                 one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags))
                 for one in stage.body[1:]

@@ -78,7 +78,7 @@ class Translation:
         """Those of the last stage."""
         return self._scope.volumes
 
-    def begin_stage(self, number: int, base: int | BaseImage) -> None:
+    def begin_stage(self, number: int, base: int | BaseImage) -> list[str]:
         if isinstance(base, int):
             self._scope = copy.deepcopy(self._scopes[base])
         else:
@@ -87,6 +87,10 @@ class Translation:
                 config.variables, config.working_dir or "/", config.user or "", set(config.volumes or ()), config.shell
             )
         self._scopes[number] = self._scope
+        return [  # Docker passes them on to a stage that is built on another
+            f"ARG {name}" if name in self._parsed.given_args else f'ARG {name}="{self._escaped(value)}"'
+            for name, value in self._scope.arguments.items()
+        ]
 
     def rewrite(self, one: Instruction) -> list[Instruction]:
         flags = [(name, value) for name, _, value in (flag[2:].partition("=") for flag in words.split(one.flags))]
@@ -162,8 +166,9 @@ class Translation:
         options = {"type": "bind"} | dict(option.partition("=")[::2] for option in text.split(","))
         if "env" in options and self._version < SECRET_VARIABLES_SINCE:
             raise self._refuse(one, "a secret in `env=`", "read it from /run/secrets", SECRET_VARIABLES_SINCE)
-        if target := [options.pop(name) for name in _TARGET if name in options]:
-            options["target"] = self._scope.absolute(target[-1])
+        targets = [options.pop(name) for name in _TARGET if name in options]
+        if targets or options["type"] not in ("secret", "ssh"):
+            options["target"] = self._scope.absolute("".join(targets[-1:]))
         if options.get("sharing") == "private":  # builds of one Dockerfile take turns anyway
             options["sharing"] = "locked"
         self._check_unwritten(one, options.get("from"))
@@ -224,11 +229,12 @@ class Translation:
         directory = self._staged.documents(texts, symbolic_mode=symbolic_mode)
         return f"{directory}/{documents[0].name if len(documents) == 1 else ''}"
 
-    def _paths(self, *paths: str) -> str:
+    def _escaped(self, text: str, also: str = "") -> str:
         escape = self._parsed.escape
-        return json.dumps(
-            [re.sub(f"[$'\"{re.escape(escape)}]", lambda found: escape + found[0], path) for path in paths]
-        )
+        return "".join(escape + character if character in f'$"{escape}{also}' else character for character in text)
+
+    def _paths(self, *paths: str) -> str:
+        return json.dumps([self._escaped(path, "'") for path in paths])
 
     def _expand(self, text: str) -> str:
         return words.expand(text, self._scope.variables, self._parsed.escape)
