@@ -63,7 +63,7 @@ def _pull(service: Service, image: str, root: Path) -> Tagged:
         name, _, digest = image.partition("@")
         registry, slash, last = name.rpartition("/")
         reference = f"docker://{registry}{slash}{last.partition(':')[0]}@{digest}"
-    return Tagged("Image", given({"reference": reference, "architecture": service.target.architecture}))
+    return Tagged("Image", given({"reference": reference, **_import_options(service)}))
 
 
 def _build(service: Service, build: Build, root: Path) -> Tagged:
@@ -78,9 +78,13 @@ def _build(service: Service, build: Build, root: Path) -> Tagged:
         "context": os.path.relpath(root / build.context, root),
         "target": build.target or None,
         "args": build.args,
-        "architecture": service.target.architecture,
     }
-    return Tagged("Dockerfile", given(options))
+    return Tagged("Dockerfile", given(options | _import_options(service)))
+
+
+def _import_options(service: Service) -> Data:
+    """`manor up` runs this image as it is, so it must have no file of manor's. A deployment adds its own config."""
+    return {"architecture": service.target.architecture, "lithos-config": False}
 
 
 def copies_dotenv(build: Build | Data) -> bool:

@@ -84,6 +84,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     target: str | None = None
     args: dict[str, str] = {}  # noqa: RUF012  # msgspec copies it
     architecture: Architecture | None = None
+    lithos_config: bool = True
 
     @property
     def words(self) -> str:
@@ -102,6 +103,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             "architecture": self.architecture,
             # Without this, an image that was cached with the builder's own TARGETARCH would be used again.
             **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
+            **({} if self.lithos_config else {"lithos_config": False}),
             "images": [image_cache_inputs(_reference(image), files) for image in self._parse(files).images],
             "files": content_fields(files, self._select_context(files)),
         }
@@ -113,10 +115,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         ]
 
     def build(self, guest: BuildRoot) -> None:
-        import_image(guest, self._run_buildah(guest), self.architecture)
+        import_image(guest, self._run_buildah(guest), self.architecture, for_lithos=self.lithos_config)
 
     def split(self, guest: BuildRoot) -> tuple[list[tuple[CacheInputs, Action]], Action]:
-        return split_import(self._run_buildah(guest), self.architecture)
+        return split_import(self._run_buildah(guest), self.architecture, for_lithos=self.lithos_config)
 
     def _run_buildah(self, guest: BuildRoot) -> Path:
         """Return the directory of the built image, which lasts until the step ends."""

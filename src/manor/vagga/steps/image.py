@@ -40,36 +40,44 @@ class Image(Step, frozen=True):
 
     reference: str
     architecture: Architecture | None = None
+    lithos_config: bool = True
 
     def __problems__(self) -> Problems:
         if problem := image_problem(self.reference):
             yield (), problem
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
-        return {**image_cache_inputs(self.reference, files), "architecture": self.architecture, "format": IMPORT_FORMAT}
+        inputs = {
+            **image_cache_inputs(self.reference, files),
+            "architecture": self.architecture,
+            "format": IMPORT_FORMAT,
+        }
+        return inputs if self.lithos_config else inputs | {"lithos_config": False}
 
     def fetch(self, fetcher: Fetcher) -> Any:
         return str(fetcher.image(self.reference, self.architecture))
 
     def build(self, guest: BuildRoot) -> None:
-        import_image(guest, Path(guest.fetch()), self.architecture)
+        import_image(guest, Path(guest.fetch()), self.architecture, for_lithos=self.lithos_config)
 
 
-def import_image(guest: BuildRoot, directory: Path, architecture: str | None) -> None:
+def import_image(guest: BuildRoot, directory: Path, architecture: str | None, *, for_lithos: bool = True) -> None:
     """Apply an image's layers to the root, and record its config for lithos, later steps and commands."""
     layout = read_layout(directory, architecture)
     unpack_layers(layout, range(len(layout.layers)), guest)
-    record_config(layout, architecture, guest)
+    record_config(layout, architecture, guest, for_lithos=for_lithos)
 
 
-def split_import(directory: Path, architecture: str | None) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+def split_import(
+    directory: Path, architecture: str | None, *, for_lithos: bool = True
+) -> tuple[list[tuple[CacheInputs, Action]], Action]:
     """`import_image` for `Step.split`, so that a rebuilt image only costs the layers that have changed."""
     layout = read_layout(directory, architecture)
     count, parts = len(layout.layers), list[tuple[CacheInputs, Action]]()
     for start, end in itertools.pairwise([0, *range(1, count)[1 - PARTS_MAX :], count]):
         inputs = {"format": IMPORT_FORMAT, "start": start, "layers": [one.name for one in layout.layers[start:end]]}
         parts.append((inputs, partial(unpack_layers, layout, range(start, end))))
-    return parts, partial(record_config, layout, architecture)
+    return parts, partial(record_config, layout, architecture, for_lithos=for_lithos)
 
 
 def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
@@ -89,7 +97,7 @@ def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
     guest.state.epoch = newest
 
 
-def record_config(layout: Layout, architecture: str | None, guest: BuildRoot) -> None:
+def record_config(layout: Layout, architecture: str | None, guest: BuildRoot, *, for_lithos: bool = True) -> None:
     config = layout.config
     if not os.path.lexists(guest.root / "tmp"):
         guest.make_directory("/tmp")
@@ -98,7 +106,8 @@ def record_config(layout: Layout, architecture: str | None, guest: BuildRoot) ->
     guest.state.tools["image"] = msgspec.to_builtins(config)
     guest.state.tools["image-platform"] = {"architecture": architecture}
     guest.state.tools["image-temporary"] = {path: guest.list_directory(path) for path in TEMPORARY}
-    if config.command() or set(config.labels or ()) != EXPORT_LABELS:  # vagga's own exports come back unchanged
+    is_own_export = not config.command() and set(config.labels or ()) == EXPORT_LABELS  # it comes back unchanged
+    if for_lithos and not is_own_export:
         try:
             text = lithos_config(guest.root, config)
             if not os.path.lexists(guest.root / "config"):
