@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import socket
 import subprocess
 import tempfile
 from collections.abc import Iterable
@@ -26,6 +27,7 @@ from manor.compose.mounts import (
 )
 from manor.compose.service import KeyPath, Service
 from manor.config.errors import ManorError
+from manor.container.launch import open_source
 from manor.container.plan import Mount
 from manor.kernel import rooted_paths
 from manor.lithos.instance.data_volumes import give_unused_volume
@@ -43,11 +45,10 @@ class _OwnPath(Volume, frozen=True, kw_only=True):
     """A file or directory that `manor up` has created on the host."""
 
     path: Path
-    subpath: str = ""
     read_only: bool = False
 
     def mounts(self, at: str, sources: Sources) -> list[Mount]:
-        return [("read-only" if self.read_only else "writable", (str(self.path), self.subpath), at, 0, 0)]
+        return [("read-only" if self.read_only else "writable", (str(self.path), ""), at, 0, 0)]
 
 
 def volume_directory(project_name: str) -> Path:
@@ -86,20 +87,25 @@ class LocalMounts:
         for path in self._missing:
             os.close(rooted_paths.make_directories_inside(self._project.root, path))
         volumes = {_resolve(image, target): volume for target, volume in self._volumes.items()}
+        for target, volume in volumes.items():
+            if isinstance(volume, Tmpfs) and owner[0] != 0:  # it belongs to root, so the mode must let the user in
+                volumes[target] = Tmpfs(size=volume.size, mode=volume.mode | 0o777)
         stored = {_resolve(image, _absolute(target)): spec.Mount(type="volume", target=target) for target in declared}
         stored |= {_resolve(image, target): mount for target, mount in self._stored.items()}
         seeds: list[tuple[Path, str | None]] = []
-        parts: list[tuple[Path, str]] = []
+        parts: dict[str, tuple[Path, str]] = {}  # by mount point
         for target, mount in stored.items():
             if target not in volumes:
                 anonymous = f"{self._service.name}+{hashlib.sha256(os.fsencode(target)).hexdigest()[:12]}"
                 place = volume_directory(self._service.project.name) / (mount.source or anonymous)
                 if mount.volume.subpath:
-                    parts.append((place, mount.volume.subpath))
+                    parts[target] = (place, mount.volume.subpath)
                 seeds.append((place, None if mount.volume.nocopy or mount.volume.subpath else target))
-                volumes[target] = _OwnPath(path=place, subpath=mount.volume.subpath or "", read_only=mount.read_only)
+                volumes[target] = _OwnPath(path=place, read_only=mount.read_only)
         if seeds:
-            run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, parts, owner))
+            run_in_user_namespace(maps, lambda _: _create_volumes(image, seeds, [*parts.values()], owner))
+        for target, (place, subpath) in parts.items():
+            volumes[target] = _OwnPath(path=_open_part(maps, place, subpath), read_only=stored[target].read_only)
         return volumes
 
     def _add_mount(self, key: KeyPath, target: str, mount: spec.Mount) -> None:
@@ -152,6 +158,17 @@ class LocalMounts:
 
 def _is_inside(subpath: str) -> bool:
     return not subpath.startswith("/") and ".." not in subpath.split("/")
+
+
+def _open_part(maps: Maps, volume: Path, subpath: str) -> Path:
+    """Return a path to a part of a volume, whose top may be closed to us. It is valid until this process exits."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs, closing_fd(os.open(volume, os.O_PATH)) as top:  # in our mount namespace, which lasts
+        source = (f"/proc/self/fd/{top}", subpath)
+        run_in_user_namespace(maps, lambda _: socket.send_fds(theirs, [b"."], [open_source(source)]))
+        (fd,) = socket.recv_fds(ours, 1, 1)[1]
+    os.set_inheritable(fd, False)
+    return Path(f"/proc/{os.getpid()}/fd/{fd}")
 
 
 def _create_volumes(
