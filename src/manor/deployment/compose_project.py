@@ -28,11 +28,12 @@ from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
 from manor.deployment.image_sources import record_image_sources
+from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
-from manor.deployment.start_times import extend_up_timeout
-from manor.deployment.volume_notices import review_volumes
+from manor.deployment.start_times import extend_up_timeout, limit_patience
+from manor.deployment.volume_notices import adopted_volumes, preview_volumes, review_volumes, takes_over_volumes
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.verwalter.allowances import Allowances
@@ -59,6 +60,8 @@ class ComposeDeployment:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._remove_orphans = options.remove_orphans
+        self._pull = vars(options).get("pull", False)
+        self._announced: list[str] = []  # the notices that came before the build
         self._diagnostics = Diagnostics()
         selection = Selection(
             files=options.file, env_files=options.env_file, profiles=options.profile, name=options.project_name,
@@ -135,6 +138,7 @@ class ComposeDeployment:
             self.vagga_file.name: dump({"containers": native.containers}).encode(),
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
+        self._announce_volumes(native, display)
         return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
 
     def release(self, role: ProjectRole, display: Display) -> Release:
@@ -147,14 +151,37 @@ class ComposeDeployment:
             raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
         processes = release.metadata["daemons"] | release.metadata["commands"]
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
-        for notice in review_volumes(
-            self.project, release, facts.current, facts.volumes or (), own_sandbox=facts.own_sandbox
-        ):
-            display.say(notice)
-        for notice in describe_kept_hostnames(release.metadata, self._facts.current):
-            display.say(f"{self.name}: {notice}")
+        release.adopted = adopted_volumes(release, facts.current)
+        notices = review_volumes(self.project, release, facts.current, facts.volumes or ())
+        for notice in (*notices, *self._hostname_notices(release.metadata)):
+            if notice not in self._announced:
+                display.say(notice)
         extend_up_timeout(release)
+        limit_patience(release)
         return release
+
+    def _announce_volumes(self, native: NativeProject, display: Display) -> None:
+        """Say what the volumes will mean, and add the images' new ones to those that the safeguard checks."""
+        current = self._facts.current
+        declared = find_image_volumes(
+            native.containers, self.root, self._generated / "volumes.json", refresh=self._pull
+        )
+        expected = {name: mounts.data_volumes(declared[native.images[name]]) for name, mounts in native.mounts.items()}
+        daemons = {}
+        for name in filter(expected.__contains__, native.release["daemons"]):
+            named = {volume.name for volume in expected[name].values() if volume.name and not volume.ship}
+            daemons[name] = native.release["daemons"][name] | {"named_volumes": named}
+            if not takes_over_volumes(name, named, current):
+                native.volumes.update({volume: {} for volume in named - native.volumes.keys()})
+        self._announced = [
+            *preview_volumes(self.project, native, expected, current, self._facts.volumes or ()),
+            *self._hostname_notices({"daemons": daemons}),
+        ]
+        for notice in self._announced:
+            display.say(notice)
+
+    def _hostname_notices(self, release: Mapping[str, Any]) -> list[str]:
+        return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._facts.current)]
 
     def _fetch_facts(self, agent: Client | CachedReads, present: Mapping[str, Any], version: str | None) -> None:
         default = fetch_default_sandbox(agent)

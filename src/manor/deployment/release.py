@@ -53,6 +53,7 @@ class Release:
     other_images: dict[str, Path] = field(default_factory=dict)  # by name
     explain: Callable[[str, Finding], str] | None = None  # words a process's finding, if its config is generated
     mounted: dict[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
+    adopted: set[str] = field(default_factory=set)  # new volumes that take over the data of anonymous ones
 
     @property
     def sandbox(self) -> str:
@@ -203,6 +204,8 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
         config = read_container(root, entry.config)
         instance = InstanceName.parse(f"{release.name}/{'cmd.' if entry.kind == 'Command' else ''}{name}.0")
         for finding in resolve_instance(instance, entry, sandbox, config.value, root)[1]:
+            if finding.warning and release.explain is not None and finding.path[:1] == ("volumes",):
+                continue  # `volume_notices.py` has said it, before the build
             line = f"{config.at(*finding.path) if finding.file is SourceFile.CONTAINER else name}: {finding.text}"
             if release.explain is not None:
                 line = release.explain(name, finding)

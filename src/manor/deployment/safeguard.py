@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum, auto
@@ -21,7 +20,7 @@ from manor.deployment.checkout import commits_apart, read_origin
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.updates import destination
 from manor.http.client import Client, Refused
-from manor.vagga.steps.image_config import image_volume_name
+from manor.vagga.steps.image_config import is_image_volume
 
 if TYPE_CHECKING:
     from manor.compose.compiler import NativeProject
@@ -73,7 +72,7 @@ class Safeguard:
         name = project.name
         volumes = {volume for volume, options in project.volumes.items() if "ship" not in options}
         in_use = self._role(name).get("volumes") or ()
-        of_images = {volume for volume in in_use for service in project.images if _is_image_volume(volume, service)}
+        of_images = {volume for volume in in_use for service in project.images if is_image_volume(volume, service)}
         kept = {*project.volumes, *of_images, *volumes_of(project.release)}  # so far the release has only orphans'
         found = [*self._source_hazards(name, has_volumes=bool(volumes)), *self._volume_hazards(name, volumes, kept)]
         self._confirm(found if is_named else [*found, *self._rename_hazards(name, volumes)])
@@ -83,7 +82,7 @@ class Safeguard:
         found: list[str] = []
         for release in releases:
             mounted, shipped = (volumes_of(release.metadata, key) for key in ("named_volumes", "shipped_volumes"))
-            found += self._volume_hazards(release.name, mounted - shipped, shipped)
+            found += self._volume_hazards(release.name, mounted - shipped - release.adopted, shipped | release.adopted)
             if release.name in self._records_origin:
                 release.metadata.setdefault(ORIGIN, msgspec.to_builtins(self._origin))
         self._confirm(found)
@@ -146,9 +145,3 @@ class Safeguard:
 def volumes_of(release: Mapping[str, Any], key: str = "named_volumes") -> set[str]:
     processes = [*(release.get("daemons") or {}).values(), *(release.get("commands") or {}).values()]
     return {name for process in processes for name in process.get(key, ())}
-
-
-def _is_image_volume(volume: str, service: str) -> bool:
-    """Whether the name is one that an image's VOLUME gets. Only the built image tells if it still has that."""
-    prefix = image_volume_name(service, "/").rpartition("-")[0]
-    return re.fullmatch(f"{prefix}-.+-[0-9a-f]{{6}}", volume) is not None

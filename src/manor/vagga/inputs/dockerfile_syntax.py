@@ -188,6 +188,20 @@ class ParsedDockerfile:
         """Whether this file of the context is copied into the image. What a RUN does with it is not known."""
         return bool(self._trace(f"/{name}", "/"))
 
+    def volumes(self) -> tuple[BaseImage | None, set[str]]:
+        """Return the image that the result starts from, and the VOLUMEs added to it. Its variables are not known."""
+        chain = [max(self._needed)]
+        while self._is_stage((base := self._stages[chain[0]].base).name, before=chain[0]):
+            chain.insert(0, self._by_name[base.name.lower()])
+        state, added = _StageFiles(), set[str]()
+        for one in (one for number in chain for one in self._stages[number].body):
+            if one.keyword in ("ENV", "ARG") and (words := _words(one.rest)):
+                state.define(one.keyword, [self._expand(word, state.variables) for word in words], self.global_args)
+            for word in _words(one.rest) if one.keyword == "VOLUME" else ():
+                if state.variables.keys() >= set(re.findall(r"\$\{?(\w+)", word)):
+                    added.add(self._expand(word, state.variables))
+        return None if base.name == "scratch" else base, added
+
     def _trace(self, path: str, base_workdir: str | None) -> set[str]:
         """Return where the image has a file of the context, or with `/` all of it."""
         states: dict[int, _StageFiles] = {}

@@ -1,0 +1,107 @@
+"""Find the VOLUMEs of a Compose project's images before they are pulled or built.
+
+Only an image's config is fetched, and only once. The answers serve early notices: the built image decides.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from manor.compose.parser.model import Data
+from manor.config.dialect import MIB
+from manor.config.errors import ManorError
+from manor.config.files import read_at_most
+from manor.kernel.files import write_whole
+from manor.vagga.image_store.runtime_config import RuntimeConfig
+from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
+from manor.vagga.inputs.downloads import IMAGE_TRANSPORTS, image_problem, run_host
+
+INSPECT_WITHIN_S: Final = 10
+THREADS_MAX: Final = 8
+
+
+class _Recipe(NamedTuple):
+    """What a container's VOLUMEs come from."""
+
+    base: str | None = None  # an image reference
+    architecture: str | None = None
+    added: frozenset[str] = frozenset()
+
+
+class _ImageDocument(msgspec.Struct):
+    config: RuntimeConfig | None = None
+
+
+def find_image_volumes(
+    containers: Mapping[str, Data], root: Path, cache: Path, *, refresh: bool = False
+) -> dict[str, set[str]]:
+    """Return the mount points by container, as far as they can be known. `containers` are those of vagga.yaml."""
+    recipes = {name: _recipe(containers, name, root) for name in containers}
+    keys = {recipe: _cache_key(recipe, root) for recipe in recipes.values() if recipe.base}
+    known: dict[str, list[str]] = {}
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        known = {} if refresh else msgspec.json.decode(cache.read_bytes(), type=dict[str, list[str]])
+    if missing := {key: recipe for recipe, key in keys.items() if key not in known}:
+        with ThreadPoolExecutor(THREADS_MAX) as pool:
+            known |= zip(missing, pool.map(lambda recipe: _inspect(recipe, root), missing.values()), strict=True)
+        write_whole(cache, msgspec.json.encode({key: known[key] for key in keys.values()}), mode=0o600)
+    return {name: {*recipe.added, *(known[keys[recipe]] if recipe.base else ())} for name, recipe in recipes.items()}
+
+
+def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
+    if name not in containers:  # it is in the project's own vagga.yaml
+        return _Recipe()
+    step = containers[name]["setup"][0]
+    if step.tag == "Container":
+        return _recipe(containers, step.value, root)
+    options, architecture = step.value, step.value.get("architecture")
+    if step.tag == "Image":
+        return _Recipe(options["reference"], architecture)
+    try:
+        text = options.get("text") or read_at_most(root / options["path"], MIB).decode("utf-8-sig", errors="replace")
+        base, added = ParsedDockerfile(text, "Dockerfile", options.get("target"), options.get("args", {})).volumes()
+    except (OSError, ManorError):  # the build reports it
+        return _Recipe()
+    if base is None:
+        return _Recipe(added=frozenset(added))
+    reference = base.name if base.name.startswith(IMAGE_TRANSPORTS) else f"docker://{base.name}"
+    return _Recipe(reference, base.architecture or architecture, frozenset(added))
+
+
+def _cache_key(recipe: _Recipe, root: Path) -> str:
+    transport, _, rest = str(recipe.base).partition(":")
+    changed_at = 0
+    if transport != "docker":
+        path = root / rest.partition(":")[0]
+        with contextlib.suppress(OSError):
+            changed_at = os.stat(path / "index.json" if transport == "oci" else path).st_mtime_ns
+    return f"{recipe.base} {recipe.architecture} {changed_at}"
+
+
+def _inspect(recipe: _Recipe, root: Path) -> list[str]:
+    """An image that cannot be read counts as one without VOLUMEs, so that working offline is not slowed again."""
+    reference = str(recipe.base)
+    if image_problem(reference):
+        return []
+    transport, _, rest = reference.partition(":")
+    if transport != "docker":
+        reference = f"{transport}:{root / rest}"
+    elif "@" in rest:  # skopeo refuses a tag beside a digest
+        name, _, digest = reference.partition("@")
+        registry, _, last = name.rpartition("/")
+        reference = f"{registry}/{last.partition(':')[0]}@{digest}"
+    options = [f"--command-timeout={INSPECT_WITHIN_S}s"]
+    options += [f"--override-arch={recipe.architecture}"] if recipe.architecture else []
+    try:
+        text = run_host("skopeo", [*options, "inspect", "--config", "--raw", reference])
+        config = msgspec.json.decode(text, type=_ImageDocument).config
+    except (ManorError, msgspec.MsgspecError):
+        return []
+    return sorted(config.volumes or ()) if config else []

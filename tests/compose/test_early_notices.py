@@ -1,0 +1,89 @@
+"""What a deployment says about volumes before anything is pulled or built, with real image layouts and skopeo."""
+
+import argparse
+from pathlib import Path
+
+import pytest
+
+from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.manifest import ProjectRole
+from manor.deployment.release import Release
+from manor.deployment.safeguard import OnHazard, Safeguard
+from manor.deployment.volume_notices import adopted_volumes
+from manor.vagga.steps.image_config import image_volume_name
+from manor.verwalter.default_sandbox import DefaultSandbox
+from tests.cli.test_safeguard import Cluster
+from tests.vagga.oci_images import layer, write_layout
+
+COMPOSE = """
+services:
+  pulled: {image: 'oci:image'}
+  mounted: {image: 'oci:image', volumes: ['named:/data']}
+  discards: {image: 'oci:image', x-manor: {keep-image-volumes: false}}
+  built: {build: {context: ., target: last}, scale: 2}
+  missing: {image: 'oci:missing'}
+volumes: {named: }
+"""
+DOCKERFILE = """
+FROM oci:image AS first
+ENV HOME=/home/app
+VOLUME ["$HOME/files", "/two words"]
+FROM scratch AS unused
+VOLUME /unused
+FROM first AS last
+COPY --from=unused / /
+VOLUME /cache/ ${SET_BY_THE_BASE}/unknown
+"""
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_layout(tmp_path / "image", [layer("app")], Cmd=["/app"], Volumes={"/data": {}})
+    (tmp_path / "compose.yaml").write_text(COMPOSE)
+    (tmp_path / "Dockerfile").write_text(DOCKERFILE)
+    cluster = Cluster(tmp_path, volumes=())
+    cluster.responses["/v1/default-sandbox"] = DefaultSandbox(roles_from_releases=True, public_key="age1")
+    return cluster
+
+
+def prepare(cluster, running):
+    base = {"release": running, "fingerprint_key": "00", "machine": "x86_64"}
+    cluster.responses["/v1/delivery/base/shop/v1"], cluster.said = base, []
+    options = {"file": [], "env_file": [], "profile": [], "project_name": "shop", "show": None, "remove_orphans": False}
+    deployment = ComposeDeployment(argparse.Namespace(**options))
+    deployment.prepare(cluster, cluster.role, "v1", cluster)
+    Safeguard(cluster, Path.cwd(), OnHazard.WARN, cluster).check_project(deployment.native, is_named=True)
+    return "\n".join(cluster.said)
+
+
+def test_the_volumes_of_images_and_dockerfiles_are_announced(cluster):
+    text = prepare(cluster, {})
+    assert f"pulled: /data is kept in the volume `{image_volume_name('pulled', '/data')}`" in text
+    for path in ("/data", "/home/app/files", "/two words", "/cache"):
+        assert f"built: volume `{path}` is anonymous" in text
+    assert len(cluster.said) == 5
+
+
+@pytest.mark.parametrize(
+    ("running", "starts_empty"),
+    [
+        ({"daemons": {"pulled": {}}}, False),
+        ({"daemons": {"pulled": {"named_volumes": ["old"]}}}, True),
+        ({"daemons": {"pulled": {}}, "container_format": 2}, True),
+    ],
+)
+def test_an_adopted_volume_does_not_start_empty(cluster, tmp_path, running, starts_empty):
+    volume = image_volume_name("pulled", "/data")
+    (tmp_path / "compose.yaml").write_text("services: {pulled: {image: 'oci:image'}}")
+    cluster.role["volumes"] = {"old": "node1"}
+    assert (f"start the volume `{volume}` empty" in prepare(cluster, running)) == starts_empty
+
+    (tmp_path / "built/config").mkdir(parents=True)
+    text = f"executable: /app\nvolumes: {{/data: !Volume {{name: {volume}, adopts: true}}}}"
+    (tmp_path / "built/config/service.yaml").write_text(text)
+    daemon = {"image": "i", "config": "/config/service.yaml", "named_volumes": [volume]}
+    release = Release("shop", ProjectRole(image="i"), tmp_path / "built", "i", {"daemons": {"pulled": daemon}})
+    release.adopted, cluster.said = adopted_volumes(release, running), []
+    Safeguard(cluster, tmp_path, OnHazard.WARN, cluster).check_releases([release])
+    assert bool(cluster.said) == starts_empty
