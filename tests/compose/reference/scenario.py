@@ -12,9 +12,10 @@ HERE = Path(__file__).parent
 RECORDING = HERE / "docker.json"
 OBSERVERS = (
     "defaults", "image", "shell-form", "new-entrypoint", "new-command", "limited", "limited-by-deploy",
-    "limited-by-quota", "files", "client", "internal", "state",
+    "limited-by-quota", "files", "client", "internal", "state", "image-forms", "no-command", "empty-command",
+    "no-entrypoint", "empty-entrypoint", "mounted-program", "limited-forms", "file-forms",
 )  # fmt: skip
-PORTS = (18080, 18081)
+PORTS = (18080, 18081, 18082, 18083, 18084, 18085, 18087, 18088)
 TIMEOUT_S = 300
 
 

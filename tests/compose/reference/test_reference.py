@@ -61,7 +61,7 @@ class ManorUp:
 
     def logs(self, service):
         text = self._log.read_text()
-        assert self._process.poll() is None, text[-3000:]
+        assert self._process.poll() is None, re.sub("(?m)^.* OBS .*\n", "", text)[-3000:]
         return "\n".join(re.findall(rf"(?m)^{service} +\| .*", text))
 
     def close(self):

@@ -1,7 +1,7 @@
 FROM scratch AS base
 COPY busybox /bin/busybox
 RUN ["/bin/busybox", "--install", "-s", "/bin"]
-RUN mkdir -p /etc /root /home/app /www /seeded /nocopy /owned /hidden && mkdir -m 1777 /tmp \
+RUN mkdir -p /etc /root /home/app /www /seeded/part/inside /nocopy /owned /hidden && mkdir -m 1777 /tmp \
  && printf 'root:x:0:0::/root:/bin/sh\napp:x:1000:1000::/home/app:/bin/sh\n' > /etc/passwd \
  && printf 'root:x:0:\nstaff:x:50:app\naudio:x:29:\napp:x:1000:\n' > /etc/group \
  && echo 'hosts: files dns' > /etc/nsswitch.conf \
@@ -38,3 +38,13 @@ COPY version /version
 VOLUME /declared
 STOPSIGNAL SIGUSR1
 CMD ["observe", "state"]
+
+FROM base AS forms
+SHELL ["/bin/env", "CHOSEN_SHELL=yes", "/bin/sh", "-c"]
+ENV FROM_IMAGE old form
+WORKDIR /srv
+WORKDIR relative/below
+USER app:staff
+EXPOSE 7000-7002 7003/udp
+HEALTHCHECK --interval=1h --timeout=1m --retries=100 CMD record-check "$FROM_IMAGE"
+CMD exec observe checks $CHOSEN_SHELL

@@ -1,5 +1,6 @@
 # Every service that runs `observe` prints what it sees. After a change here, run `make record-docker`.
 name: reference
+include: [forms.yaml]
 
 x-base: &base
   build: { context: ., target: base }
@@ -99,22 +100,31 @@ services:
     networks: [back]
   named:
     <<: *base
-    command: httpd -f -p 80 -h /www
+    command: sh -c 'httpd -p 81 -h /www; exec httpd -f -p 80 -h /www'
     container_name: container-name
     scale: 1
-    ports: ["18080:80", { target: 80, published: "18081", host_ip: 127.0.0.1 }]
+    ports:
+      - "18080:80"
+      - { target: 80, published: "18081", host_ip: 127.0.0.1 }
+      - 18082-18083:80-81/tcp
+      - 127.0.0.1:18084:81
+      - 18085-18086:80
+      - { name: web, target: "81", published: 18087, protocol: tcp, mode: host, app_protocol: http }
+      - 18088:80/udp
+      - 81
+    expose: ["90-91", 92/udp]
     networks: [front]
   client:
     <<: *base
     command: [observe, network]
     links: ["named:linked"]
-    extra_hosts: ["fixed.test:192.0.2.7", "host.docker.internal:host-gateway"]
+    extra_hosts: ["fixed.test:192.0.2.7", "host.docker.internal:host-gateway", "equals.test=[::1]"]
     depends_on: [server, private]
     networks: [front]
   internal:
     <<: *base
     command: [observe, internal]
-    depends_on: [private]
+    links: [private]
     dns: [127.0.0.53]
     dns_search: [search.test]
     networks: [back]
@@ -164,8 +174,8 @@ services:
       dockerfile_inline: |
         FROM scratch
         COPY busybox /bin/sh
-    command: [/bin/sh, -c, "trap 'echo HUP > /shared/own-signal; exit' HUP; while :; do sleep 1 & wait; done"]
-    stop_signal: SIGHUP
+    command: [/bin/sh, -c, "trap 'echo PWR > /shared/own-signal; exit' 30; while :; do sleep 1 & wait; done"]
+    stop_signal: SIGPWR
     volumes: ["shared:/shared"]
 
 networks:
@@ -182,3 +192,4 @@ secrets:
 configs:
   plain: { file: conf/app.conf }
   inline: { content: "value = ${SUBSTITUTED}\n" }
+  from-variable: { environment: TOKEN }
