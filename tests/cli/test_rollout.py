@@ -98,6 +98,19 @@ def test_a_rolled_back_update_names_the_failed_process_and_what_still_runs():
     assert trouble.remedy.startswith("shop stays on v1.")
 
 
+def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback():
+    def unready(process, error):
+        return msgspec.structs.replace(instance(process, "v2", "starting"), error=error)
+
+    rollout, role = Rollout({"shop": "v2"}, 0), {"version": "v1", "update": UPDATE}
+    events = observe(rollout, 0, role, [unready("web-b", "status 1 at 0"), unready("db-b", "refused")])
+    for now in (5, 20, 25):
+        events += observe(rollout, now, role, [unready("web-b", f"status 1 at {now}"), instance("db-b", "v2")])
+    assert quiet(events) == ["web: starting", "db: starting", "db: 1 of 1 ready", "web: not ready yet: status 1 at 20"]
+    trouble = observe(rollout, 30, {"version": "v1", "failed_versions": {"v2": {"reason": "it fails"}}})[-1]
+    assert trouble.cause == "v2 was rolled back: it fails\n    web: status 1 at 25"
+
+
 def test_a_dry_run_replaces_only_what_the_scheduler_would():
     old = {
         "daemons": {

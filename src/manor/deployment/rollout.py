@@ -70,6 +70,8 @@ class _Followed:
     earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
     old_processes: set[str] = field(default_factory=set)
     old_counts: dict[str, int] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)  # service -> why a new instance is not ready
+    unready: dict[str, tuple[float, str | None]] = field(default_factory=dict)  # since when, and the error shown
     troubled_since: dict[tuple[str, str | None], float] = field(default_factory=dict)
     explained: set[tuple[str, str | None]] = field(default_factory=set)
 
@@ -121,7 +123,7 @@ class Rollout:
         followed.was_overtaken = overtaken is not None
         yield from self._if_new(Row(name, state.text, state.percent, is_detail=True), again=state.done)
         if state.failure is not None:
-            yield _failure(name, role, followed.version, state.failure)
+            yield _failure(name, role, followed, state.failure)
             return
         prefix = f"{name}/" if self._prefixed else ""
         for row in (*_job_rows(prefix, role, followed), *_service_rows(prefix, name, role, followed, seen)):
@@ -219,10 +221,11 @@ def _overtaken(role: RoleInfo, version: str) -> Progress | None:
     return None
 
 
-def _failure(name: str, role: RoleInfo, version: str, cause: str) -> Trouble:
-    failed = role.failed_versions.get(version)
-    if role.version in (None, version) or (failed is not None and failed.manual):
+def _failure(name: str, role: RoleInfo, followed: _Followed, cause: str) -> Trouble:
+    failed = role.failed_versions.get(followed.version)
+    if role.version in (None, followed.version) or (failed is not None and failed.manual):
         return Trouble(name, cause, is_final=True)
+    cause += "".join(f"\n    {service}: {error}" for service, error in sorted(followed.errors.items()))
     remedy = f"{name} stays on {role.version}. Fix the cause and deploy again; `{_logs_command(name)}` shows more."
     return Trouble(name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
 
@@ -260,10 +263,28 @@ def _service_rows(prefix: str, name: str, role: RoleInfo, followed: _Followed, s
         old_count = followed.old_counts.setdefault(service, len(instances) - len(new))
         wanted = max(len(new) + role.unplaced.get(service, 0), old_count if role.update else 0)
         ready = sum(one.state == "ready" for one in new)
+        lasting_error = _track_error(followed, service, new, seen.now)
         if any(one.state == "failing" or (one.restarts and one.state != "ready") for one in new):
             yield Row(prefix + service, "failing")
+        elif lasting_error:
+            yield Row(prefix + service, f"not ready yet: {lasting_error}")
         elif new:
             yield Row(prefix + service, f"{ready} of {wanted} ready" if ready else "starting")
+
+
+def _track_error(followed: _Followed, service: str, new: Sequence[InstanceInfo], now: float) -> str | None:
+    """Remember why a service is not ready. Returns the error once it has lasted, and from then on that same one."""
+    if new and all(instance.state == "ready" and not instance.restarts for instance in new):
+        followed.errors.pop(service, None)
+    error = next((instance.error for instance in new if instance.state != "ready" and instance.error), None)
+    if error is None:
+        followed.unready.pop(service, None)
+        return None
+    followed.errors[service] = error
+    since, shown = followed.unready.get(service, (now, None))
+    shown = shown or (error if now - since >= WAIT_SHOWN_AFTER_S else None)
+    followed.unready[service] = since, shown
+    return shown
 
 
 def _new_troubles(
