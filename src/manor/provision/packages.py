@@ -23,6 +23,8 @@ CACHE: Final = cache_directory() / "packages"
 FETCH_TIMEOUT_S: Final = 600.0
 INSTALL_TIMEOUT_S: Final = 1800.0
 
+# The script of a setup that was killed goes on, and deletes the uploaded files when it ends.
+WAIT_FOR_EARLIER: Final = "exec 9>/run/manor-install.lock; flock -w 600 9 || true\n"
 # $1: the file name. Only root can write there, because every package in the directory is installed.
 RECEIVE: Final = 'mkdir -p /var/cache/manor-setup && cat > "/var/cache/manor-setup/$1"'
 CLEAR: Final = "rm -rf /var/cache/manor-setup\n"
@@ -128,9 +130,9 @@ def _depends(path: Path) -> str:
 def install(remote: Remote, name: str, package: Package, display: Display) -> None:
     """Install or upgrade. Raises RemoteFailed."""
     display.node(name, "copying the package")
-    remote.run(CLEAR + RECEIVE, "manor.deb", data=package.path.read_bytes())
+    _run_step(remote, CLEAR + RECEIVE, "manor.deb", data=package.path.read_bytes())
     display.node(name, "installing")
-    status = remote.run(REPAIR + REACHES, timeout_s=INSTALL_TIMEOUT_S)
+    status = _run_step(remote, REPAIR + REACHES)
     if status.strip():
         if not package.fits(*local_target()):
             raise RemoteFailed(
@@ -139,26 +141,30 @@ def install(remote: Remote, name: str, package: Package, display: Display) -> No
             )
         display.node(name, "has no package mirror; downloading dependencies here")
         for dependency in fetch_dependencies(package.path, status):
-            remote.run(RECEIVE, dependency.name, data=dependency.read_bytes())
-    remote.run(INSTALL, timeout_s=INSTALL_TIMEOUT_S)
+            _run_step(remote, RECEIVE, dependency.name, data=dependency.read_bytes())
+    _run_step(remote, INSTALL)
 
 
 def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
     """Install nginx if it is missing, and return whether it was. A node is usable without, so failure is a warning."""
-    if not remote.run(PREPARE_INGRESS, *INGRESS_PACKAGES):
+    if not _run_step(remote, PREPARE_INGRESS, *INGRESS_PACKAGES):
         return False
     display.node(remote.login, "installing nginx")
     try:
         names: Sequence[str] = INGRESS_PACKAGES
-        if (status := remote.run(REACHES, *names)) and package.fits(*local_target()):
+        if (status := _run_step(remote, REACHES, *names)) and package.fits(*local_target()):
             for file in _download(names, status, " ".join(names)):
-                remote.run(RECEIVE, file.name, data=file.read_bytes())
+                _run_step(remote, RECEIVE, file.name, data=file.read_bytes())
             names = ()
-        remote.run(INSTALL, *names, timeout_s=INSTALL_TIMEOUT_S)
+        _run_step(remote, INSTALL, *names)
     except RemoteFailed as error:
         display.say(f"warning: {error}; published ports and domains need {' and '.join(INGRESS_PACKAGES)}")
         return False
     return True
+
+
+def _run_step(remote: Remote, script: str, *arguments: str, data: bytes = b"") -> str:
+    return remote.run(WAIT_FOR_EARLIER + script, *arguments, data=data, timeout_s=INSTALL_TIMEOUT_S)
 
 
 def fetch_dependencies(package: Path, status: str) -> list[Path]:
