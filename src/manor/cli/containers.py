@@ -13,6 +13,7 @@ from typing import Final
 from manor.cli.runner import Context, Parser
 from manor.config.errors import ManorError
 from manor.provision.clusters import Host
+from manor.provision.new_members import learn_logins
 from manor.provision.remote import CONNECTIONS_AT_ONCE
 
 # Runs on the node, ahead of a script that uses options of lithos_cmd which older nodes lack.
@@ -52,6 +53,7 @@ def process_flags(options: argparse.Namespace) -> list[str]:
 
 def reachable_hosts(context: Context) -> dict[str, Host]:
     """The hosts by node name. The one host of an unsaved cluster has no address, and only its ssh name."""
+    learn_logins(context.cluster, lambda: context.agent.get("/v1/nodes?brief=1"))
     return {
         host.name if host.address else context.agent.get("/v1/status")["hostname"]: host
         for host in context.cluster.file.hosts

@@ -25,6 +25,7 @@ from manor.cli.remote import Remote
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
+from manor.provision.new_members import learn_logins
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import VolumePin
 
@@ -58,6 +59,7 @@ class Transfer:
     # Commands on nodes.
 
     def remote(self, node: str) -> Remote:
+        learn_logins(self.cluster, lambda: [node])
         for host in self.cluster.file.hosts:
             if node == (host.name if host.address else self.agent.get("/v1/status")["hostname"]):
                 return self.cluster.remote(host)
