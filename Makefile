@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate chaos test-chaos record-docker fuzz lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -54,6 +54,11 @@ chaos:
 test-chaos:
 	@scripts/setup demo chaos
 	MANOR_CHAOS=1 .venv/bin/python -m pytest -v --timeout 1200 tests/chaos $(ARGS)
+
+# Random operator commands on real nodes: SEED=, COMMANDS=, or REPLAY=FILE. See docs/internals/sequences.md.
+sequences:
+	@scripts/setup demo test
+	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(COMMANDS:%=--commands %) $(REPLAY:%=--replay %) $(ARGS)
 
 # What containers observe under a real Docker engine; see docs/internals/docker-reference.md
 record-docker:

@@ -1,0 +1,1 @@
+"""Random operator commands on real nodes. See docs/internals/sequences.md."""
