@@ -19,6 +19,7 @@ from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUB
 SANDBOX: Final = "lithos/default-sandbox.yaml"
 SETTINGS: Final = "verwalter/verwalter.yaml"
 OPTION: Final = "roles-from-releases"
+EARLIER_PORTS: Final = "allow-published-ports: [80, 443, 1024-32767]\n"  # the default before `direct-ports`
 
 
 def default_sandbox_files(private_key: str, read: Callable[[str], bytes | None]) -> dict[str, bytes]:
@@ -32,6 +33,14 @@ def default_sandbox_files(private_key: str, read: Callable[[str], bytes | None])
         SETTINGS: _with_option(read(SETTINGS) or b""),
         os.path.relpath(DEFAULT_SANDBOX_PUBLIC_KEY, "/etc"): f"{identity.to_public()}\n".encode(),
     }
+
+
+def reset_sandbox(present: bytes) -> bytes:
+    """Return the default sandbox without edits. One without `direct-ports` gets the narrower, earlier default."""
+    if re.search(rb"(?m)^direct-ports: true", present):
+        return DEFAULT_SANDBOX_TEXT.encode()
+    ports = r"(?m)^(#.*\n)*allow-published-ports:.*\n(#.*\n)*direct-ports:.*\n"
+    return re.sub(ports, EARLIER_PORTS, DEFAULT_SANDBOX_TEXT).encode()
 
 
 def _with_option(content: bytes) -> bytes:

@@ -23,7 +23,7 @@ from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.packaging.sources import SHARE, walk
-from manor.provision.default_sandbox import default_sandbox_files
+from manor.provision.default_sandbox import SANDBOX, default_sandbox_files, reset_sandbox
 from manor.provision.node_store import NodeStore
 from manor.provision.record import Record
 
@@ -169,7 +169,11 @@ def replace_etc(wanted: Request, told: Result, root: Path | None = None) -> None
     def read(path: str) -> bytes | None:
         if path in files:
             return files[path][0]
-        return (root / path).read_bytes() if path.partition("/")[0] not in pruned and (root / path).exists() else None
+        if not (root / path).exists():
+            return None
+        if path.partition("/")[0] not in pruned:
+            return (root / path).read_bytes()
+        return reset_sandbox((root / path).read_bytes()) if path == SANDBOX else None
 
     if wanted.default_sandbox_key is not None:
         files |= {path: (text, False) for path, text in default_sandbox_files(wanted.default_sandbox_key, read).items()}

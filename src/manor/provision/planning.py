@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.provision.clusters import ClusterFile, Host
+from manor.provision.default_sandbox import SANDBOX, reset_sandbox
 from manor.provision.errors import SetupFailed
 from manor.provision.keyring import fingerprint, with_file
 from manor.provision.record import Member, Record, Settings, with_member
@@ -118,11 +119,11 @@ def etc_for_new_node(settings: Settings, own: EtcFiles | None, member: EtcFiles,
     """Add a member's sandboxes to this computer's `--etc`, or take all its files if that directory is elsewhere."""
     if own is None and settings.etc is not None:
         return member
-    if own is not None and delete:
+    if own is not None and delete and any(path.startswith("lithos/") for path in own):
+        if settings.default_sandbox and SANDBOX in member:
+            return {SANDBOX: (reset_sandbox(member[SANDBOX][0]), False)} | own
         return own
-    prefixes = (
-        ("lithos/sandboxes/", "lithos/default-sandbox.yaml") if settings.default_sandbox else ("lithos/sandboxes/",)
-    )
+    prefixes = ("lithos/sandboxes/", SANDBOX) if settings.default_sandbox else ("lithos/sandboxes/",)
     return {path: file for path, file in member.items() if path.startswith(prefixes)} | (own or {}) or None
 
 
