@@ -1,10 +1,11 @@
-"""What `manor run`, `scale` and `wait` decide from the state of a project's services."""
+"""What `manor run`, `scale`, `ps` and `wait` decide from the state of a project's services."""
 
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from manor.cli import ps
 from manor.config.errors import ManorError
 from manor.deployment import dependencies, scaling
 from manor.deployment.dependencies import Dependency, plan_dependencies, start_dependencies
@@ -71,6 +72,12 @@ def test_scaling_up_waits_for_new_nodes_to_get_the_image(monkeypatch):
     monkeypatch.setattr(scaling, "POLL_S", 0)
     scaling.wait_for_images(None, "shop", {"web": 4}, messages.append)
     assert (views, messages) == ([], ["waiting for the image to reach empty, fetching, joined"])
+
+
+def test_ps_calls_a_service_running_while_only_its_surplus_stops():
+    web = ClusterView(schedule(), nodes("shop/web-a.0", "shop/web-b.0")).services("shop")["web"]
+    state, *_, note = ps._cells(web)
+    assert (state, note) == ("running", "other instances are still stopping")
 
 
 def test_wait_ends_when_every_instance_has_exited_once():

@@ -18,7 +18,7 @@ from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.delivery.names import check_role_version
-from manor.delivery.progress import Display, QuietDisplay, show_step
+from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
 from manor.deployment.build_images import build_roles
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.follow import follow_all
@@ -152,6 +152,7 @@ def _roll_out(
         names = [one.name for one in releases if not options.dry_run]
         running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
         if not running:
+            end_rows(display)
             display.say("nothing has changed")
             for name in names:
                 if waits_for := present[name].get("waits_for"):
@@ -161,6 +162,7 @@ def _roll_out(
             return 0
         return follow_all(cluster, agent, running, display, follow=not options.no_follow)
     if options.dry_run:
+        end_rows(display)
         for one in changed:
             overrides = manual_counts(schedule_of(reads.get("/v1/schedule")), one.name) if one.name in present else {}
             counts = {service: override.count for service, override in overrides.items()}

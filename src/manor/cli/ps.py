@@ -74,9 +74,11 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
     if service.manual_count is not None:
         what = f"scaled to {service.manual_count}" if service.manual_count else "stopped"
         notes.append(f"{what} by {service.scaled_by or 'hand'}, overrides the file")
+    is_shrinking = service.state == "stopping" and service.wanted > 0
+    notes += ["other instances are still stopping"] * is_shrinking
     nodes = sorted({instance.node for instance in service.instances})
     return (
-        service.state,
+        "running" if is_shrinking else service.state,
         f"{service.ready}/{service.wanted}",
         str(sum(instance.restarts for instance in service.instances)),
         f"{len(nodes)} nodes" if len(nodes) > 3 else ", ".join(nodes) or "-",

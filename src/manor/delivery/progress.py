@@ -96,7 +96,7 @@ class TerminalDisplay:
         self._live.start()
 
     def say(self, text: str) -> None:
-        self._live.console.print(text, markup=False, highlight=False)
+        self._live.console.print(text, markup=False, highlight=False, soft_wrap=True)  # commands stay copyable
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         from rich.table import Table
@@ -152,12 +152,16 @@ def show_step(display: Display, name: str, state: str) -> None:
         display.inner.node(name, state)
 
 
+def end_rows(display: Display, states: Mapping[str, str] = {}) -> None:
+    """End a quiet display's live rows with these states, so that further messages appear below them."""
+    if isinstance(display, QuietDisplay):
+        for name, state in states.items() if isinstance(display.inner, TerminalDisplay) else ():
+            display.inner.node(name, state)
+        display.close()
+
+
 def show_results(display: Display, results: Mapping[str, str]) -> None:
     """End a quiet display's rows, and show results below them. Other displays have them in their rows."""
-    if not isinstance(display, QuietDisplay):
-        return
-    for name in results if isinstance(display.inner, TerminalDisplay) else ():
-        display.inner.node(name, "done")
-    display.close()
-    for name, text in results.items():
+    end_rows(display, dict.fromkeys(results, "done"))
+    for name, text in results.items() if isinstance(display, QuietDisplay) else ():
         display.say(f"{name}: {text}")

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import visible
-from manor.delivery.progress import Display, JsonDisplay, show_results, show_row
+from manor.delivery.progress import Display, JsonDisplay, end_rows, show_results, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.last_lines import process_log_lines
 from manor.deployment.release import DeployFailed
@@ -76,6 +76,7 @@ def _explain(agent: Client, trouble: Trouble, role: RoleInfo, display: Display) 
     lines = process_log_lines(agent, trouble.role, role.nodes, trouble.processes)
     text = f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
     if trouble.is_final:
+        end_rows(display, {trouble.role: "failed"})
         raise DeployFailed(text)
     display.say(text)
 

@@ -225,7 +225,8 @@ def _failure(name: str, role: RoleInfo, followed: _Followed, cause: str) -> Trou
     failed = role.failed_versions.get(followed.version)
     if role.version in (None, followed.version) or (failed is not None and failed.manual):
         return Trouble(name, cause, is_final=True)
-    cause += "".join(f"\n    {service}: {error}" for service, error in sorted(followed.errors.items()))
+    unsaid = {service: error for service, error in followed.errors.items() if error not in cause}
+    cause += "".join(f"\n    {service}: {error}" for service, error in sorted(unsaid.items()))
     remedy = f"{name} stays on {role.version}. Fix the cause and deploy again; `{_logs_command(name)}` shows more."
     return Trouble(name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
 
