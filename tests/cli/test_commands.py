@@ -147,6 +147,19 @@ def test_a_project_that_also_runs_locally_is_not_confused_with_the_clusters(mano
     assert status == 2 and "choose with --local or `--cluster live`" in output
 
 
+def test_a_path_is_not_taken_for_a_local_project(manor, tmp_path):
+    (precious := tmp_path / "app/output").parent.mkdir()
+    precious.touch()
+    status, output = manor(f"down --local -v --yes -p {precious.parent}")
+    assert status == 1 and "is not a project name" in output and precious.exists()
+
+
+def test_the_local_project_has_the_name_of_the_override_file(manor, tmp_path):
+    (tmp_path / "compose.override.yaml").write_text("name: shop-dev\n")
+    assert manor("down --local --dry-run") == (0, "would stop shop-dev on this machine\n")
+    assert manor("down --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
+
+
 def test_config_prints_the_resolved_project(manor, monkeypatch):
     monkeypatch.setenv("TAG", "2")
     assert yaml.safe_load(manor("config")[1])["services"]["web"]["image"] == "web:2"

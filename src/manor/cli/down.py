@@ -7,7 +7,8 @@ import sys
 import time
 from typing import Final
 
-from manor.cli.local import add_local_option, local_run
+from manor.cli.local import add_local_option, local_project, local_run
+from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
@@ -52,7 +53,7 @@ def _down(context: Context) -> None:
     effects += [f"delete the volume{'s' * (len(doomed) > 1)} {', '.join(doomed)} for good"] * bool(doomed)
     if not effects:
         print(f"{project} is not deployed {place}")
-    elif _is_confirmed(context, f"{' and '.join(effects)} {place}", deletes_data=bool(doomed)):
+    elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
         if is_deployed:
             remove_project(context.agent, project, keeps_volumes=not options.volumes)
         for name in doomed:
@@ -60,9 +61,9 @@ def _down(context: Context) -> None:
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:
-    options, project = context.options, context.project.name
+    options, project = context.options, run.project_name
     effect = f"stop {project}{' and delete its volumes for good' * options.volumes} on this machine"
-    if (options.volumes or options.dry_run) and not _is_confirmed(context, effect, deletes_data=True):
+    if (options.volumes or options.dry_run) and not _is_confirmed(context, effect, to_type=project):
         return
     was_running = run.is_running()
     run.stop()
@@ -70,11 +71,11 @@ def _down_locally(context: Context, run: BackgroundRun) -> None:
     if options.volumes:
         from manor.compose.local.project import remove_project_volumes
 
-        remove_project_volumes(project, keep=_external_volumes(context))
+        remove_project_volumes(project, keep=_external_volumes(local_project(context)))
         print(f"the local volumes of {project} are deleted")
 
 
-def _is_confirmed(context: Context, effect: str, *, deletes_data: bool) -> bool:
+def _is_confirmed(context: Context, effect: str, *, to_type: str | None) -> bool:
     """False in a dry run. Raises ManorError if the user declines, or cannot be asked."""
     if context.options.dry_run:
         print(f"would {effect}")
@@ -83,9 +84,7 @@ def _is_confirmed(context: Context, effect: str, *, deletes_data: bool) -> bool:
         return True
     if not sys.stdin.isatty():
         raise ManorError(f"this would {effect}; confirm it with --yes")
-    question, answers = (
-        ("Type the project's name:", [context.project.name]) if deletes_data else ("Continue? [y/N]", ["y", "yes"])
-    )
+    question, answers = ("Type the project's name:", [to_type]) if to_type else ("Continue? [y/N]", ["y", "yes"])
     if input(f"This will {effect}.\n{question} ").strip().lower() not in map(str.lower, answers):
         raise ManorError("not confirmed; nothing was changed")
     return True
@@ -101,12 +100,12 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
     sandbox = (roles.get(project) or {}).get("sandbox") or project
     if others := [name for name, role in view.projects.items() if name != project and role.sandbox == sandbox]:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
-    kept = {f"{sandbox}/{name}" for name in _external_volumes(context)}
+    kept = {f"{sandbox}/{name}" for name in _external_volumes(context.project)}
     return [name for name in _volumes(context).names() if name.startswith(f"{sandbox}/") and name not in kept]
 
 
-def _external_volumes(context: Context) -> set[str]:
-    if (local := context.project.compose) is None:
+def _external_volumes(selection: ProjectSelection) -> set[str]:
+    if (local := selection.compose) is None:
         return set()
     return {volume_name(local, key) for key, volume in local.spec.volumes.items() if volume.external}
 

@@ -6,7 +6,9 @@ import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 
+from manor.cli.project import ProjectSelection
 from manor.cli.runner import Context, Parser
 from manor.compose.local.background import POLL_S, BackgroundRun, LocalService, follow_file
 from manor.config.errors import ManorError
@@ -19,21 +21,31 @@ def add_local_option(parser: Parser) -> None:
     parser.add_argument("--local", action="store_true", help=text)
 
 
+def local_project(context: Context) -> ProjectSelection:
+    """The project as `manor up` reads it. Its override file may give it another name and other volumes."""
+    return replace(context.project, with_override=True)
+
+
+def _implied_run(context: Context) -> BackgroundRun | None:
+    """The selected project's local run, if it has one and no cluster was named."""
+    try:
+        name = None if context.options.cluster else local_project(context).compose_name
+        return run if name is not None and (run := BackgroundRun(name)).state() is not None else None
+    except (ManorError, OSError):  # the command reports it, if it needs the project
+        return None
+
+
 def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRun | None:
     """The local run, if the command is meant for it. A cluster is never passed over without `--local`."""
     options = context.options
     if options.local and options.cluster:
         context.usage_error("--local cannot be combined with --cluster")
     if options.local:
-        return BackgroundRun(context.project.name)
-    try:
-        name = None if options.cluster else context.project.compose_name
-    except (ManorError, OSError):  # the command reports it, if it needs the project
-        return None
-    if name is None or (run := BackgroundRun(name)).state() is None:
+        return BackgroundRun(local_project(context).name)
+    if (run := _implied_run(context)) is None:
         return None
     try:
-        cluster = context.cluster
+        cluster, name = context.cluster, run.project_name
     except NoCluster:
         return run
     if run.is_running() and is_destructive:
@@ -46,7 +58,7 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
 def local_services(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:
     """The named services of the run, or all."""
     if (state := run.state()) is None:
-        raise ManorError(f"{context.project.name} does not run on this machine; start it with `manor up -d`")
+        raise ManorError(f"{run.project_name} does not run on this machine; start it with `manor up -d`")
     for name in (name for name in names if name not in state.services):
         raise ManorError(f"`{name}` does not run on this machine; these do: {', '.join(state.services)}")
     services = [service for name, service in sorted(state.services.items()) if not names or name in names]

@@ -91,6 +91,7 @@ class ProjectSelection:
     files: Sequence[Path] = ()
     env_files: Sequence[Path] = ()
     profiles: Sequence[str] = ()
+    with_override: bool = False  # read compose.override.yaml too, as `manor up` does
 
     @classmethod
     def from_options(cls, options: argparse.Namespace) -> ProjectSelection:
@@ -150,7 +151,9 @@ class ProjectSelection:
         if self._native_roles:
             return None
         diagnostics = Diagnostics()
-        selection = Selection(files=self.files, env_files=self.env_files, profiles=["*"], name=self.chosen_name)
+        selection = Selection(
+            files=self.files, env_files=self.env_files, profiles=["*"], name=self.chosen_name, local=self.with_override
+        )
         try:
             project = load_project(Path.cwd(), os.environ, selection, diagnostics)
         except NoComposeFile:

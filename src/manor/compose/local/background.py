@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import signal
 import sys
@@ -17,6 +18,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from manor.config.errors import ManorError
 from manor.kernel import process
 from manor.kernel.files import write_whole
 
@@ -41,9 +43,12 @@ class RunState(msgspec.Struct, kw_only=True):
 
 
 class BackgroundRun:
-    """The background run of one project, whether or not there is one."""
+    """The background run of one project, whether or not there is one. Raises ManorError for an invalid name."""
 
     def __init__(self, project_name: str) -> None:
+        if not re.fullmatch("[a-z0-9][a-z0-9_-]*", project_name):  # it becomes part of paths that are deleted
+            raise ManorError(f"`{project_name}` is not a project name; use lowercase letters, digits, `-` and `_`")
+        self.project_name = project_name
         home = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
         self._directory = home.absolute() / "manor/up" / project_name
         self.output, self.messages = self._directory / "output", self._directory / "messages"
