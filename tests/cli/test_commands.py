@@ -145,6 +145,10 @@ def test_a_project_that_also_runs_locally_is_not_confused_with_the_clusters(mano
     assert manor("ps -q")[1].startswith("db\nweb\nmanor ps: using the cluster `live`")
     status, output = manor("down -v --yes")
     assert status == 2 and "choose with --local or `--cluster live`" in output
+    for words in ("stop", "kill", "restart", "exec web ls", "run web ls"):
+        status, output = manor(words)
+        assert status == 2 and "confirm that with `--cluster live`" in output, words
+    assert "no deployed service `wbe`" in manor("stop --cluster live wbe")[1]
 
 
 def test_a_path_is_not_taken_for_a_local_project(manor, tmp_path):

@@ -29,6 +29,9 @@ COMMANDS: Final[Mapping[str, str]] = {
     "watch": "mount the source as a volume in compose.override.yaml, and run `manor up`",
 }
 
+# After `docker compose up -d`, these change the local containers. In manor they change the cluster's.
+CLUSTER_ONLY: Final = ("cp", "exec", "kill", "restart", "run", "scale", "start", "stop", "wait")
+
 PULL_POLICIES: Final = ("always", "missing", "never")  # after `--pull`, which takes no value in manor
 
 _EVERY_COMMAND: Final = {

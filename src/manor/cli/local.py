@@ -55,6 +55,13 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
     return None
 
 
+def refuse_if_also_local(context: Context, cluster_name: str) -> None:
+    """After `manor up -d`, someone who types `manor stop` or `manor exec db` may not mean production."""
+    if (run := _implied_run(context)) is not None and run.is_running():
+        problem = f"{run.project_name} also runs on this machine, but this command acts only on a cluster"
+        raise BadUsage(f"{problem}; confirm that with `--cluster {cluster_name}`")
+
+
 def local_services(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:
     """The named services of the run, or all."""
     if (state := run.state()) is None:

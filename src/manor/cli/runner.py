@@ -16,7 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from manor.cli.habits import accepted_options, missing_options
+from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.config.errors import ManorError
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
@@ -45,7 +45,12 @@ class Context:
         """The cluster named by `--cluster`, else by manor.yaml, else `default`."""
         from manor.cli.project import choose_cluster
 
-        return choose_cluster(self.options.cluster)
+        cluster = choose_cluster(self.options.cluster)
+        if self._parser.prog.removeprefix("manor ") in CLUSTER_ONLY:
+            from manor.cli.local import refuse_if_also_local
+
+            refuse_if_also_local(self, cluster.name)
+        return cluster
 
     @cached_property
     def agent(self) -> Client:
