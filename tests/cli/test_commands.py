@@ -11,8 +11,10 @@ import yaml
 
 from manor import cli
 from manor.cli import cp
+from manor.cli.project import ProjectSelection
 from manor.compose.local.background import BackgroundRun, LocalService, RunState
 from manor.config.errors import ManorError
+from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import ClusterView
@@ -59,6 +61,7 @@ def manor(tmp_path, monkeypatch, capsys):
     )
     envelope = {"schedule": schedule(), "data": schedule()}
     responses = {"/v1/schedule": envelope, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
+    responses["/v1/delivery/base/shop/v3"] = {"release": {}}
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
@@ -70,6 +73,7 @@ def manor(tmp_path, monkeypatch, capsys):
             status = ended.code
         return status, "".join(capsys.readouterr())
 
+    run.responses = responses
     return run
 
 
@@ -135,6 +139,15 @@ def test_down_deletes_volumes_only_for_the_typed_name_and_never_an_external_one(
     with open(tmp_path / "compose.yaml", "a") as file:
         file.write("  db: {image: db, volumes: ['rows:/rows']}\nvolumes: {rows: {external: true, name: data}}\n")
     assert manor("down -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
+    record_external_volumes(manor.responses["/v1/delivery/base/shop/v3"]["release"], ProjectSelection().compose)
+    monkeypatch.chdir("/")
+    assert manor("down -p shop -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
+
+
+def test_down_keeps_the_volumes_of_a_removed_role_in_the_same_sandbox(manor):
+    manor.responses["/v1/schedule"]["schedule"]["roles"]["removed"]["sandbox"] = "shop"
+    status, output = manor("down -v --dry-run")
+    assert status == 1 and "shares its sandbox with removed" in output
 
 
 def test_a_project_that_also_runs_locally_is_not_confused_with_the_clusters(manor, monkeypatch):

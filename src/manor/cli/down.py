@@ -13,10 +13,11 @@ from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_transfer import Transfer
 from manor.cli.volumes import Volumes
 from manor.compose.local.background import BackgroundRun
-from manor.compose.mounts import volume_name
+from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
 from manor.delivery.errors import BadUsage
 from manor.delivery.retry import retrying
+from manor.deployment.external_volumes import fetch_external_volumes
 from manor.deployment.services import ClusterView
 from manor.deployment.updates import send_action
 from manor.http.client import Client
@@ -98,16 +99,15 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
     """The volumes to delete. A role may share its sandbox with others, whose unused volumes look like its own."""
     project, roles = context.project.name, view.schedule.get("roles") or {}
     sandbox = (roles.get(project) or {}).get("sandbox") or project
-    if others := [name for name, role in view.projects.items() if name != project and role.sandbox == sandbox]:
+    if others := [name for name, role in roles.items() if name != project and role.get("sandbox") == sandbox]:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
-    kept = {f"{sandbox}/{name}" for name in _external_volumes(context.project)}
+    recorded = fetch_external_volumes(context.agent, project, roles.get(project) or {})
+    kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
     return [name for name in _volumes(context).names() if name.startswith(f"{sandbox}/") and name not in kept]
 
 
-def _external_volumes(selection: ProjectSelection) -> set[str]:
-    if (local := selection.compose) is None:
-        return set()
-    return {volume_name(local, key) for key, volume in local.spec.volumes.items() if volume.external}
+def _external_volumes(selection: ProjectSelection) -> list[str]:
+    return [] if selection.compose is None else external_volumes(selection.compose)
 
 
 def remove_project(agent: Client, role: str, *, keeps_volumes: bool = True) -> None:

@@ -41,6 +41,10 @@ def volume_name(project: Project, key: str) -> str:
     return key if name == f"{project.name}_{key}" else name
 
 
+def external_volumes(project: Project) -> list[str]:
+    return sorted(volume_name(project, key) for key, volume in project.spec.volumes.items() if volume.external)
+
+
 def keeps_image_volumes(service: Service) -> bool:
     value = str(service.extension.get(KEEP_IMAGE_VOLUMES, True)).lower()
     if value not in ("true", "false"):

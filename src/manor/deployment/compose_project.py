@@ -24,6 +24,7 @@ from manor.compose.service import RouteCheck, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
@@ -108,6 +109,7 @@ class ComposeDeployment:
         native.release[FORMAT_KEY] = CONTAINER_FORMAT
         record_hostnames(native.release, self.project.spec, facts.kept_hostnames)
         record_image_sources(native.release, self.project)
+        record_external_volumes(native.release, self.project)
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)
