@@ -40,6 +40,7 @@ class RunState(msgspec.Struct, kw_only=True):
     start_time: int
     boot_id: str
     services: dict[str, LocalService]
+    is_stopping: bool = False
 
 
 class BackgroundRun:
@@ -96,7 +97,10 @@ class BackgroundRun:
                 sys.stderr.write(next(messages).decode(errors="replace"))
                 if ended:
                     return code if (code := os.waitstatus_to_exitcode(status)) >= 0 else 128 - code
-                states = {service.state for service in state.services.values()} if state is not None else {"waiting"}
+                if state is None or state.is_stopping:  # a run that gives up says why, and exits
+                    time.sleep(POLL_S)
+                    continue
+                states = {service.state for service in state.services.values()}
                 if until_healthy and not states.isdisjoint(("unhealthy", "restarting", "failed")):
                     return 1
                 if states.isdisjoint(pending):
@@ -127,6 +131,13 @@ class BackgroundRun:
             return
         self._own.services[name].state = state
         with contextlib.suppress(OSError):  # a full disk must not stop the services
+            self._save()
+
+    def record_stopping(self) -> None:
+        """In the run's own process: publish that all services are about to stop."""
+        assert self._own is not None
+        self._own.is_stopping = True
+        with contextlib.suppress(OSError):
             self._save()
 
     def _save(self) -> None:

@@ -111,6 +111,8 @@ class Supervisor(ForegroundSupervisor):
     def stop(self, status: int, reason: str = "") -> None:
         if not self.stopping.is_set():
             super().stop(status)
+            if self._background is not None:
+                self._background.record_stopping()
             _report(reason)
             for name, condition in self._conditions:
                 self._settle(name, condition, met=False)
@@ -136,8 +138,8 @@ class Supervisor(ForegroundSupervisor):
             try:
                 status = await self._run_container(process)
             except (LaunchFailed, OSError) as error:
-                self._record(name, "failed")
                 self.stop(1, f"{process.name}: {runner.explain_launch_error(error, [process.plan])}")
+                self._record(name, "failed")
                 break
             _report(f"{process.name} exited with status {status}")
             if self.stopping.is_set():
