@@ -57,6 +57,20 @@ def test_a_newer_buildah_gets_what_it_supports(translate):
     assert translate(line, (1, 39))[0] == line
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (r"ENV PS1='\u ${APP##*/} \$ '", r"ENV PS1='\u ${APP##*/} \$ '"),
+        (r"""ENV A="it's '${APP##*/}' \${APP#/}" B=${APP%/*}""", r"""ENV A="it's 'app' \${APP#/}" B=/srv"""),
+        ("USER root\nEXPOSE $UNSET", "USER root"),
+        ('RUN echo "' + r" \n" * 100, 'RUN echo "' + r" \n" * 100),
+    ],
+    ids=["single-quotes", "double-quotes", "no-port", "open-quote"],
+)
+def test_quoted_text_stays_and_an_empty_instruction_goes(translate, text, expected):
+    assert translate(text)[0] == expected
+
+
 def test_the_base_image_gives_the_directory_variables_and_volumes(translate):
     line, volumes = translate("VOLUME $APP/media\nRUN --mount=type=cache,target=.cache true")
     assert (line, volumes) == ("RUN --mount=type=cache,target=/srv/.cache true", {"/var/lib/db", "/srv/app/media"})

@@ -8,6 +8,7 @@ import posixpath
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from manor.vagga.errors import ConfigurationError
@@ -31,7 +32,7 @@ _FLAGS: Final = {
 }
 _TARGET: Final = ("target", "dst", "destination")
 _GIT_SOURCE: Final = re.compile(r"git@|(?:git|ssh)://|https?://.*\.git(?:[#?]|$)")
-_PATTERN_VARIABLE: Final = re.compile(r"(?<![\\`])\$\{\w+(?:[#%/]|[-+?])(?:[^{}]|\{\w+\})*\}")
+_PATTERN_VARIABLE: Final = r"\$\{\w+(?:[#%/]|[-+?])(?:[^{}]|\{\w+\})*\}"
 
 Flags = list[tuple[str, str]]
 
@@ -98,7 +99,8 @@ class Translation:
             if name not in _FLAGS.get(one.keyword, ()):
                 raise self._refuse(one, f"`{one.keyword} --{name}`", "remove it")
         if one.keyword not in ("RUN", "CMD", "ENTRYPOINT", "HEALTHCHECK", "SHELL", "ONBUILD"):
-            one = one._replace(rest=_PATTERN_VARIABLE.sub(lambda found: self._literal(one, found[0]), one.rest))
+            literal = partial(self._literal, one)
+            one = one._replace(rest=words.replace_variables(one.rest, _PATTERN_VARIABLE, literal, self._parsed.escape))
         arguments = words.split(one.rest, self._parsed.escape)
         try:
             match one.keyword:
@@ -113,7 +115,7 @@ class Translation:
                     return []
                 case "EXPOSE":
                     ports = [port for argument in arguments for port in self._expand(argument).split()]
-                    return [one._replace(rest=" ".join(map(_without_range, ports)))]
+                    return [one._replace(rest=" ".join(map(_without_range, ports)))] if ports else []
                 case "SHELL":
                     self._scope.shell = arguments
                 case "CMD" | "ENTRYPOINT" if self._scope.shell and words.json_form(one.rest) is None:
@@ -241,8 +243,6 @@ class Translation:
 
     def _literal(self, one: Instruction, variable: str) -> str:
         """The value of a form of `${…}` that older buildah lacks."""
-        if f"'{variable}'" in one.rest:
-            return variable
         if not re.fullmatch(r"[\w@%+=:,./~^-]*", value := self._expand(variable)):
             raise self._refuse(one, f"`{variable}` with special characters in its value", "compute it in a RUN")
         return value

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 _NAME: Final = re.compile(r"\$(\w+)|\$\{(\w+)(:?[-+?]|##?|%%?|//?|(?=\}))")
@@ -23,8 +23,22 @@ def split(text: str, escape: str = "\\") -> list[str]:
     """The arguments of an instruction in either of its forms, still to be expanded."""
     if (listed := json_form(text)) is not None:
         return listed
-    escaped = f"{re.escape(escape)}."
-    return re.findall(rf"""(?:{escaped}|"(?:{escaped}|[^"])*"|'[^']*'|\S)+""", text)
+    mark = re.escape(escape)
+    return re.findall(rf"""(?:{mark}.|"(?:{mark}.|[^"{mark}])*"|'[^']*'|\S)+""", text)
+
+
+def replace_variables(text: str, pattern: str, replace: Callable[[str], str], escape: str = "\\") -> str:
+    """Replace the matches of `pattern`, except those that are escaped or in single quotes."""
+    is_quoted, at, parts = False, 0, []
+    tokens = re.compile(f"(?s)({pattern})|{re.escape(escape)}.|.")
+    while found := tokens.match(text, at):
+        token = found[0]
+        if token == "'" and not is_quoted:
+            token = "".join((token, *text[at + 1 :].partition("'")[:2]))
+        is_quoted ^= token == '"'
+        at += len(token)
+        parts.append(token if found[1] is None else replace(token))
+    return "".join(parts)
 
 
 def expand(text: str, variables: Mapping[str, str], escape: str = "\\", *, is_document: bool = False) -> str:
