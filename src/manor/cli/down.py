@@ -7,7 +7,7 @@ import sys
 import time
 from typing import Final
 
-from manor.cli.local import add_local_option, local_project, local_run
+from manor.cli.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.volume_transfer import Transfer
@@ -72,7 +72,7 @@ def _down_locally(context: Context, run: BackgroundRun) -> None:
     if options.volumes:
         from manor.compose.local.project import remove_project_volumes
 
-        remove_project_volumes(project, keep=_external_volumes(local_project(context)))
+        remove_project_volumes(project, keep=_external_volumes(context.project.local))
         print(f"the local volumes of {project} are deleted")
 
 

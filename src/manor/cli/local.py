@@ -6,9 +6,7 @@ import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import replace
 
-from manor.cli.project import ProjectSelection
 from manor.cli.runner import Context, Parser
 from manor.compose.local.background import POLL_S, BackgroundRun, LocalService, follow_file
 from manor.config.errors import ManorError
@@ -21,28 +19,14 @@ def add_local_option(parser: Parser) -> None:
     parser.add_argument("--local", action="store_true", help=text)
 
 
-def local_project(context: Context) -> ProjectSelection:
-    """The project as `manor up` reads it. Its override file may give it another name and other volumes."""
-    return replace(context.project, with_override=True)
-
-
-def _implied_run(context: Context) -> BackgroundRun | None:
-    """The selected project's local run, if it has one and no cluster was named."""
-    try:
-        name = None if context.options.cluster else local_project(context).compose_name
-        return run if name is not None and (run := BackgroundRun(name)).state() is not None else None
-    except (ManorError, OSError):  # the command reports it, if it needs the project
-        return None
-
-
 def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRun | None:
     """The local run, if the command is meant for it. A cluster is never passed over without `--local`."""
     options = context.options
     if options.local and options.cluster:
         context.usage_error("--local cannot be combined with --cluster")
     if options.local:
-        return BackgroundRun(local_project(context).name)
-    if (run := _implied_run(context)) is None:
+        return BackgroundRun(context.project.local.name)
+    if options.cluster or (run := context.project.background_run()) is None:
         return None
     try:
         cluster, name = context.cluster, run.project_name
@@ -53,13 +37,6 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
     if run.is_running():
         context.warn(f"using the cluster `{cluster.name}`; for the {name} that runs on this machine, add --local")
     return None
-
-
-def refuse_if_also_local(context: Context, cluster_name: str) -> None:
-    """After `manor up -d`, someone who types `manor stop` or `manor exec db` may not mean production."""
-    if (run := _implied_run(context)) is not None and run.is_running():
-        problem = f"{run.project_name} also runs on this machine, but this command acts only on a cluster"
-        raise BadUsage(f"{problem}; confirm that with `--cluster {cluster_name}`")
 
 
 def local_services(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +21,7 @@ from manor.deployment.manifest import ProjectRole as ProjectRole
 from manor.verwalter.schedule import entries
 
 if TYPE_CHECKING:
+    from manor.compose.local.background import BackgroundRun
     from manor.compose.parser.loader import Selection
     from manor.compose.parser.model import Project as ComposeProject
 
@@ -164,6 +165,21 @@ class ProjectSelection:
         if errors := [error for error in diagnostics.errors if Path(error.at.file).resolve() in env_files]:
             raise ConfigError(errors)
         return project
+
+    @cached_property
+    def local(self) -> ProjectSelection:
+        """The project as `manor up` reads it. Its override file may give it another name and other volumes."""
+        return replace(self, with_override=True)
+
+    def background_run(self) -> BackgroundRun | None:
+        """What `manor up -d` has started for this project, also if it has ended since."""
+        from manor.compose.local.background import BackgroundRun
+
+        try:
+            name = self.local.compose_name
+            return run if name is not None and (run := BackgroundRun(name)).state() is not None else None
+        except (ManorError, OSError):  # the command reports it, if it needs the project
+            return None
 
     @cached_property
     def _native_roles(self) -> list[str]:

@@ -44,12 +44,13 @@ class Context:
     def cluster(self) -> Cluster:
         """The cluster named by `--cluster`, else by manor.yaml, else `default`."""
         from manor.cli.project import choose_cluster
+        from manor.delivery.errors import BadUsage
 
         cluster = choose_cluster(self.options.cluster)
-        if self._parser.prog.removeprefix("manor ") in CLUSTER_ONLY:
-            from manor.cli.local import refuse_if_also_local
-
-            refuse_if_also_local(self, cluster.name)
+        is_in_doubt = self.options.cluster is None and self._parser.prog.removeprefix("manor ") in CLUSTER_ONLY
+        if is_in_doubt and (run := self.project.background_run()) is not None and run.is_running():
+            problem = f"{run.project_name} also runs on this machine, but this command acts only on a cluster"
+            raise BadUsage(f"{problem}; confirm that with `--cluster {cluster.name}`")
         return cluster
 
     @cached_property
