@@ -7,7 +7,7 @@ import pytest
 
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import Release
+from manor.deployment.release import DeployFailed, Release
 from manor.deployment.safeguard import OnHazard, Safeguard
 from manor.deployment.volume_notices import adopted_volumes
 from manor.vagga.steps.image_config import image_volume_name
@@ -63,6 +63,11 @@ def test_the_volumes_of_images_and_dockerfiles_are_announced(cluster):
     for path in ("/data", "/home/app/files", "/two words", "/cache"):
         assert f"built: volume `{path}` is anonymous" in text
     assert len(cluster.said) == 5
+
+
+def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
+    with pytest.raises(DeployFailed, match="`mounted` and the removed service `db` would share the volume `named`"):
+        prepare(cluster, {"daemons": {"db": {"named_volumes": ["named"]}}})
 
 
 @pytest.mark.parametrize(

@@ -148,9 +148,7 @@ class ComposeDeployment:
         release = release_of(self.root, self.name, role)
         release.explain = partial(explain_finding, self.project)
         facts = self._facts
-        conflicts = volume_conflicts(release.metadata, facts.current, self._orphans, facts.volumes or ())
-        if conflict := next(conflicts, None):
-            raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
+        self._refuse_shared_volumes(release.metadata)
         processes = release.metadata["daemons"] | release.metadata["commands"]
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
         release.adopted = adopted_volumes(release, facts.current)
@@ -172,15 +170,22 @@ class ComposeDeployment:
         daemons = {}
         for name in filter(expected.__contains__, native.release["daemons"]):
             named = {volume.name for volume in expected[name].values() if volume.name and not volume.ship}
-            daemons[name] = native.release["daemons"][name] | {"named_volumes": named}
+            shipped = {volume.name for volume in expected[name].values() if volume.ship}
+            daemons[name] = native.release["daemons"][name] | {"named_volumes": named, "shipped_volumes": shipped}
             if not takes_over_volumes(name, named, current):
                 native.volumes.update({volume: {} for volume in named - native.volumes.keys()})
+        self._refuse_shared_volumes({"daemons": daemons})
         self._announced = [
             *preview_volumes(self.project, native, expected, current, self._facts.volumes or ()),
             *self._hostname_notices({"daemons": daemons}),
         ]
         for notice in self._announced:
             display.say(notice)
+
+    def _refuse_shared_volumes(self, release: dict[str, Any]) -> None:
+        conflicts = volume_conflicts(release, self._facts.current, self._orphans, self._facts.volumes or ())
+        if conflict := next(conflicts, None):
+            raise DeployFailed(f"{conflict}; deploy once without either, with --remove-orphans, or keep the old name")
 
     def _hostname_notices(self, release: Mapping[str, Any]) -> list[str]:
         return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._facts.current)]
