@@ -44,7 +44,7 @@ def _start_update(this: RoleRound, action: Action) -> str:
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
             raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or `force` a version")
-        raise ActionRefused(f"an update to {target} is running; revert it or wait for its end")
+        raise ActionRefused(f"an update to {target} is running; revert it with `manor rollback`, or wait for its end")
     if version == state.version:
         raise ActionRefused(f"{version} is the current version already; `restart` replaces its instances")
     state.failed = {name: one for name, one in state.failed.items() if name != version}
