@@ -180,9 +180,10 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     assert manor("kill", "wiki/db") == "wiki/db: killed\n"
     assert manor("wait", "wiki/db") == "wiki/db: stopped\n"
     assert "starting db" not in manor("run", "--no-deps", "wiki/web", "busybox", "true")
-    assert manor("run", "wiki/web", "busybox", "wget", "-qO-", "http://db:5432/starts").endswith(PASSWORD * 2)
+    retried = "for i in $(busybox seq 90); do busybox wget -qO- http://db:5432/starts && break; busybox sleep 1; done"
+    assert manor("run", "wiki/web", "busybox", "sh", "-c", retried).endswith(PASSWORD * 2)  # its route may come later
     assert "wiki/data is deleted" in manor("down", "-p", "wiki", "-v", "--yes")
-    assert "wiki" not in manor("volumes") + manor("status", status=None)
+    wait_until("its removal", lambda: "wiki" not in manor("volumes") + manor("status", status=None), within_s=90)
 
 
 def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp_path):
