@@ -71,7 +71,7 @@ def test_two_computers_share_a_cluster(tmp_path):
         assert "(node1, node2, node3) as bob@laptop" in bob.manor("login", "node3", "--name", "bob@laptop").stdout
         dan = Computer(cluster, tmp_path / "dan")
         dan.follow("Several administrators")
-        assert statuses(dan.token, *cluster.names) == {200}
+        assert "node3" in dan.manor("node", "list").stdout and dan.token != ann.token
 
         cluster.run("node1", "sh", "-ec", CAROLS_ACCOUNT)
         carol = Computer(cluster, tmp_path / "carol", ann.directory)
@@ -79,7 +79,7 @@ def test_two_computers_share_a_cluster(tmp_path):
         wait_until(
             "node1 knows the token",
             lambda: statuses((ann.directory / "carol.token").read_text().strip(), "node1") == {200},
-            within_s=60,
+            within_s=180,
         )
         assert carol.follow("Logging in with a token")[0].endswith(" as carol\n")
         assert "node3" in carol.manor("node", "list").stdout

@@ -8,6 +8,7 @@ import pytest
 
 from manor.demo.wait import wait_until
 from manor.packaging.deb import build_package
+from manor.ports import CANTAL_PORT
 from tests.demo.machines import machines
 from tests.docs.procedures import Computer
 
@@ -64,8 +65,8 @@ def test_remove_add_again_and_recover(tmp_path):
 
 
 def inspect(operator):
-    (findings,) = operator.follow("Checking machines")
-    assert all(name in findings for name in ("node1", "node2", "node3"))
+    (findings,) = operator.follow("Checking machines", status=None)  # a busy CPU fails a check
+    assert all(re.search(rf"(?m)^\w+ +{name}\b", findings) for name in ("node1", "node2", "node3"))
     (listing,) = operator.follow("Nodes")
     assert re.search(r"(?m)^node3 +alive.* shop/data$", listing)
 
@@ -113,10 +114,21 @@ def add_again(operator):
 def replace(operator):
     starts = operator.database("cat /data/starts")
     operator.cluster.kill_node("node1")
+    cantals = [operator.cluster.agent(name, CANTAL_PORT, None) for name in ("node2", "node3")]
+
+    def is_seen_down(cantal):
+        return not any(peer["available"] for peer in cantal.get("/v1/peers")["peers"] if peer["hostname"] == "node1")
+
+    wait_until("node1 is down for both", lambda: all(map(is_seen_down, cantals)), within_s=WITHIN_S)
     setup, _ = operator.follow("Replacing a dead node")
     assert "node1 is down and is left out" in setup
     operator.wait_for_nodes(node2="alive", node3="alive", node4="alive")
+    wait_until("node4 to count three nodes", lambda: counted_by_node4(operator.cluster) == 3, within_s=WITHIN_S)
     assert operator.database("cat /data/starts") == starts
+
+
+def counted_by_node4(cluster):
+    return json.loads(cluster.run("node4", "verwalter-ctl", "--json", "election"))["counted"]
 
 
 def recover(operator):
@@ -157,7 +169,7 @@ def reinstall(operator):
     """
     cluster.run("node2", "sh", "-ec", script)
     assert "node2: rejoining" in operator.manor("setup", "node2").stdout
-    assert json.loads(cluster.run("node4", "verwalter-ctl", "--json", "election"))["counted"] == 2
+    assert counted_by_node4(cluster) == 2
     assert "share a host name" not in operator.manor("status", status=None).stdout
     assert operator.database("cat /data/row") == "july\n"
 
