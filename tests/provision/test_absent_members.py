@@ -1,12 +1,17 @@
 """Setup while members are down, and machines that come back after they were forgotten."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
-from manor.provision import planning
+from manor.delivery.progress import LinesDisplay
+from manor.provision import local_copy, planning
+from manor.provision.clusters import Cluster
 from manor.provision.errors import SetupFailed
 from manor.provision.node_state import NodeState
 from manor.provision.record import Settings, live_tokens, with_member, with_tokens, without_member
+from manor.provision.setup import _Setup
 from tests.provision.simulated_nodes import Computer, Machines, new_token
 
 
@@ -39,6 +44,21 @@ def test_the_survivors_of_a_lost_majority_can_be_upgraded_but_take_in_nobody(mac
     machines.down, machines.states["b"] = {"c"}, NodeState(name="b")
     with pytest.raises(SetupFailed, match=r"needs a majority .* `manor node forget b c`"):
         computer.setup()
+
+
+@pytest.mark.parametrize("was_down", [False, True])
+def test_a_member_gets_the_token_that_it_missed_before_its_upgrade(machines, computer, tmp_path, monkeypatch, was_down):
+    cluster = Cluster("test", tmp_path, computer.file)
+    record, _ = local_copy.with_personal_token(cluster, computer.survey().record)
+    for name in "ac" if was_down else "abc":
+        machines.install(name, record)
+    shared = []
+    monkeypatch.setattr(machines, "share_tokens", lambda _, record: shared.append(live_tokens(record)), raising=False)
+    run = _Setup(cluster, planning.SetupOptions(), LinesDisplay(), machines)
+    run.record, run.facts = run.survey.record, [SimpleNamespace(login="b", package="1")]
+    run.packages = {"b": SimpleNamespace(version="2")}
+    run._choose_tokens()
+    assert shared == ([live_tokens(record)] if was_down else [])
 
 
 def test_a_running_member_is_not_left_out(machines, computer, monkeypatch):

@@ -39,6 +39,7 @@ from manor.provision.record import Record, Settings, live_tokens, with_settings,
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, survey_cluster
 from manor.trust.keys import generate_key
+from manor.trust.tokens import Tokens
 from manor.verwalter.limits import NODES_MAX
 
 
@@ -202,8 +203,13 @@ class _Setup:
         self.record, name = local_copy.with_personal_token(self.cluster, self.record)
         if name is not None and self.survey.record is not None:
             self.display.say(f"created the token {name} for this computer")
-            if any(map(self._is_outdated, self.facts)):  # the upgrade needs it to see that each node is back
-                self.nodes.share_tokens(self.survey, self.record)
+        if any(map(self._is_outdated, self.facts)) and self._lacks_own_token():
+            self.nodes.share_tokens(self.survey, self.record)  # the upgrade needs it to see that each node is back
+
+    def _lacks_own_token(self) -> bool:
+        """Whether a member would reject this computer: its token is new, or the member was down when it was."""
+        lists = (state.tokens or () for state in self.survey.configured.values())
+        return any(Tokens(entries).authenticate(self.cluster.token or "") is None for entries in lists)
 
     def _install(self) -> bool:
         cluster, packages, display = self.cluster, self.packages, self.display
