@@ -123,6 +123,24 @@ def test_while_a_node_is_outdated_entries_are_named_after_their_slot(play):
     assert total(settle(play), "-b") == 4
 
 
+def test_a_node_that_missed_an_upgrade_gets_nothing_that_it_cannot_read(play):
+    formats = {"n1": 1, "n2": 1, "n3": 2}
+
+    def report_formats(document):
+        for host, node in document["nodes"].items():
+            node["report"]["container_format"] = formats[host]
+
+    edit_input(play, report_formats)
+    declaration = {"daemons": {"web": {"instances": 3}}, "commands": {"migrate": {"before-deploy": True}}}
+    settle(play)
+    processes = {"daemons": {"web": {"image": "web.2"}}, "commands": {"migrate": {"image": "web.2"}}}
+    play.runtime["site"]["v2"] = {**processes, "role": declaration, "container_format": 2}
+    answer_to(play, role="site", action="start_update", version="v2")
+    job_hosts = {host for _ in play.rounds(2) for host, machine in play.machines.items() if machine.jobs}
+    assert settle(play).ready == {"site/web": 3}
+    assert job_hosts == {host for host, _ in running(play)} == {"n3"}
+
+
 def test_a_rollback_restores_daemons_and_counts(play):
     settle(play)
     deploy(play, "v2", {"daemons": {"web": {"instances": 1}}}, db=None, cache="cache.1")

@@ -73,6 +73,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     daemons: dict[str, Process] = {}
     commands: dict[str, Process] = {}
     role: Any = None  # the role's declaration, unparsed; see `roles/releases.py`
+    container_format: int = 1  # of its container configs
 
     @property
     def images(self) -> list[str]:

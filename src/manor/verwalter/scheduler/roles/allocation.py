@@ -177,6 +177,7 @@ class Allocator:
             locations={slot: volumes.locate(this, setup) for slot, setup in setups.items()},
             outgoing=this.state.update.shrinking if this.from_release and this.state.update is not None else None,
             in_place=pacing.stops_first(this, key),
+            container_formats={slot: this.container_format(slot) for slot in wanted},
         )
 
     def _avoided(self, role: str, key: str) -> dict[str, str]:

@@ -49,6 +49,7 @@ def start(
         seconds += 1
     allowed = this.nodes.values() if host is None else filter(None, [this.nodes.get(host)])
     able = [node for node in allowed if _is_able(node, this, setup.image)]
+    able = [node for node in able if node.container_format >= this.container_format(slot)]
     if (location := locate(this, setup)) is not None:
         able = [node for node in able if node.host == location.host]
     if not able:

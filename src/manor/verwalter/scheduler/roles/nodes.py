@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from manor.verwalter.scheduler.reports import STATE_FORMAT
+from manor.verwalter.scheduler.reports import CONTAINER_FORMAT, STATE_FORMAT
 from manor.verwalter.scheduler.roles.declaration import Declaration, PortRange, holds
 from manor.verwalter.scheduler.roles.state import Mode
 
@@ -35,6 +35,7 @@ class Node:
     outdated: bool = False  # as leader it would not understand all of the state
     id: str = ""  # of the machine
     former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
+    container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -91,6 +92,7 @@ def read_nodes(
             outdated=report.get("state_format", STATE_FORMAT) < STATE_FORMAT,
             id=value.get("id", ""),
             former_ids=tuple(value.get("former_ids", ())),
+            container_format=report.get("container_format", CONTAINER_FORMAT),
         )
     return result
 

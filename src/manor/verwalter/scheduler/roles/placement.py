@@ -94,6 +94,7 @@ class Request:
     locations: Mapping[str, Location | None] = field(default_factory=dict)  # by slot
     outgoing: str | None = None  # a slot that `rules` do not evict from: they belong to the release that replaces it
     in_place: bool = False  # stop-first: new instances go where old ones have stopped
+    container_formats: Mapping[str, int] = field(default_factory=dict)  # by slot
 
 
 @dataclass(slots=True)
@@ -124,6 +125,8 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
         return node.mode
     if not node.reported:
         return "no report yet"
+    if node.container_format < request.container_formats.get(slot, 1):  # it was down during an upgrade
+        return "its manor is too old; run `manor setup`"
     if unmet := node.unmet(request.rules.require):
         return f"require {unmet}"
     if node.host in request.avoid:

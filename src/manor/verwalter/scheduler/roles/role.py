@@ -128,6 +128,10 @@ class RoleRound:
         slots = [name for name, slot in self.state.slots.items() if daemon in slot.daemons]
         return len(slots) == 2 and self.suffix(daemon, slots[0]) == self.suffix(daemon, slots[1])
 
+    def container_format(self, slot: str) -> int:
+        release = self.versions.usable.get(self.state.slots[slot].version)
+        return 1 if release is None else release.container_format
+
     def changed_daemons(self, slot: str) -> list[str]:
         return [daemon for daemon in sorted(self.state.slots[slot].daemons) if not self.is_unchanged(daemon)]
 
