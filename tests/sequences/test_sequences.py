@@ -1,0 +1,78 @@
+"""A few seeded commands on two real nodes, and then a planted defect for each invariant."""
+
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from manor.kernel.files import remove_tree
+from tests.sequences import defects, plan
+from tests.sequences.model import Invariant, Step, Violation, Volume
+from tests.sequences.run import Run
+from tests.sequences.testbed import open_testbed
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
+
+SEED, COMMANDS = 3, 8
+# Not those that install, wait for a dead node, or change which volume is used.
+KINDS = ("setup", "lose_laptop", "revoke", "create_token", "rotate", "deploy", "deploy_unchanged", "back_up", "restore")
+
+
+@pytest.fixture
+def run():
+    directory = Path(f"/var/lib/manor-test-sequences-{os.getpid()}")  # short enough for ssh's control sockets
+    try:
+        with open_testbed(directory) as bed:
+            yield Run(bed)
+            print(bed.timeline.path.read_text())
+    finally:
+        remove_tree(directory)
+
+
+def test_commands_hold_the_invariants_and_planted_defects_do_not(run):
+    play(run, Step("create", "ann", "node2"))
+    play(run, Step("deploy", "ann", subject="shop"))
+    play(run, Step("login", "bob", "node2"))
+    rng = random.Random(SEED)
+    for _ in range(COMMANDS):
+        play(run, plan.choose_step(run, rng, KINDS, killed_share=0))
+    plant_defects(run)
+
+
+def play(run, step, **options):
+    run.play(step, plan.action_of(step), **options)
+
+
+def violated_by(run, defect, step, **options):
+    run.bed.defect = defect
+    with pytest.raises(Violation) as raised:
+        play(run, step, **options)
+    run.bed.defect = None
+    return dict(raised.value.findings)
+
+
+def plant_defects(run):
+    model = run.model
+    found = violated_by(run, defects.login_restarts_the_containers, Step("login", "ann", "node1"))
+    assert "was stopped" in found[Invariant.RESTARTS]
+
+    found = violated_by(run, defects.rotate_keeps_the_key, Step("rotate", "ann"))
+    assert "still has the old key" in found[Invariant.RESULTS]
+    model.retired_keys -= run.bed.cluster_keys("node1")
+
+    play(run, Step("login", "bob", "node1"))
+    revoke = Step("revoke", "ann", subject="bob@laptop")
+    found = violated_by(run, defects.revoke_keeps_the_token, revoke, settle_within_s=0)
+    assert "200 for the revoked token bob@laptop" in found[Invariant.CREDENTIALS]
+    play(run, revoke)
+
+    assert model.volumes["shop/data"].rows
+    found = violated_by(run, defects.deploy_replaces_a_volume_silently, Step("rename_volume", "ann", subject="shop"))
+    assert "with 0 rows" in found[Invariant.FRESHNESS]
+    model.projects["shop"].volume, model.volumes["shop/files"] = "files", Volume()
+    run.settle()
+
+    (target,) = model.up - {model.volumes["shop/data"].home}
+    found = violated_by(run, defects.move_deletes_the_source_without_copying, Step("move", "ann", target, "shop/data"))
+    assert f"not on the disk of {target}" in found[Invariant.DURABILITY]
