@@ -66,6 +66,20 @@ test("a service is scaled, stopped and started, and the project is rolled back",
   assert.equal(await page.getByRole("table", { name: "Releases" }).getByRole("button").count(), 0)
 })
 
+test("a restart is not called a rollback, and marks no instance as a new version", async (t) => {
+  const { page, server, world } = await visit(t, null, PROJECT)
+  world.report({ kind: "unplaceable", role: "shop", message: "volume `data` is gone" })
+  const roles = world.roleInfos()
+  const update = { from: "v3", to: "v3", step: null, direction: "forward", paused: false, waits_for: null }
+  world.roleInfos = () => ({ ...roles, shop: { ...roles["shop"]!, update, rollback_to: "v3" } })
+  await page.goto(`${server.url}/project?name=shop`)
+  await page.getByRole("button", { name: "Undo the restart" }).waitFor()
+  await page.getByText("Restarting:").waitFor()
+  await page.getByRole("list", { name: "Problems" }).locator("code", { hasText: "data" }).waitFor()
+  await page.locator(".block").first().waitFor()
+  assert.equal(await page.locator(".block.new").count(), 0)
+})
+
 test("on a phone, with hostile text and a dead node, a project fits and stays text", async (t) => {
   const phone = { colorScheme: "dark", viewport: { width: 360, height: 800 }, reducedMotion: "reduce" } as const
   const { page, server, world, expected } = await visit(t, null, { ...PROJECT, hostile: true }, {}, phone)

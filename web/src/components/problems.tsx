@@ -9,6 +9,7 @@ import { link } from "../lib/router.ts"
 import { Command } from "./dialog.tsx"
 import { assignRoleColours } from "./instance-blocks.tsx"
 import { useRoleLink } from "./projects.tsx"
+import { Prose } from "./prose.tsx"
 import { RollbackButton } from "./role-actions.tsx"
 
 const FRESH_MS = 8000
@@ -47,7 +48,12 @@ export function ProblemList({ only = () => true, roles }: Props) {
       <ul class="problems" aria-label="Problems">
         {problems.slice(0, all ? undefined : SHOWN_AT_FIRST).map((one) => {
           const page = one.role ? linkTo(one.role) : one.node && link("node", { name: one.node })
-          const [message, logs, role] = [<strong>{one.message}</strong>, logsOf(one), roles?.[one.role ?? ""]]
+          const message = (
+            <strong>
+              <Prose text={one.message} />
+            </strong>
+          )
+          const [logs, role] = [logsOf(one), roles?.[one.role ?? ""]]
           return (
             <li key={`${one.kind} ${one.role} ${one.subject}`}>
               <i class={`mark ${one.severity}`} role="img" aria-label={one.severity} />
@@ -55,8 +61,7 @@ export function ProblemList({ only = () => true, roles }: Props) {
                 {page ? <a href={page}>{message}</a> : message}{" "}
                 <small class="soft nowrap">for {duration(Math.ceil((found!.at - one.since + 1) / 1000) * 1000)}</small>
                 <p class="soft">
-                  {one.remedy.split("`").map((text, i) => (i % 2 === 1 ? <code>{text}</code> : text))}{" "}
-                  {one.command !== null && <Command line={one.command} />}
+                  <Prose text={one.remedy} /> {one.command !== null && <Command line={one.command} />}
                 </p>
               </div>
               <div class="row">

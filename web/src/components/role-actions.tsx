@@ -1,6 +1,7 @@
 /** What an operator can do with a role: deploy, roll back, restart, scale, and control a rollout. */
 import { useState } from "preact/hooks"
 import type { RoleInfo, Update } from "../api/types.ts"
+import type { Action } from "../api/verwalter.ts"
 import { suggestedVersion } from "../lib/cluster.ts"
 import { plural } from "../lib/format.ts"
 import { ActionButton, useMayAct } from "./dialog.tsx"
@@ -31,9 +32,24 @@ export function RollbackButton({ name, role: { update, rollback_to, version } }:
   const hasAction = rollback_to !== undefined // other schedulers can only revert a running update
   const target = hasAction ? rollback_to : update?.from
   if (!target || update?.direction === "backward" || update?.rollback) return null
+  const action: Action = hasAction
+    ? { role: name, action: "rollback", version: target }
+    : { role: name, action: "revert" }
+  if (update !== null && update.from === update.to)
+    return (
+      <ActionButton
+        action={action}
+        title={`Undo the restart of ${name}?`}
+        text="The new instances are replaced again."
+        confirm="Undo"
+        danger
+      >
+        Undo the restart …
+      </ActionButton>
+    )
   return (
     <ActionButton
-      action={hasAction ? { role: name, action: "rollback", version: target } : { role: name, action: "revert" }}
+      action={action}
       title={`Roll ${name} back to ${target}?`}
       text={`Instances of ${update?.to ?? version} are replaced by ${target}. Database migrations are not undone.`}
       confirm="Roll back"

@@ -8,6 +8,7 @@ import { link, setParams } from "../lib/router.ts"
 import { LoadError } from "./async.tsx"
 import { ActionButton } from "./dialog.tsx"
 import { InstanceTable } from "./instance-table.tsx"
+import { Prose } from "./prose.tsx"
 import { LastRun, WhyUnplaced } from "./role-state.tsx"
 
 const COLUMNS = 8
@@ -88,7 +89,11 @@ function Row({ status, image, isOpen }: { status: ServiceStatus; image: ImageSou
       <td>
         <span class={TONES[state]}>{state}</span>
         {state === "stopping" && instances.length > 0 && <div class="note small soft">only its surplus instances</div>}
-        {error && <div class={`note small ${TONES[state] ?? "soft"}`}>{error}</div>}
+        {error && (
+          <div class={`note small ${TONES[state] ?? "soft"}`}>
+            <Prose text={error} />
+          </div>
+        )}
         <ManualCount status={status} />
         {job && <Job job={job} />}
       </td>

@@ -29,7 +29,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
               const nextAt = role.jobs[`backup-${shortName}`]?.next_at
               return (
                 <tr key={volume.name}>
-                  <td class="breaks">
+                  <td>
                     <strong>{shortName}</strong>
                   </td>
                   <td>

@@ -56,6 +56,10 @@ export function suggestedVersion({ versions: [newest], version, failed_versions 
   return newest === undefined || newest === version || Object.hasOwn(failed_versions, newest) ? undefined : newest
 }
 
+/** The version whose instances are marked as new. A restart has none. */
+export const newerVersion = ({ update }: RoleInfo): string | undefined =>
+  update?.from === update?.to ? undefined : update?.to
+
 /** How far a project's update is, among the services that it replaces. */
 export function replacementOf(replacing: ProjectSummary["replacing"], instances: InstanceInfo[]) {
   const concerned = instances.filter((one) => Object.hasOwn(replacing, one.daemon))

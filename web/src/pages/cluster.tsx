@@ -8,7 +8,7 @@ import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
 import { Headline, ProblemList, useInstances, useProblems } from "../components/problems.tsx"
 import { SiteLink, useProjects, useRoleLink, type Projects } from "../components/projects.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
-import { isRemoved, labelOf, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
+import { isRemoved, labelOf, newerVersion, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
 import { plural } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 
@@ -95,7 +95,7 @@ function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Pro
               {readyCount(role, own)}
               {problem && <small class={`line ${toneOf(problem)}`}>{labelOf(problem)}</small>}
             </span>
-            {instances && <Blocks instances={own} newer={role.update?.to} />}
+            {instances && <Blocks instances={own} newer={newerVersion(role)} />}
             <RolloutProgress name={name} role={role} instances={own} />
           </li>
         )

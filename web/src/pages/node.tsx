@@ -43,7 +43,7 @@ export function NodePage({ params }: { params: URLSearchParams }) {
           )}
         </section>
       )}
-      <Resources name={name} range={range} markers={markers} />
+      {!isGone && <Resources name={name} range={range} markers={markers} />}
       {node?.state !== "dead" && !isGone && <ProcessTable node={name} />}
     </>
   )

@@ -14,7 +14,7 @@ import { RollbackButton, RolloutButtons } from "../components/role-actions.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
 import { ServiceTable } from "../components/service-table.tsx"
 import { VolumeTable } from "../components/volume-table.tsx"
-import { isRemoved } from "../lib/cluster.ts"
+import { isRemoved, newerVersion } from "../lib/cluster.ts"
 import { describeEndpoint, publicHost, urlOf } from "../lib/endpoints.ts"
 import { listed } from "../lib/format.ts"
 import { go, link } from "../lib/router.ts"
@@ -88,7 +88,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
             </p>
           )}
         </Async>
-        {instances.length > 0 && <Blocks instances={instances} newer={role?.update?.to} />}
+        {instances.length > 0 && <Blocks instances={instances} newer={role && newerVersion(role)} />}
         {project && <Endpoints endpoints={project.endpoints} />}
         <RoleProblems name={name} instances={instances} />
         {role && <RolloutProgress name={name} role={role} instances={instances} />}

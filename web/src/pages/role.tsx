@@ -11,7 +11,7 @@ import { Performance } from "../components/performance.tsx"
 import { RoleProblems, useInstances } from "../components/problems.tsx"
 import { RoleActions, ScaleButtons } from "../components/role-actions.tsx"
 import { LastRun, readyCount, RolloutProgress, WhyUnplaced } from "../components/role-state.tsx"
-import { isRemoved, type Instance } from "../lib/cluster.ts"
+import { isRemoved, newerVersion, type Instance } from "../lib/cluster.ts"
 import { time } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 import { parseRange } from "../lib/time-range.ts"
@@ -50,7 +50,7 @@ export function RolePage({ params }: { params: URLSearchParams }) {
             )
           }
         </Async>
-        {role && instances && <Blocks instances={instances} newer={role.update?.to} />}
+        {role && instances && <Blocks instances={instances} newer={newerVersion(role)} />}
         <RoleProblems name={name} instances={instances ?? []} />
         {role && <RolloutProgress name={name} role={role} instances={instances ?? []} />}
       </header>
