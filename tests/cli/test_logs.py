@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from manor.cli import logs
-from manor.http.client import NoAnswer
+from manor.http.client import NoAnswer, Refused
 from manor.http.errors import HttpProblem
 from manor.lithos.formats.output import part, times_of
 from manor.verwalter.api import log_search
@@ -143,6 +143,20 @@ def test_tail_counts_for_each_container_and_lines_for_each_node(nodes, node, run
     assert run("shop --tail 1 --grep 3")[0] == ["3", "13", "23"]
     assert run("shop --tail 0") == ([], "")
     assert run("shop --lines 2")[0] == ["13", "14", "23", "24"]
+
+
+def test_a_misspelt_name_gets_one_line(nodes, run, tmp_path, monkeypatch, capsys):
+    def refuse(**_):
+        raise Refused("no such role", 404, {})
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {web: {image: a}}")
+    nodes["a"].page = refuse
+    assert run("web")[1] == "manor logs: a: its output is missing: no such role\n"
+    nodes["b"].page = refuse
+    assert logs.logs(["wbe"]) == 3
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.endswith("`wbe` is neither a deployed project nor a service of `shop`, which has web")
 
 
 def test_a_daemon_an_instance_or_a_job_is_selected(node, run):

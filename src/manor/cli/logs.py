@@ -64,8 +64,7 @@ def _run(context: Context) -> None:
             if not nodes:
                 raise ManorError(f"unknown node `{options.node}`; the nodes are {', '.join(known)}")
             _print_available(agent, nodes, options)
-            if not options.follow and all(node.error for node in nodes):
-                raise NoConnection(f"no node returned the logs of `{sources[0][0]}`")
+            _report_failures(context, nodes)
             for role, query in sources:
                 _report_omissions([node for node in nodes if node.source == (role, query)], query)
             if options.follow:
@@ -172,6 +171,7 @@ class _NodeLog:
     def __init__(self, name: str, role: str, query: OutputQuery) -> None:
         self.name = name
         self.error: ManorError | None = None
+        self.is_unknown = False  # the node has never heard of the project
         self.truncated = False
         self.instances: set[str] = set()
         self.source = self._role, self._query = role, query
@@ -192,7 +192,8 @@ class _NodeLog:
                 yield from self._search_locally(agent)
             self.error = None
         except (NoConnection, Refused) as error:
-            if self.error is None:
+            self.is_unknown = isinstance(error, Refused) and error.status == 404 and self._cursor is None
+            if self.error is None and not self.is_unknown:
                 _warn(f"{self.name}: its output is missing: {error}")
             self.error = error
 
@@ -280,6 +281,31 @@ def format_line(node: str, line: OutputLine, *, colour: bool = False, timestamp:
 
 def _format_time(moment_ms: int) -> str:
     return datetime.fromtimestamp(moment_ms // 1000).astimezone().isoformat()
+
+
+def _report_failures(context: Context, nodes: Sequence[_NodeLog]) -> None:
+    """A name that no node knows gets one line in all. Raises NoConnection if there is nothing to read."""
+    problems = []
+    for name in dict.fromkeys(node.source[0] for node in nodes):
+        own = [node for node in nodes if node.source[0] == name]
+        if all(node.is_unknown for node in own):
+            problems.append(_describe_unknown(context.project, name))
+        else:
+            problems += [f"{node.name}: its output is missing: {node.error}" for node in own if node.is_unknown]
+    is_fatal = not context.options.follow and all(node.error for node in nodes)
+    if is_fatal and not all(node.is_unknown for node in nodes):
+        problems.append(f"no node returned the logs of `{nodes[0].source[0]}`")
+    for problem in problems[:-1] if is_fatal else problems:
+        _warn(problem)
+    if is_fatal:
+        raise NoConnection(problems[-1])
+
+
+def _describe_unknown(selection: ProjectSelection, name: str) -> str:
+    project, services = selection.local_services() or (name, [])
+    if project != name and services:
+        return f"`{name}` is neither a deployed project nor a service of `{project}`, which has {', '.join(services)}"
+    return f"the project `{name}` is not deployed; `manor status` lists those that are"
 
 
 def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
