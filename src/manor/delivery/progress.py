@@ -120,6 +120,7 @@ class QuietDisplay:
 
     def __init__(self, inner: Display) -> None:
         self.inner = inner
+        self.said_once: set[str] = set()
 
     def say(self, text: str) -> None:
         self.inner.say(text)
@@ -139,6 +140,15 @@ def say_detail(display: Display, text: str) -> None:
     """Show a message, unless the display is quiet."""
     if not isinstance(display, QuietDisplay):
         display.say(text)
+
+
+def say_once(display: Display, text: str) -> None:
+    """Show a message. A quiet display does not repeat it."""
+    if isinstance(display, QuietDisplay):
+        if text in display.said_once:
+            return
+        display.said_once.add(text)
+    display.say(text)
 
 
 def show_row(display: Display, name: str, state: str) -> None:

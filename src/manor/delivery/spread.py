@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
-from manor.delivery.progress import Display
+from manor.delivery.progress import Display, say_once
 from manor.delivery.retry import RESTART_WITHIN_S, retrying
 from manor.http.client import Client
 
@@ -21,7 +21,7 @@ ERROR_PERSISTS_S: Final = 5.0  # a reported error may be that of an earlier atte
 
 
 def report_down(display: Display, host: str) -> None:
-    display.say(f"{host} is down; it fetches what it needs when it is back")
+    say_once(display, f"{host} is down; it fetches what it needs when it is back")
 
 
 class Spread:
