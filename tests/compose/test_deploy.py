@@ -178,8 +178,9 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     serves("db:5432/starts", PASSWORD)  # started once
 
     assert manor("kill", "wiki/db") == "wiki/db: killed\n"
+    manor("run", "--no-deps", "wiki/web", "busybox", "true")
+    assert manor("ps", "-q", "--status", "stopped") == "db\n"
     assert manor("wait", "wiki/db") == "wiki/db: stopped\n"
-    assert "starting db" not in manor("run", "--no-deps", "wiki/web", "busybox", "true")
     retried = "for i in $(busybox seq 90); do busybox wget -qO- http://db:5432/starts && break; busybox sleep 1; done"
     assert manor("run", "wiki/web", "busybox", "sh", "-c", retried).endswith(PASSWORD * 2)  # its route may come later
     assert "wiki/data is deleted" in manor("down", "-p", "wiki", "-v", "--yes")

@@ -149,8 +149,10 @@ def test_only_a_service_that_writes_to_a_volume_may_start_without_a_time_limit(d
         text = f"executable: /x\nvolumes: {{/data: !Volume {{name: data, read-only: {read_only}}}}}"
         (directory / f"config/{name}.yaml").write_text(text)
         daemons[name] = {"image": "i", "config": f"/config/{name}.yaml", "patient": True}
+    daemons["native"] = {"image": "i", "config": "/config/db.yaml"}
     limit_patience(Release("shop", ProjectRole(image="i"), directory, "i", {"daemons": daemons}))
     assert (daemons["db"]["patient"], daemons["nginx"]["patient"]) == (True, False)
+    assert "patient" not in daemons["native"]
 
 
 def test_a_dockerfiles_start_interval_is_kept_from_buildah():

@@ -29,6 +29,7 @@ from manor.deployment.rollback import start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import manual_counts, schedule_of
+from manor.deployment.start_times import limit_patience
 from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
@@ -81,6 +82,8 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     safeguard.check_roles(roles)
     build_roles(options, directory, roles, display)
     releases = [release_of(directory, name, role) for name, role in roles.items()]
+    for release in releases:  # the files of `--show` must give the release that their Compose file gave
+        limit_patience(release)
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)
 

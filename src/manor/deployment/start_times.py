@@ -31,7 +31,8 @@ def extend_up_timeout(release: Release) -> None:
 
 def limit_patience(release: Release) -> None:
     """Keep the time limit for services that only read their volumes: stopping those can damage nothing."""
-    for daemon in release.metadata["daemons"].values():
-        if (root := release.root_of(daemon["image"])) is not None:
+    for daemon in (release.metadata.get("daemons") or {}).values():
+        is_patient = isinstance(daemon, dict) and daemon.get("patient") is True
+        if is_patient and (root := release.root_of(daemon["image"])) is not None:
             volumes = read_container(root, daemon["config"]).value.volumes.values()
             daemon["patient"] = any(isinstance(volume, DataVolume) and not volume.read_only for volume in volumes)
