@@ -40,10 +40,10 @@ test-machines-quick:
 test-install: setup
 	scripts/check-install $(ARGS)
 
-# arm64 under QEMU, and Ubuntu's differences; see docs/install.md
+# arm64 under QEMU, Ubuntu's differences and Debian 13's buildah; see docs/install.md
 test-targets:
-	@scripts/setup demo targets
-	MANOR_TARGETS=1 .venv/bin/python -m pytest tests/packaging/targets $(ARGS)
+	@scripts/setup demo test targets
+	MANOR_TARGETS=1 .venv/bin/python -m pytest tests/packaging/targets tests/vagga/dockerfiles $(ARGS)
 
 # Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
 chaos:
@@ -60,10 +60,11 @@ sequences:
 	@scripts/setup demo test
 	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(COMMANDS:%=--commands %) $(REPLAY:%=--replay %) $(ARGS)
 
-# What containers observe under a real Docker engine; see docs/internals/docker-reference.md
+# What containers observe, and what a Dockerfile builds, under a real Docker engine; see docs/internals/docker-reference.md
 record-docker:
 	@scripts/setup demo test
 	.venv/bin/python -m tests.compose.reference
+	.venv/bin/python -m tests.vagga.dockerfiles
 
 simulate: venv
 	MANOR_SIMULATE=$(SEEDS) .venv/bin/python -m pytest -n 2 -m simulate $(ARGS)
