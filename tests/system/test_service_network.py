@@ -35,12 +35,18 @@ roles:
   shop:
     daemons:
       web: {instances: 2, domains: ["shop.test:80"], publish: ["8080:80"], placement: {require: ["!host=node1"]}}
+      peer: {instances: {per-node: 1}, networks: [back]}
     commands: {get: {}}
 """
 WEB = """
 executable: /bin/busybox
 arguments: [httpd, -f, -h, /www]
 readiness: {tcp: 80}
+"""
+PEER = """
+executable: /bin/busybox
+arguments: [httpd, -f, -p, "81", -h, /bin]
+networks: [back]
 """
 GET = """
 kind: Command
@@ -89,6 +95,7 @@ class User:
     def deploy(self, version):
         image = f"shop.{version}"
         files = {"config/web.yaml": WEB, "config/get.yaml": GET, "www/index.html": version, "etc/hosts": ""}
+        files["config/peer.yaml"] = PEER
         self.write({f"{image}/{name}": text for name, text in files.items()})
         for name in ("bin", "dev", "proc", "sys"):
             (self.directory / image / name).mkdir()
@@ -107,6 +114,19 @@ class User:
         """From node1, which runs no instance."""
         code = f"import urllib.request as r; print(r.urlopen({self.url!r}, timeout=5).read().decode(), end='')"
         return self.cluster.run("node1", "sh", "-c", 'python3 -c "$0" 2>&1 | tail -n 1', code)
+
+    def crosses_overlay(self):
+        """Whether node1's `peer` downloads a file of many packets from node2's, on an undeclared port."""
+        backend = self.service_map()["services"]["shop/peer"]["backends"].get("node2", {})
+        instances = json.loads(self.cluster.file("node1", "/run/lithos/status.json").read_text())["instances"]
+        pids = [one["pid"] for one in instances if "/peer-" in one["name"] and one["state"] == "ready"]
+        if not pids or not (addresses := backend.get("ready_addresses")):
+            return False
+        code = (
+            f"import urllib.request as r; print(len(r.urlopen('http://{addresses[0]}:81/busybox', timeout=20).read()))"
+        )
+        size = self.cluster.run("node1", "sh", "-c", 'nsenter -n -t "$0" python3 -c "$1" || :', str(pids[0]), code)
+        return size.strip() == str(os.path.getsize("/bin/busybox"))
 
     def browse(self, node, port=80):
         """Through the ingress, from outside."""
@@ -166,6 +186,7 @@ def deploy_and_resolve(user):
     assert "refused" in user.manor("run", "shop", "get", "http://web.shop:81/", status=7).stderr
     assert "shop/cmd.get | wget" in user.manor("logs", "shop", "--since", "1h", "--grep", "refused").stdout
     wait_until(lambda: user.fetch() == "v1")
+    wait_until(user.crosses_overlay, user.describe)
 
 
 def publish(user):
@@ -213,9 +234,20 @@ def encrypt(user):
         cluster.run(node, "sh", "-c", "mkdir /dev/net && mknod /dev/net/tun c 10 200")
     assert "is in use" in user.setup("--encrypt-network", "10.215.0.0/16", status=1).stderr
     user.setup("--encrypt")
-    mesh = {f"node{number}": {"address": f"10.212.0.{number}"} for number in (1, 2, 3)}
-    wait_until(lambda: all(user.service_map(node)["nodes"] == mesh for node in mesh), lambda: str(user.service_map()))
+    mesh = {f"node{number}": f"10.212.0.{number}" for number in (1, 2, 3)}
+
+    def addresses(node):
+        return {name: one.get("address") for name, one in user.service_map(node)["nodes"].items()}
+
+    def received_in_wireguard():
+        return int(cluster.run("node1", "cat", "/sys/class/net/manor0/statistics/rx_bytes"))
+
+    wait_until(lambda: all(addresses(node) == mesh for node in mesh), lambda: str(user.service_map()))
     wait_until(lambda: user.fetch() == "v2")
+    wait_until(lambda: " local 10.212.0.1 " in cluster.run("node1", "ip", "-d", "link"), user.describe)
+    before = received_in_wireguard()
+    wait_until(user.crosses_overlay, user.describe)
+    assert received_in_wireguard() - before > os.path.getsize("/bin/busybox")
     assert user.url == url and user.open_ports("node2") == {22, 80, 443, 8080}
     assert "nothing had to be changed" in user.setup().stdout
     findings = user.manor("doctor", "--cluster", "default", status=None).stdout
