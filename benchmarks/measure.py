@@ -46,7 +46,7 @@ class Row:
         if self.peers:
             line += f" {self.ours / self.peers:>7.2f} x {self.peer} ({self.peers:.3f} {self.unit})"
         if self.at_most is not None:
-            line += f"  {'TOO MUCH: ' * self.is_too_much}at most {self.at_most:.2g}{' x' * bool(self.peers)}"
+            line += f"  {'TOO MUCH: ' * self.is_too_much}at most {self.at_most:.3g}{' x' * bool(self.peers)}"
         return line + (f"  {self.note}" if self.note else "")
 
 

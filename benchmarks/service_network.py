@@ -2,6 +2,10 @@
 
 Three nodes in network namespaces run verwalter and lithos. Every service is scheduled on every node and has its entries
 in the nftables maps, but only `db` runs containers. The peer is a direct connection to the same container.
+
+Undeclared ports are measured from a container with `networks`, to a service on its own node and to one on another. The
+peer is the instance's own address. Across nodes that crosses the tunnel too, so a second peer is a connection between
+the two nodes themselves, without containers.
 """
 
 from __future__ import annotations
@@ -22,11 +26,13 @@ from pathlib import Path
 from benchmarks.measure import Row, Size, in_turn
 from manor.trust.keys import generate_key
 from tests.lithos.machine import BIN, wait_until
-from tests.lithos.network.lan import Host, Lan
+from tests.lithos.network.lan import CONFIGS, Host, Lan, Namespace
 from tests.verwalter.cluster import SETTINGS, Cluster
 
 SERVICES_PER_ROLE = 10
 PORT = 9000
+MEMBER = {**CONFIGS["idle"], "networks": ["back"]}
+MEMBERS = {"client": "a", "near": "a", "far": "b"}  # service -> node
 
 
 def run(size: Size) -> Iterable[Row]:
@@ -35,7 +41,7 @@ def run(size: Size) -> Iterable[Row]:
         subprocess.run(
             ["cc", "-static", "-o", lan.guest, Path(__file__).parents[1] / "tests/lithos/guest.c"], check=True
         )
-        nodes = [lan.node(name) for name in "abc"]
+        nodes = [lan.node(name, {"member": MEMBER}) for name in "abc"]
         start_cluster(lan, nodes, Path(name), roles)
         services = f"{roles * SERVICES_PER_ROLE:,} services"
         delays = [propagation_s(nodes, nodes[turn % 3]) for turn in range(changes)]
@@ -49,6 +55,36 @@ def run(size: Size) -> Iterable[Row]:
             21, *(partial(nodes[0].call, connect_us, one, listener, connections) for one in addresses)
         )
         yield Row(f"{services}: connect to a virtual IP", virtual, "µs", "direct", direct, at_most=1.1)
+        yield from undeclared_ports(lan, services, connections // 5)
+
+
+def undeclared_ports(lan: Lan, services: str, connections: int) -> Iterable[Row]:
+    client, near, far = (lan.hosts[node].container(f"shop/{name}-a.0") for name, node in MEMBERS.items())
+    a, b = lan.hosts["a"], lan.hosts["b"]
+    listeners = {one: lan.enter_context(one.call(socket.create_server, ("", PORT))) for one in (near, far, b)}
+    paths = [
+        (client, client.resolve("near"), near),
+        (client, near.address, near),
+        (client, client.resolve("far"), far),
+        (client, far.address, far),
+        (a, b.address, b),
+    ]
+
+    def is_open(source: Namespace, address: str, server: Namespace) -> bool:
+        with source.socket(timeout=1) as probe:
+            if probe.connect_ex((address, PORT)):
+                return False
+        listeners[server].accept()[0].close()
+        return True
+
+    for path in paths:
+        wait_until(partial(is_open, *path), a.machine.describe)
+    works = (partial(source.call, connect_us, to, listeners[server], connections) for source, to, server in paths)
+    to_near, near_direct, to_far, far_direct, between_nodes = in_turn(105, *works)
+    what = f"{services}: an undeclared port"
+    yield Row(f"{what} on the same node", to_near, "µs", "direct", near_direct, at_most=1.15)
+    yield Row(f"{what} on another node", to_far, "µs", "direct", far_direct, at_most=1.15)
+    yield Row(f"{what} on another node", to_far, "µs", "node to node", between_nodes, at_most=1.15)
 
 
 def start_cluster(lan: Lan, nodes: list[Host], directory: Path, role_count: int) -> None:
@@ -58,6 +94,8 @@ def start_cluster(lan: Lan, nodes: list[Host], directory: Path, role_count: int)
         f"role{number}": {f"s{one}": everywhere for one in range(SERVICES_PER_ROLE)} for number in range(role_count)
     }
     roles["shop"] = {"db": everywhere, "single": {"listen": [PORT], "placement": {"require": ["host=a"]}}}
+    for name, host in MEMBERS.items():
+        roles["shop"][name] = {"networks": ["back"], "placement": {"require": [f"host={host}"]}}
     declared = {
         role: {"template": "none/v1", "sandbox": "shop" if role == "shop" else "blog", "daemons": daemons}
         for role, daemons in roles.items()
@@ -88,6 +126,11 @@ def start_cluster(lan: Lan, nodes: list[Host], directory: Path, role_count: int)
         wait_until(
             lambda file=deployed: file.exists() and '"shop"' in file.read_text(), partial(cluster.log, node.name)
         )
+    for node in nodes:  # only now does a node have the subnet that these need
+        wait_until((node.machine.root / "var/services.json").exists)
+        members = {f"{name}-a": "member" for name, host in MEMBERS.items() if host == node.name}
+        lan.place(node, "shop", **{"db-a": "gated", "single-a": "idle"}, **members)
+        node.machine.signal(signal.SIGHUP)
 
 
 def propagation_s(nodes: list[Host], victim: Host) -> float:
