@@ -36,12 +36,15 @@ services:
     command: [../../../bin/observe, checks, unchecked, "@{x}", "", "7"]
     user: "1000:0"
     healthcheck: { disable: true }
+    network_mode: service:private
+    environment: { PEER: "127.0.0.1:7310" }
   empty-entrypoint:
     <<: *settings
     entrypoint: ""
     command: observe checks
     user: "4321"
-    environment: { FROM_FILE: for the check }
+    network_mode: none
+    environment: { FROM_FILE: for the check, PEER: named }
     healthcheck: { test: [CMD, record-check, "$$FROM_FILE"], interval: 1000ms, timeout: 1m30s, retries: "50" }
   mounted-program:
     <<: *settings
