@@ -65,6 +65,16 @@ def test_the_volumes_of_images_and_dockerfiles_are_announced(cluster):
     assert len(cluster.said) == 5
 
 
+def test_only_a_volume_that_was_dropped_is_called_unused(cluster, tmp_path):
+    (tmp_path / "compose.yaml").write_text(
+        "services: {a: {image: 'oci:x'}, b: {image: 'oci:x', network_mode: 'service:a'}}"
+    )
+    cluster.role["volumes"] = {"a.network": "node1", "old": "node1"}
+    daemon = {"named_volumes": ["a.network", "old"], "hostname": {}}
+    prepare(cluster, {"daemons": {"a": daemon}, "container_format": 2})
+    assert cluster.said == ["shop: warning: no service mounts the volume `old` any more; its data is kept"]
+
+
 def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
     with pytest.raises(DeployFailed, match="`mounted` and the removed service `db` would share the volume `named`"):
         prepare(cluster, {"daemons": {"db": {"named_volumes": ["named"]}}})

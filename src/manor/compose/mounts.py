@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.compose.binds import Binds
+from manor.compose.network_mode import anchor_volume
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.parser.short_syntax import parse_bytes
@@ -123,7 +124,8 @@ class Mounts:
         options = self.image_options
         policy = VolumePolicy(options.get("volume-prefix"), options.get("temporary-volumes", False))
         of_image = {path: policy.mount(path) for path in volume_mount_points([*declared, *self._anonymous])}
-        mounts = {path: Tagged(mount.tag, mount.options) for path, mount in of_image.items()} | self.volumes
+        mounts = {path: Tagged(mount.tag, mount.options) for path, mount in of_image.items()}
+        mounts |= self.volumes | anchor_volume(self._service)
         return {
             path: DataVolume(**{key.replace("-", "_"): value for key, value in mount.value.items()})
             for path, mount in mounts.items()
