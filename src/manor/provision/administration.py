@@ -15,7 +15,7 @@ from manor.provision.errors import SetupFailed
 from manor.provision.key_files import generate_identity
 from manor.provision.record import Record, live_tokens, parse_tokens, with_tokens
 from manor.provision.ssh_nodes import SshNodes
-from manor.provision.survey import NOT_SET_UP, Survey, publish, survey_cluster
+from manor.provision.survey import NOT_SET_UP, Survey, publish, survey_after_failures, survey_cluster
 from manor.trust.keys import generate_key
 from manor.trust.tokens import TokenEntry
 
@@ -77,7 +77,7 @@ def list_tokens(cluster: Cluster, warn: Say) -> tuple[TokenEntry, ...]:
 def rotate(cluster: Cluster, say: Say, warn: Say) -> None:
     nodes = SshNodes(cluster)
     with nodes.locked(survey_cluster(nodes, cluster.file)):
-        survey = survey_cluster(nodes, cluster.file)  # again: the last holder of the lock may have changed things
+        survey = survey_after_failures(nodes, cluster.file)  # again: the last lock holder may have changed things
         identities = {path: generate_identity() for path in survey.require_record().secret_keys}
         credentials.rotate_keys(nodes, survey, generate_key(), identities, say)
     _warn_about(survey, survey.unreachable, warn)

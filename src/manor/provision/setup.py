@@ -7,7 +7,6 @@ Setup is idempotent: a second run, from any computer, changes only what differs.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +21,7 @@ from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
 from manor.provision.errors import SetupFailed, refuse_if
 from manor.provision.fault_tolerance import fault_tolerance
-from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S, has_leader, in_parallel, wait_until_joined
+from manor.provision.joining import has_leader, in_parallel, wait_until_joined
 from manor.provision.packages import (
     Package,
     ensure_built,
@@ -37,7 +36,7 @@ from manor.provision.preflight import Facts, gather_facts, problems_of
 from manor.provision.readmission import readmit
 from manor.provision.record import Record, Settings, live_tokens, with_settings, with_tokens
 from manor.provision.ssh_nodes import SshNodes
-from manor.provision.survey import Survey, survey_cluster
+from manor.provision.survey import survey_after_failures
 from manor.trust.keys import generate_key
 from manor.trust.tokens import Tokens
 from manor.verwalter.limits import NODES_MAX
@@ -59,16 +58,6 @@ def setup(cluster: Cluster, options: SetupOptions, display: Display) -> int:
     return 0
 
 
-def _survey_after_failures(nodes: SshNodes, cluster: Cluster, named: Sequence[str]) -> Survey:
-    """Read the cluster, once its members have had the time to notice which of the unreachable ones are down."""
-    deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
-    while True:
-        survey = survey_cluster(nodes, cluster.file, named)
-        if survey.seen_running.isdisjoint(survey.unreachable) or time.monotonic() > deadline:
-            return survey
-        time.sleep(4 * POLL_S)
-
-
 class _Setup:
     """One run. The constructor reads the cluster; nothing is changed until `_check` has passed."""
 
@@ -82,7 +71,7 @@ class _Setup:
         self.options = options
         self.display = display
         self.nodes = nodes
-        self.survey = _survey_after_failures(nodes, cluster, options.hosts)
+        self.survey = survey_after_failures(nodes, cluster.file, options.hosts)
         self.logins = planning.logins_to_set_up(self.survey)
         self.states = {
             self.survey.logins[name]: state for name, state in self.survey.reached.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -9,6 +10,7 @@ from typing import Final, Protocol
 from manor.provision.adoption import adopt, is_same_cluster
 from manor.provision.clusters import ClusterFile, Host
 from manor.provision.errors import SetupFailed, TwoClusters
+from manor.provision.joining import FAILURE_DETECTED_WITHIN_S, POLL_S
 from manor.provision.node_state import CLUSTER_KEY, NodeState
 from manor.provision.record import Record, without_member
 
@@ -104,6 +106,16 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
         joining={login: state for login in named if isinstance(state := read[login], NodeState)},
         dropped=[login for login in start if login not in named and isinstance(read[login], NodeState)],
     )
+
+
+def survey_after_failures(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) -> Survey:
+    """Read the cluster, once its members have had the time to notice which of the unreachable ones are down."""
+    deadline = time.monotonic() + FAILURE_DETECTED_WITHIN_S
+    while True:
+        survey = survey_cluster(nodes, saved, named)
+        if survey.seen_running.isdisjoint(survey.unreachable) or time.monotonic() > deadline:
+            return survey
+        time.sleep(4 * POLL_S)
 
 
 def _one_cluster(
