@@ -21,7 +21,7 @@ def create(run, step):
 def setup(run, step):
     """It leaves out members that are down."""
     with run.writing():
-        run.manor("setup", "--package", run.bed.package)
+        run.manor("setup", "--package", run.bed.package, statuses=(0, 1) if run.model.down else (0,))
 
 
 def add(run, step):

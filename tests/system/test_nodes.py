@@ -120,6 +120,7 @@ def replace(operator):
         return not any(peer["available"] for peer in cantal.get("/v1/peers")["peers"] if peer["hostname"] == "node1")
 
     wait_until("node1 is down for both", lambda: all(map(is_seen_down, cantals)), within_s=WITHIN_S)
+    assert "node1 is down and is left out" in operator.manor("setup", status=1).stdout
     setup, _ = operator.follow("Replacing a dead node")
     assert "node1 is down and is left out" in setup
     operator.wait_for_nodes(node2="alive", node3="alive", node4="alive")

@@ -54,8 +54,10 @@ def setup(cluster: Cluster, options: SetupOptions, display: Display) -> int:
         run.describe()
         return 0
     with nodes.locked(run.survey):
-        _Setup(cluster, options, display, nodes).execute()  # reads again: the last holder may have changed things
-    return 0
+        run = _Setup(cluster, options, display, nodes)  # reads again: the last holder may have changed things
+        run.execute()
+    absent = {*run.survey.unreachable, *(run.survey.logins.get(name) for name in run.survey.unreachable)}
+    return 1 if absent and (not options.hosts or absent.intersection(options.hosts)) else 0
 
 
 class _Setup:
