@@ -16,7 +16,7 @@ from manor.http.client import Client, Refused
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
-from manor.verwalter.models import NodeInfo
+from manor.verwalter.models import NodeInfo, NodeMode
 
 
 def view(pins=None, copies="", **states):
@@ -70,6 +70,15 @@ def test_a_survivor_that_is_too_old_to_recover_names_a_way_that_setup_accepts(tm
     agent = SimpleNamespace(get=lambda *_: SimpleNamespace(leader=None))
     with pytest.raises(SetupFailed, match=r"delete b from .*cluster\.yaml.*`manor setup`.*`manor node forget b`"):
         forget_nodes(survivors, agent, ["b"], recover=True)
+
+
+def test_the_last_active_node_is_not_drained_for_removal():
+    cluster = view(a="alive", b="alive")
+    cluster.nodes["b"].instances = 1
+    cluster.require_active_successor("b")
+    cluster.nodes["a"].mode = NodeMode(mode="drain")
+    with pytest.raises(SetupFailed, match="`manor node activate a`"):
+        cluster.require_active_successor("b")
 
 
 def test_a_removal_does_not_cost_the_majority():

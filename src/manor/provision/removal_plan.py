@@ -52,6 +52,14 @@ class ClusterView:
                 f"start those that are down, or give them up with `manor node forget {down}`"
             )
 
+    def require_active_successor(self, name: str) -> None:
+        """A node is drained only once others run its instances."""
+        others = sorted(self.running - {name})
+        if self.nodes[name].instances and others and all(self.nodes[other].mode.mode != "active" for other in others):
+            raise SetupFailed(
+                f"no active node could take over the instances of {name}; run `manor node activate {others[0]}` first"
+            )
+
     def require_no_last_backup(self, name: str) -> None:
         """Removal deletes a node's backups, so none may be the last trace of a volume."""
         for key, pin in sorted(self.pins.items()):
