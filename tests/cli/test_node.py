@@ -68,7 +68,7 @@ def test_a_survivor_that_is_too_old_to_recover_names_a_way_that_setup_accepts(tm
     monkeypatch.setattr(Client, "send", refuse)
     survivors = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address="192.0.2.1"),)))
     agent = SimpleNamespace(get=lambda *_: SimpleNamespace(leader=None))
-    with pytest.raises(SetupFailed, match=r"delete b from .*cluster\.yaml.*`manor setup`.*`manor node forget b`"):
+    with pytest.raises(SetupFailed, match="upgrade the survivors with `manor setup`"):
         forget_nodes(survivors, agent, ["b"], recover=True)
 
 

@@ -213,7 +213,7 @@ def test_an_interrupt_while_the_configuration_is_read_raises_nothing(project: Pr
         import os, signal, sys
         from manor.vagga import entry
         from manor.vagga.project import loader
-        loader.read_project = lambda *_: os.kill(os.getpid(), signal.SIGINT)
+        loader.read_project = lambda *_, **__: os.kill(os.getpid(), signal.SIGINT)
         sys.exit(entry.main())
         """
     words = [sys.executable, "-c", program, "x"]
