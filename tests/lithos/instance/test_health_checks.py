@@ -109,7 +109,7 @@ def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Mach
     document = json.loads((machine.run_dir / "status.json").read_text())
     assert list(document) == ["version", "written", "boot_id", "master", "instances"]
     fields = ["name", "image", "config", "state", "since", "pid", "restarts", "ports", "address", "overlay_address"]
-    fields += ["listening", "output", "error", "next_start", "oom_kills", "pending", "waits_for", "exit_status"]
+    fields += ["listening", "output", "error", "next_start", "oom_kills", "exit_status", "pending", "waits_for"]
     assert all(list(one) == fields for one in document["instances"])
     assert document["instances"][0]["output"] == str(machine.log_dir / "output/shop/api.0.log")
     shown = json.loads(machine.run("lithos_ps", "-C", machine.config, "--json").stdout)["trees"][0]
