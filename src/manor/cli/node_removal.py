@@ -116,10 +116,10 @@ class NodeRemoval:
             wait_for(FORGOTTEN_WITHIN_S, "no leader", lambda: agent.get("/v1/status")["leader"] is not None)
             view = read_view(agent)
         is_alive = view.nodes[name].state == "alive"
-        if is_alive:
-            view.require_active_successor(name)
         transfer = Transfer(self.cluster, agent, self.display.say)
         moves = self._plan_moves(view, name, transfer if is_reachable and is_alive else None)
+        if is_alive:
+            view.require_active_successor(name)
         if staying := [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]:
             self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
         if is_alive:
