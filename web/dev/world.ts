@@ -297,6 +297,7 @@ export class World {
         state: this.off.has(name) ? "dead" : "alive",
         silence_ms: 0,
         former_ids: [],
+        ambiguous: false,
         errors: {},
         instances: own.length,
         mode: { mode, since: null, until: null, drained: mode === "drain" && own.length === 0 },

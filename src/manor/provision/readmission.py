@@ -14,12 +14,14 @@ from manor.verwalter.models import NodeInfo, Status
 ADMITTED_WITHIN_S: Final = 180.0
 
 
-def readmit(cluster: Cluster, hosts: Sequence[Host], display: Display) -> bool:
+def readmit(cluster: Cluster, hosts: Sequence[Host], display: Display, *, expects_leader: bool = False) -> bool:
     """Wait until the leader counts each of these running machines, and no earlier installation of it.
 
-    Returns whether that needed a change.
+    Returns whether that needed a change. With `expects_leader`, a moment without one is no reason to skip this.
     """
-    return has_leader(cluster) and any(in_parallel(lambda host: _admit(cluster.agent(host), host, display), hosts))
+    if not (expects_leader or has_leader(cluster)):
+        return False
+    return any(in_parallel(lambda host: _admit(cluster.agent(host), host, display), hosts))
 
 
 def _admit(agent: Client, host: Host, display: Display) -> bool:
@@ -34,7 +36,7 @@ def _admit(agent: Client, host: Host, display: Display) -> bool:
             return False  # this is not the leader's view
         node = nodes.get(status.hostname)
         if node is not None and not node.former_ids:
-            return node.id == status.id
+            return node.id == status.id and not node.ambiguous
         response = act(agent, role="_cluster", action="admit_node", node=status.hostname)
         if response.get("ok") and not was_missing:
             was_missing = True

@@ -100,7 +100,7 @@ class _Setup:
         present = _with_hosts(self.cluster, hosts)
         leader = can_elect and (self.cluster.file.default_sandbox or has_scheduler)
         wait_until_joined(present, hosts, self.display, leader=leader)
-        readmitted = can_elect and readmit(present, hosts, self.display)
+        readmitted = can_elect and readmit(present, hosts, self.display, expects_leader=leader)
         self._report(hosts, changed=installed or allowed or mesh_changed or configured or readmitted)
 
     def _check(self) -> None:

@@ -183,6 +183,7 @@ class NodeInfo(Struct, kw_only=True):
     mode: NodeMode = NodeMode()
     instances: int = 0
     former_ids: list[str] = []  # dead members with the same host name, as after a reinstall
+    ambiguous: bool = False  # another member has its name and address, and is not known to be dead yet
 
 
 class Update(Struct, kw_only=True):

@@ -309,6 +309,7 @@ export type NodeInfo = {
   mode: NodeMode
   instances: number
   former_ids: Array<string>
+  ambiguous: boolean
 }
 
 export type NodeMode = {

@@ -117,6 +117,9 @@ def nodes_document(node: Node, reports: Reports) -> dict[str, Any]:
             is_former = other["id"] not in node.membership.listed or node.membership.is_called_dead(other["id"])
             if former := [*owner.get("former_ids", ()), *([other["id"]] if is_former else ())]:
                 found[member.hostname]["former_ids"] = former
+            is_same_machine = owner["self"] or entry["address"] == owner["address"]
+            if owner.get("ambiguous") or (is_same_machine and not is_former):
+                found[member.hostname]["ambiguous"] = True
     return dict(sorted(found.items()))
 
 
