@@ -2,8 +2,11 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+from manor.demo.wait import wait_until
 from tests.sequences.access_steps import note_token
 from tests.sequences.model import NODES
+
+HEARS_WITHIN_S = 200
 
 
 def create(run, step):
@@ -105,8 +108,16 @@ def kill(run, step):
 
 
 def boot(run, step):
+    """A forgotten machine must hear that it is, before a key rotation can cut it off."""
     run.bed.boot(step.node)
     run.model.running.add(step.node)
+    if step.node in run.model.forgotten:
+        agent = run.observe(step.node)
+        wait_until(
+            f"{step.node} to hear that it is forgotten",
+            lambda: step.node in agent.get("/v1/status")["forgotten_nodes"],
+            within_s=HEARS_WITHIN_S,
+        )
 
 
 def reinstall(run, step):
