@@ -19,6 +19,7 @@ from manor.config.errors import ManorError
 from manor.config.files import read_at_most
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
+from manor.vagga.inputs.downloads import without_ignored_tag
 
 VAGGA_PREFIX: Final = "vagga:"
 LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")
@@ -55,14 +56,10 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
 
 
 def _pull(service: Service, image: str, root: Path) -> Tagged:
-    reference = f"docker://{image}"
+    reference = without_ignored_tag(f"docker://{image}")
     if image.startswith(LOCAL_TRANSPORTS):
         transport, _, path = image.partition(":")
         reference = f"{transport}:{os.path.relpath(service.project.directory / path, root)}"
-    elif "@" in image:  # skopeo refuses a tag beside a digest; Docker ignores it
-        name, _, digest = image.partition("@")
-        registry, slash, last = name.rpartition("/")
-        reference = f"docker://{registry}{slash}{last.partition(':')[0]}@{digest}"
     return Tagged("Image", given({"reference": reference, **_import_options(service)}))
 
 

@@ -21,7 +21,7 @@ from manor.config.files import read_at_most
 from manor.kernel.files import write_whole
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
-from manor.vagga.inputs.downloads import IMAGE_TRANSPORTS, image_problem, run_host
+from manor.vagga.inputs.downloads import image_problem, image_reference, run_host, without_ignored_tag
 
 INSPECT_WITHIN_S: Final = 10
 THREADS_MAX: Final = 8
@@ -71,8 +71,7 @@ def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
         return _Recipe()
     if base is None:
         return _Recipe(added=frozenset(added))
-    reference = base.name if base.name.startswith(IMAGE_TRANSPORTS) else f"docker://{base.name}"
-    return _Recipe(reference, base.architecture or architecture, frozenset(added))
+    return _Recipe(image_reference(base.name), base.architecture or architecture, frozenset(added))
 
 
 def _cache_key(recipe: _Recipe, root: Path) -> str:
@@ -91,12 +90,7 @@ def _inspect(recipe: _Recipe, root: Path) -> list[str]:
     if image_problem(reference):
         return []
     transport, _, rest = reference.partition(":")
-    if transport != "docker":
-        reference = f"{transport}:{root / rest}"
-    elif "@" in rest:  # skopeo refuses a tag beside a digest
-        name, _, digest = reference.partition("@")
-        registry, _, last = name.rpartition("/")
-        reference = f"{registry}/{last.partition(':')[0]}@{digest}"
+    reference = without_ignored_tag(reference) if transport == "docker" else f"{transport}:{root / rest}"
     options = [f"--command-timeout={INSPECT_WITHIN_S}s"]
     options += [f"--override-arch={recipe.architecture}"] if recipe.architecture else []
     try:

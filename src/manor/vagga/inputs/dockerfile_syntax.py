@@ -165,9 +165,7 @@ class ParsedDockerfile:
             lines += [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
             lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
             if rewriter is not None:
-                is_stage = self._is_stage(stage.base.name, before=number)
-                base = self._by_name[stage.base.name.lower()] if is_stage else stage.base
-                lines += rewriter.begin_stage(number, base)
+                lines += rewriter.begin_stage(number, self._base(number))
             body = [
                 one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags))
                 for one in stage.body[1:]
@@ -191,8 +189,8 @@ class ParsedDockerfile:
     def volumes(self) -> tuple[BaseImage | None, set[str]]:
         """Return the image that the result starts from, and the VOLUMEs added to it. Its variables are not known."""
         chain = [max(self._needed)]
-        while self._is_stage((base := self._stages[chain[0]].base).name, before=chain[0]):
-            chain.insert(0, self._by_name[base.name.lower()])
+        while isinstance(base := self._base(chain[0]), int):
+            chain.insert(0, base)
         state, added = _StageFiles(), set[str]()
         for one in (one for number in chain for one in self._stages[number].body):
             if one.keyword in ("ENV", "ARG") and (words := _words(one.rest)):
@@ -208,8 +206,8 @@ class ParsedDockerfile:
         for number in sorted(self._needed):
             stage = self._stages[number]
             state = _StageFiles(workdir="/" if stage.base.name == "scratch" else base_workdir)
-            if self._is_stage(stage.base.name, before=number):
-                state = copy.deepcopy(states[self._by_name[stage.base.name.lower()]])
+            if isinstance(base := self._base(number), int):
+                state = copy.deepcopy(states[base])
             for one in stage.body:
                 words = [self._expand(word, state.variables) for word in _words(one.rest)]
                 origin = next((self._expand(name).lower() for name in _SOURCE.findall(one.flags)), None)
@@ -250,8 +248,7 @@ class ParsedDockerfile:
         stage = self._stages[number]
         check = next((one for one in reversed(stage.body) if one.keyword == "HEALTHCHECK"), None)
         if check is None:
-            inherits = self._is_stage(stage.base.name, before=number)
-            return self._start_interval(self._by_name[stage.base.name.lower()]) if inherits else None
+            return self._start_interval(base) if isinstance(base := self._base(number), int) else None
         found = _START_INTERVAL.search(check.flags)
         try:
             return None if found is None else _go_duration(found[1].strip("\"'"))
@@ -262,6 +259,11 @@ class ParsedDockerfile:
         yield stage.body[0].line, stage.base
         for one in stage.body:
             yield from ((one.line, BaseImage(self._expand(name))) for name in _SOURCE.findall(one.flags))
+
+    def _base(self, number: int) -> int | BaseImage:
+        """The earlier stage, or the image, that a stage starts from."""
+        base = self._stages[number].base
+        return self._by_name[base.name.lower()] if self._is_stage(base.name, before=number) else base
 
     def _is_stage(self, name: str, *, before: int) -> bool:
         return self._by_name.get(name.lower(), before) < before

@@ -29,7 +29,7 @@ from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.dockerignore import DockerIgnore
-from manor.vagga.inputs.downloads import IMAGE_TRANSPORTS, Fetcher, image_cache_inputs, image_problem
+from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem, image_reference
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.staged_context import StagedContext
@@ -104,13 +104,13 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             # Without this, an image that was cached with the builder's own TARGETARCH would be used again.
             **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
             **({} if self.lithos_config else {"lithos_config": False}),
-            "images": [image_cache_inputs(_reference(image), files) for image in self._parse(files).images],
+            "images": [image_cache_inputs(image_reference(image.name), files) for image in self._parse(files).images],
             "files": content_fields(files, self._select_context(files)),
         }
 
     def fetch(self, fetcher: Fetcher) -> Any:
         return [
-            [*image, str(fetcher.image(_reference(image), image.architecture or self.architecture))]
+            [*image, str(fetcher.image(image_reference(image.name), image.architecture or self.architecture))]
             for image in self._parse(ProjectFiles(fetcher.files.root)).images
         ]
 
@@ -184,7 +184,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
         parsed = ParsedDockerfile(self.text or files.text(self._file), self._file, self.target, args | self.args)
         for image, line in parsed.images.items():
-            if problem := image_problem(_reference(image)):
+            if problem := image_problem(image_reference(image.name)):
                 raise ConfigurationError(f"{self._file}:{line}:1: {problem}")
         return parsed
 
@@ -206,10 +206,6 @@ def _completed(config: bytes, start_interval_s: float | None, volumes: set[str])
     if volumes:
         settings["Volumes"] = {path: {} for path in sorted(volumes.union(settings.get("Volumes") or ()))}
     return json.dumps(document).encode()
-
-
-def _reference(image: BaseImage) -> str:
-    return image.name if image.name.startswith(IMAGE_TRANSPORTS) else f"docker://{image.name}"
 
 
 def _mount_digest(guest: BuildRoot, bases: Path, source: str | None) -> str:
