@@ -8,27 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
-
-import msgspec
+from typing import Final, NamedTuple
 
 from manor.lithos.process_config import IngressPort
+from manor.verwalter.ingress.locations import domain_locations, http_definitions
+from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
 from manor.verwalter.ingress.routes import Route
+from manor.verwalter.ingress.upstreams import TRIES as TRIES
+from manor.verwalter.ingress.upstreams import Upstreams, servers
 
 PLAN_FILE: Final = "plan.json"
 STATUS_FILE: Final = "status.json"
 STREAM_MODULE: Final = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
-TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
-
-
-class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node serves. `addresses`: service -> virtual IP. `certificates`: domain -> key and chain as PEM."""
-
-    routes: list[Route] = []
-    addresses: dict[str, Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]] = {}
-    certificates: dict[str, str] = {}
-    versions: dict[str, str] = {}  # service -> the `version` label of its metrics
-    thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None
 
 
 class Listener(NamedTuple):
@@ -94,6 +85,8 @@ proxy_max_temp_file_size 0;
 proxy_buffer_size 16k;
 proxy_buffers 16 16k;
 proxy_connect_timeout 1s;
+proxy_read_timeout 24h;
+proxy_send_timeout 24h;
 proxy_next_upstream_timeout 10s;
 proxy_set_header Host $host_header;
 proxy_set_header Upgrade $http_upgrade;
@@ -110,13 +103,6 @@ proxy_set_header X-Forwarded-Host $host_header;
         *map("X-Forwarded-{}".format, ("Port", "Prefix", "Protocol", "Scheme", "Server", "Ssl")),
     )
 )
-# Reused connections end well within the drain delay, and before a server's own idle timeout.
-_KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
-_PROXY: Final = """
-    access_log requests {name} buffer=4k flush=1s;  # a pipe keeps writes of this size whole
-    location / {{ error_page 418 = @websocket; if ($http_upgrade) {{ return 418; }} proxy_pass http://{name}; }}
-    location @websocket {{ proxy_read_timeout 24h; proxy_pass http://{name}; }}
-"""
 
 
 def render(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> str:
@@ -124,10 +110,6 @@ def render(plan: IngressPlan, available: Collection[Listener], certificate_files
     http, streams = "\n".join(_http(plan, available, certificate_files)), "\n".join(_streams(plan, available))
     text = f"{_MAIN}http {{\n{_HTTP}{http}\n}}\n"
     return f"load_module {STREAM_MODULE};\n{text}stream {{\n{streams}\n}}\n" if streams else text
-
-
-def _servers(plan: IngressPlan, route: Route) -> str:
-    return f"server {plan.addresses[route.service]}:{route.target} max_fails=0; " * TRIES
 
 
 def _http(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> Iterator[str]:
@@ -143,23 +125,23 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
     if plan.thumbprint:
         path = r'"^/\.well-known/acme-challenge/([A-Za-z0-9_-]+)$"'
         challenge = f'location ~ {path} {{ default_type text/plain; return 200 "$1.{plan.thumbprint}"; }}'
-    fallback = "return 404;"
-    for index, route in enumerate(routes):
-        name = f"route{index}"
-        yield f"upstream {name} {{ {_servers(plan, route)}{_KEEPALIVE} }}"
-        yield f'log_format {name} "{route.service} $status $request_time";'
-        proxy = _PROXY.format(name=name)
-        if route.domain is None:
-            fallback = proxy
+    by_domain: dict[str | None, list[Route]] = {}
+    for route in routes:
+        by_domain.setdefault(route.domain, []).append(route)
+    upstreams = Upstreams(plan.addresses)
+    bodies = {domain: domain_locations(plan, shared, upstreams) for domain, shared in by_domain.items()}
+    yield from upstreams.definitions()
+    yield from http_definitions(plan)
+    for domain, body in bodies.items():
+        if domain is None:
             continue
-        file = certificate_files.get(route.domain)
-        if file and (
-            secure := server(443, route.domain, f"ssl_certificate {file}; ssl_certificate_key {file};{proxy}")
-        ):
-            yield secure
-            proxy = "location / { return 308 https://$host$request_uri; }"
-        yield server(80, route.domain, f"{challenge} {proxy}")
-    yield server(80, None, fallback)
+        file = certificate_files.get(domain)
+        tls = f"ssl_certificate {file}; ssl_certificate_key {file};"
+        secure = server(443, domain, f"{tls} {challenge} {body}") if file else ""
+        yield secure
+        plain = "location / { return 308 https://$host$request_uri; }" if secure else body
+        yield server(80, domain, f"{challenge} {plain}")
+    yield server(80, None, bodies.get(None, "return 404;"))
     yield server(443, None, "ssl_reject_handshake on; return 404;")
 
 
@@ -169,5 +151,5 @@ def _streams(plan: IngressPlan, available: Collection[Listener]) -> Iterator[str
         listen = "".join(f"listen {one}{' reuseport' * one.udp}; " for one in listeners_of(route) if one in available)
         if listen and not route.is_http:
             timeouts = f"proxy_connect_timeout 1s; proxy_timeout {'30s' if route.udp else '24h'};"
-            yield f"upstream route{index} {{ {_servers(plan, route)}}}"
+            yield f"upstream route{index} {{ {servers(plan.addresses[route.service], route.target)}}}"
             yield f"server {{ {listen}{timeouts} proxy_pass route{index}; }}"

@@ -1,0 +1,19 @@
+"""The plan: what verwalter tells the ingress of its node to serve."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from manor.verwalter.ingress.routes import Route
+
+
+class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """What one node serves. `addresses`: service -> virtual IP. `certificates`: domain -> key and chain as PEM."""
+
+    routes: list[Route] = []
+    addresses: dict[str, Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]] = {}
+    certificates: dict[str, str] = {}
+    versions: dict[str, str] = {}  # service -> the `version` label of its metrics
+    thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None
