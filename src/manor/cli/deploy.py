@@ -33,6 +33,7 @@ from manor.deployment.start_times import limit_patience
 from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
+from manor.vagga.builder_choice import add_builder_option
 
 
 def _arguments(parser: Parser) -> None:
@@ -43,6 +44,7 @@ def _arguments(parser: Parser) -> None:
     add("--no-follow", action="store_true", help="exit once the updates have started")
     add("--rollback", action="store_true", help="as `manor rollback`, to --version or the one that served before")
     add("--pull", action="store_true", help="fetch base images and downloads again")
+    add_builder_option(parser)
     add("--dry-run", action="store_true", help="build, and list what would change on the cluster")
     add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
     add = parser.add_mutually_exclusive_group().add_argument

@@ -15,6 +15,7 @@ from manor.compose.local.project import remove_volumes, run_project
 from manor.compose.parser.loader import load_project
 from manor.compose.parser.model import Diagnostics
 from manor.config.errors import ConfigError, ManorError
+from manor.vagga.builder_choice import LOCAL_BUILDERS, add_builder_option, requested_builder
 from manor.vagga.errors import Terminated, describe_os_error
 from manor.vagga.redaction import redact_urls
 
@@ -25,6 +26,7 @@ def _arguments(parser: Parser) -> None:
     add("-d", "--detach", action="store_true", help="run in the background, until `manor down --local`")
     add("--wait", action="store_true", help="as -d, and return once the services are healthy")
     add("--pull", action="store_true", help="fetch images and base images again")
+    add_builder_option(parser, LOCAL_BUILDERS)
     add("--remove-volumes", action="store_true", help="delete all of the project's local volumes, and run nothing")
 
 
@@ -45,7 +47,7 @@ def _up(context: Context) -> int:
     names, pull = list(options.services), options.pull
     if pull and names and names[0] in PULL_POLICIES and names[0] not in project.spec.services:
         pull = names.pop(0) == "always"
-    run = partial(run_project, project, names, diagnostics, pull=pull)
+    run = partial(run_project, project, names, diagnostics, pull=pull, builder=requested_builder(options.builder))
     if not (options.detach or options.wait):
         return run()
     background = BackgroundRun(project.name)

@@ -16,6 +16,7 @@ from typing import Final
 from manor.delivery.progress import Display, QuietDisplay, show_row
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed
+from manor.vagga.builder_choice import BuilderKind, requested_builder
 
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
@@ -35,6 +36,10 @@ def build_roles(
     if options.no_build:
         return True
     command = [*(["--file", str(file)] if file else []), "_build"]
+    builder = requested_builder(vars(options).get("builder"))
+    if builder is BuilderKind.NODE:
+        raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")
+    command += [f"--builder={builder}"] if builder else []
     images = [image for role in roles.values() for image in (*role.images.values(), role.image)]
     build(directory, images, display, command + ["--refresh"] * options.pull)
     return True

@@ -1,6 +1,7 @@
 """vagga builds container images and runs commands in them, rootless.
 
     entry.py       the `vagga` command
+    builder_choice.py  Docker, buildah or a node
     cli/           command dispatch and built-in commands
     run/           launch plans for commands; `!Supervise`
     build/         cache keys, the builder, export, garbage collection

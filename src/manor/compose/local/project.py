@@ -41,6 +41,7 @@ from manor.vagga.build.build_order import BuildOptions, build
 from manor.vagga.build.garbage_collection import ALL_IDS, remove_paths, widest_maps
 from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace
+from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.id_ranges import maps_for
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.image_store.store import Image, locked
@@ -64,6 +65,7 @@ def run_project(
     diagnostics: Diagnostics,
     *,
     pull: bool = False,
+    builder: BuilderKind | None = None,
     background: BackgroundRun | None = None,
 ) -> int:
     """Run the named services with their dependencies, or all, and return the exit status. Changes directory."""
@@ -76,7 +78,8 @@ def run_project(
         diagnostics.raise_errors()
         for warning in diagnostics.warnings:
             print(warning, file=sys.stderr)
-        built = build(images, sorted(set(containers.values())), BuildOptions(refresh_before=time.time() * pull))
+        how = BuildOptions(refresh_before=time.time() * pull, builder=builder)
+        built = build(images, sorted(set(containers.values())), how)
         addresses, processes = assign_addresses(services), list[Process]()
         for service, its_mounts in zip(services, mounts, strict=True):
             processes += _plan(

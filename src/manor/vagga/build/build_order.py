@@ -16,6 +16,7 @@ from manor.vagga.build.garbage_collection import evict_layers, remove_images, re
 from manor.vagga.build.image_lookup import Images, image_key
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.build.workers import run_all
+from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion, warn
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Image, exclusive_lock
@@ -42,12 +43,14 @@ class BuildOptions:
         refresh_before: fetch again whatever was downloaded before this time.
         jobs: containers to build in parallel; 0 chooses by the number of CPUs.
         shell: open a shell when a step fails.
+        builder: what builds Dockerfiles and pulls images; None leaves it to the environment and the default.
     """
 
     force: bool = False
     refresh_before: float = 0.0
     jobs: int = 0
     shell: bool = False
+    builder: BuilderKind | None = None
 
     @property
     def is_needed_anyway(self) -> bool:
@@ -139,7 +142,9 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
             return None
         order = _order(images, name, how, maps)
         steps = order.container.setup
-        fetcher = Fetcher(images.versions.files, order.settings, store.cache, refresh_before=how.refresh_before)
+        fetcher = Fetcher(
+            images.versions.files, order.settings, store.cache, refresh_before=how.refresh_before, builder=how.builder
+        )
 
         def work(ask: CallParent) -> str:
             directory = Builder(order, ask).build()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from manor.vagga.builder_choice import LOCAL_BUILDERS, add_builder_option, requested_builder
 from manor.vagga.errors import PreparationError, UsageError
 from manor.vagga.session import Session
 
@@ -71,6 +72,7 @@ def _build_options(options: Options) -> None:
     options.add_argument(
         "--shell-on-failure", action="store_true", help="on a terminal, open a shell where a step failed"
     )
+    add_builder_option(options, LOCAL_BUILDERS)
     options.add_argument("names", nargs="+", metavar="NAME", help="the containers to build")
 
 
@@ -96,6 +98,7 @@ def _build(session: Session, chosen: argparse.Namespace) -> int:
         refresh_before=time.time() if chosen.refresh else 0.0,
         jobs=chosen.jobs,
         shell=chosen.shell_on_failure,
+        builder=requested_builder(chosen.builder),
     )
     build(images, chosen.names, how, on_ready=lambda image: print(image.directory.name, flush=True))
     images.versions.files.save()

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel.files import remove_tree
+from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.errors import PreparationError, is_quiet
 from manor.vagga.image_store.store import Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
@@ -87,11 +88,20 @@ def image_cache_inputs(reference: str, files: ProjectFiles) -> dict[str, str]:
 class Fetcher:
     """Fetches into `cache`. Entries older than `refresh_before` are fetched again."""
 
-    def __init__(self, files: ProjectFiles, settings: Settings, cache: Path, *, refresh_before: float = 0.0) -> None:
+    def __init__(
+        self,
+        files: ProjectFiles,
+        settings: Settings,
+        cache: Path,
+        *,
+        refresh_before: float = 0.0,
+        builder: BuilderKind | None = None,
+    ) -> None:
         self.settings = settings
         self.refresh_before = refresh_before
         self.files = files
         self._cache = cache
+        self._builder = builder
 
     def file(self, url: str, sha256: str | None = None) -> Path:
         """Return the local path of a file. Raises PreparationError if it is unavailable or its checksum differs."""
