@@ -17,6 +17,8 @@ from manor.lithos.formats.output import part, times_of
 from manor.verwalter.api import log_search
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.api.output_page import LINES_MAX, OutputLine, OutputPage
+from manor.verwalter.ingress.access_log import AccessLog
+from manor.verwalter.settings import Ingress
 
 
 class Node:
@@ -29,9 +31,12 @@ class Node:
         self.sandbox.write_text("output-count: 5\n")
         (root / "master.yaml").write_text(f"log-dir: {root}\n")
         self._node = SimpleNamespace(
-            settings=SimpleNamespace(lithos=SimpleNamespace(master=root / "master.yaml")),
+            settings=SimpleNamespace(
+                lithos=SimpleNamespace(master=root / "master.yaml"), ingress=Ingress(log_dir=str(root))
+            ),
             transport=SimpleNamespace(stable=SimpleNamespace(data={"roles": {"shop": {}}})),
         )
+        self.access_log = AccessLog(root)
         self.restart()
 
     def restart(self):
@@ -42,6 +47,11 @@ class Node:
         with open(part(log, rotated), "ab") as file, open(part(times_of(log), rotated), "a") as times:
             file.write(text.encode() if isinstance(text, str) else text)
             times.write(f"{file.tell()} {int((time.time() - age_s) * 1000)}\n")
+
+    def access(self, **query):
+        if self.access_log is None:
+            raise Refused("no such route", 404, {})
+        return self._handlers.access(SimpleNamespace(parameters={"role": "shop"}, query=query))
 
     def page(self, **query):
         return self._handlers.output(SimpleNamespace(parameters={"role": "shop"}, query=query))
@@ -65,7 +75,9 @@ def run(nodes, monkeypatch, capsys):
         if path == "/v1/nodes":
             return nodes
         query = dict(parse_qsl(urlsplit(path).query))
-        return msgspec.json.decode(msgspec.json.encode(nodes[query.pop("node")].page(**query)), type=into)
+        node = nodes[query.pop("node")]
+        page = node.access(**query) if path.startswith("/v1/logs/access/") else node.page(**query)
+        return msgspec.json.decode(msgspec.json.encode(page), type=into)
 
     def run(words):
         assert logs.logs([*words.split(), "--json"]) == 0
@@ -233,3 +245,14 @@ def test_no_argument_means_the_whole_project_and_several_services_are_merged(nod
     assert run("")[0] == run("shop web")[0] == ["web0", "db1", "cron2", "web3"]
     assert run("web --tail all db")[0] == ["web0", "db1", "web3"]
     assert run("--tail 1 db web")[0] == ["db1", "web3"]
+
+
+def test_access_logs_come_from_all_nodes_and_an_older_node_is_named(nodes, node, run):
+    node.write("output\n")
+    node.access_log.write({b"shop/web": [b"GET /1", b"GET /2"], b"shop/api": [b"GET /api"], b"blog/web": [b"other"]})
+    nodes["b"].access_log.write({b"shop/web": [b"GET /3"]})
+    assert sorted(run("--access shop --since 1h")[0]) == ["GET /1", "GET /2", "GET /3", "GET /api"]
+    assert sorted(run("--access shop/web --tail 1")[0]) == ["GET /2", "GET /3"]
+    node.access_log = None
+    lines, warnings = run("--access shop")
+    assert lines == ["GET /3"] and "a: its output is missing: an older version keeps no access log" in warnings

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 from typing import Final
+from urllib.parse import quote, urlencode
 
 import msgspec
 
@@ -33,6 +34,7 @@ from manor.verwalter.api.output_page import (
     LINES_MAX,
     LineFilter,
     OutputLine,
+    OutputPage,
     OutputQuery,
     printable,
 )
@@ -60,7 +62,7 @@ def _run(context: Context) -> None:
 
             known = sorted(agent.get("/v1/nodes"))
             chosen = [name for name in known if options.node in (None, name)]
-            nodes = [_NodeLog(name, role, query) for role, query in sources for name in chosen]
+            nodes = [_NodeLog(name, role, query, access=options.access) for role, query in sources for name in chosen]
             if not nodes:
                 raise ManorError(f"unknown node `{options.node}`; the nodes are {', '.join(known)}")
             _print_available(agent, nodes, options)
@@ -77,6 +79,7 @@ def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     text = "services of this project (default: all); or PROJECT, PROJECT/SERVICE, or an instance such as site/web-a.0"
     add("names", metavar="SERVICE", nargs="*", help=text)
+    add("--access", action="store_true", help="show the requests that the ingress has served, instead of the output")
     add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
     count = parser.add_mutually_exclusive_group().add_argument
     count("--tail", metavar="N", type=_parse_count, help="show the last N lines of each container, or `all`")
@@ -96,7 +99,7 @@ def _arguments(parser: Parser) -> None:
 
 def _print_local(context: Context, run: BackgroundRun) -> None:
     options, query = context.options, _query(context)
-    if query.since or query.until or query.grep or options.node or options.timestamps or options.json:
+    if query.since or query.until or query.grep or options.node or options.timestamps or options.json or options.access:
         context.usage_error("on this machine, only SERVICE, --follow, --tail and --no-log-prefix apply")
     local_services(context, run, options.names)
     tail = None if options.tail is None and options.lines is None else query.last
@@ -165,11 +168,24 @@ def _parse_time(text: str) -> int:
 # --- fetching ---------------------------------------------------------------------------------------------------------
 
 
+def _read_access(agent: Client, role: str, node: str, **question: object) -> OutputPage:
+    path = f"/v1/logs/access/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
+    try:
+        page: OutputPage = agent.get(path, OutputPage)
+    except Refused as error:
+        if error.status != 404:
+            raise
+        read_output(agent, role, node, last=1)  # raises if it is the project that is unknown, rather than the route
+        raise NoAnswer("an older version keeps no access log; run `manor setup`") from None
+    return page
+
+
 class _NodeLog:
     """The read position in one node's logs."""
 
-    def __init__(self, name: str, role: str, query: OutputQuery) -> None:
+    def __init__(self, name: str, role: str, query: OutputQuery, *, access: bool = False) -> None:
         self.name = name
+        self._read_page = _read_access if access else read_output
         self.error: ManorError | None = None
         self.is_unknown = False  # the node has never heard of the project
         self.truncated = False
@@ -201,7 +217,7 @@ class _NodeLog:
         parameters = msgspec.to_builtins(self._query) | ({"order": "oldest"} if self._query.last is None else {})
         while True:
             position = {} if self._cursor is None else {"after": self._cursor}
-            page = read_output(agent, self._role, self.name, **parameters, **position)
+            page = self._read_page(agent, self._role, self.name, **parameters, **position)
             if not page.filtered:
                 _warn(f"{self.name}: runs an older version: searches are slower and omit lines without a newline")
                 self._is_legacy = True

@@ -135,6 +135,7 @@ class Ingress(_Options, frozen=True, kw_only=True):
     label: str | None = None  # serve only on nodes that have it
     plan_dir: str = "../manor-ingress"  # relative to the storage directory
     runtime_dir: str = "/run/manor-ingress"
+    log_dir: str = "/var/log/manor-ingress"
 
 
 class Tls(_Options, frozen=True, kw_only=True):

@@ -36,6 +36,7 @@ def test_a_limited_token_reads_only_its_own_logs(tmp_path):
             assert get("released", "output/site")[0] == 200
             status, refusal = get("shop", "output/site", "only_roles=*")
             assert status == 403 and "limited to shop*" in refusal["error"]
+            assert [get(token, "access/site")[0] for token in ("site", "shop")] == [200, 403]
             assert get("shop", "deployments", "role=site")[0] == 403
             assert [one["id"] for one in get("shop", "deployments", "only_roles=*")[1]] == ["shop1"]
             assert {one["role"] for one in get("released", "deployments")[1]} == {"shop", "site"}

@@ -70,3 +70,9 @@ def test_a_users_certificate_is_checked_and_normalised():
     ]:
         with pytest.raises(InvalidCertificate, match=message):
             parse_certificate(*pair)
+
+
+def test_a_node_that_cannot_reach_itself_delays_a_renewal_by_half_an_hour():
+    present = Certificate(not_before=0, not_after=90 * 24 * policy.HOUR)
+    order = Order(due_since=policy.HOUR, obstacle="its address does not respond on port 80")
+    assert [policy.should_open(order, present, minutes * policy.MINUTE) for minutes in (89, 90)] == [False, True]

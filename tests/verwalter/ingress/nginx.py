@@ -28,6 +28,8 @@ class Ingress(contextlib.ExitStack):
         netlink.configure(self.network.handle, "lo")
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="ingress")))
         self.directory.chmod(0o755)
+        self.logs = self.directory / "logs"
+        self.logs.mkdir()
 
     def spawn(self, *command, **options):
         process = self.enter_context(self.network.call(subprocess.Popen, command, **options))
@@ -41,7 +43,7 @@ class Ingress(contextlib.ExitStack):
             self.process = self.start_runner()
 
     def start_runner(self, *arguments):
-        environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(self.directory)}
+        environment = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(self.directory), "ACCESS_LOG_DIR": str(self.logs)}
         module = "manor.verwalter.ingress.runner"
         return self.spawn(sys.executable, "-m", module, self.directory, self.directory, *arguments, env=environment)
 

@@ -35,6 +35,7 @@ export type Responses = {
   "/v1/logs/deployments": Array<Deployment>
   "/v1/logs/deployment/{id}": string
   "/v1/logs/changes": Array<ChangeLine>
+  "/v1/logs/access/{role}": OutputPage
   "/v1/logs/output/{role}": OutputPage
   "/v1/audit": Array<AuditEntry>
   "/v1/certificates": Array<CertificateInfo>

@@ -7,6 +7,7 @@ import re
 import secrets
 import threading
 from collections import OrderedDict
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,7 @@ from manor.verwalter.api.log_access import may_read
 from manor.verwalter.api.log_search import LogSearch
 from manor.verwalter.api.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
 from manor.verwalter.election.node import Node
+from manor.verwalter.ingress.access_log import ROTATIONS_KEPT
 from manor.verwalter.render.logs import DeploymentLogs
 
 LINES: Final = 200
@@ -74,13 +76,32 @@ class LogHandlers:
         master, after = Path(self._node.settings.lithos.master), request.query.get("after")
         if not master.exists() or not lithos.is_plain_name(sandbox):
             return OutputPage([], "0-0", filtered=True)
+        return self._next_page(sandbox, after, lambda: _start_search(master, sandbox, query, after))
+
+    def access(self, request: Request) -> OutputPage:
+        """Search or follow the requests that this node's ingress has served for a role."""
+        role, query, after = request.parameters["role"], _output_query(request), request.query.get("after")
+        self._sandbox(role)  # refuses an unknown role
+        directory = Path(self._node.settings.ingress.log_dir)
+        if any(path.is_symlink() for path in (directory / role, *(directory / role).glob("*"))):
+            raise HttpProblem(500, f"{directory / role} has a symbolic link, which the ingress never makes; remove it")
+
+        def start() -> LogSearch:
+            resumed, warnings = _resume(query, after)
+            search = LogSearch(directory, role, resumed, rotations_kept=ROTATIONS_KEPT)
+            search.warnings += warnings
+            return search
+
+        return self._next_page(f"access/{role}", after, start)
+
+    def _next_page(self, source: str, after: str | None, start: Callable[[], LogSearch]) -> OutputPage:
         with self._lock:
-            search = self._searches.pop((sandbox, after or ""), None)
-        search = search or _start_search(master, sandbox, query, after)
+            search = self._searches.pop((source, after or ""), None)
+        search = search or start()
         page = search.page()
         cursor = f"{secrets.token_hex(8)}-{search.resume_at}"
         with self._lock:
-            self._searches[sandbox, cursor] = search
+            self._searches[source, cursor] = search
             while len(self._searches) > FOLLOWERS_MAX:
                 self._searches.popitem(last=False)
         return msgspec.structs.replace(page, next=cursor)
@@ -93,12 +114,17 @@ class LogHandlers:
         return str(part.get("sandbox", role))
 
 
-def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None) -> LogSearch:
-    places = lithos.Places.of(lithos.read_master(master).value, master)
-    warnings, rotations_kept = [], None
+def _resume(query: OutputQuery, expired_cursor: str | None) -> tuple[OutputQuery, list[str]]:
     if expired_cursor is not None and (match := re.search("-([0-9]{1,15})$", expired_cursor)):
         query = msgspec.structs.replace(query, since=max(query.since, int(match[1])), last=None)
-        warnings.append("the read position expired; resuming by time, so some lines may repeat")
+        return query, ["the read position expired; resuming by time, so some lines may repeat"]
+    return query, []
+
+
+def _start_search(master: Path, sandbox: str, query: OutputQuery, expired_cursor: str | None) -> LogSearch:
+    places = lithos.Places.of(lithos.read_master(master).value, master)
+    query, warnings = _resume(query, expired_cursor)
+    rotations_kept = None
     with contextlib.suppress(lithos.ConfigError):  # old logs stay readable without their sandbox
         config = lithos.sandbox_of(places, sandbox).value
         rotations_kept = config.output_count

@@ -68,6 +68,11 @@ OPERATIONS: Final = {
     "/v1/logs/deployments": Operation("Renderings on a node", list[models.Deployment], "node role since last"),
     "/v1/logs/deployment/{id}": Operation("Output of one rendering or job", str, "node"),
     "/v1/logs/changes": Operation("The scheduler's change log", list[models.ChangeLine], "node last"),
+    "/v1/logs/access/{role}": Operation(
+        "Requests that one node's ingress has served for a role",
+        OutputPage,
+        "node process since until grep ignore_case context last per_instance order after",
+    ),
     "/v1/logs/output/{role}": Operation(
         "Output of a role's instances and jobs on one node",
         OutputPage,

@@ -18,6 +18,7 @@ AFTER_TEMPORARY_MS: Final = (5_000, 15_000, MINUTE, 5 * MINUTE, 15 * MINUTE)
 CHECK_RENEWAL_MS: Final = 6 * HOUR
 WAIT_MAX_MS: Final = 7 * 24 * HOUR  # a later retry time comes from a wrong clock
 PROBE_PATIENCE_MS: Final = MINUTE
+RENEWAL_PATIENCE_MS: Final = 30 * MINUTE
 
 # Single labels, IPv4 addresses and special-use names (RFC 2606, 6761, 6762, 8375).
 _NOT_PUBLIC: Final = re.compile(
@@ -44,13 +45,13 @@ def should_open(order: Order, present: Certificate | None, now: int) -> bool:
     """Decide whether to open an order, given the result of our own probe.
 
     The probe can fail although the CA would get through, as behind NAT, so it only delays an order: a first one for a
-    minute, a renewal until three quarters of the certificate's life are over.
+    minute, a renewal for half an hour.
     """
     if order.obstacle is None:
         return order.retry_when_reachable or not is_waiting(order, now)
-    if present is not None and now < (present.not_before + 3 * present.not_after) // 4:
-        return False
-    return not is_waiting(order, now) and abs(now - (order.due_since or now)) >= PROBE_PATIENCE_MS
+    is_urgent = present is None or now >= (present.not_before + 3 * present.not_after) // 4
+    patience_ms = PROBE_PATIENCE_MS if is_urgent else RENEWAL_PATIENCE_MS
+    return not is_waiting(order, now) and abs(now - (order.due_since or now)) >= patience_ms
 
 
 def after_step(order: Order, outcome: Outcome, now: int) -> Order:

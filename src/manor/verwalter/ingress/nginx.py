@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from manor.lithos.process_config import IngressPort
 from manor.verwalter.ingress.locations import domain_locations, http_definitions
 from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
+from manor.verwalter.ingress.proxies import client_directives
 from manor.verwalter.ingress.routes import Route
 from manor.verwalter.ingress.upstreams import TRIES as TRIES
 from manor.verwalter.ingress.upstreams import Upstreams, servers
@@ -59,7 +60,7 @@ daemon off;
 pid nginx.pid;
 error_log stderr error;
 worker_processes auto;
-worker_shutdown_timeout 24h;  # WebSockets and TCP connections outlive a reload
+pcre_jit on;
 events { worker_connections 8192; }
 """
 _HTTP: Final = """\
@@ -72,37 +73,38 @@ fastcgi_temp_path unused;
 uwsgi_temp_path unused;
 scgi_temp_path unused;
 access_log off;
-client_max_body_size 1g;
+client_max_body_size 0;
+client_body_timeout 24h;
+send_timeout 24h;
+large_client_header_buffers 4 64k;
+underscores_in_headers on;
 ssl_protocols TLSv1.2 TLSv1.3;
 ssl_ciphers ECDHE+AESGCM:ECDHE+CHACHA20;
 ssl_session_cache shared:sessions:10m;
 ssl_session_tickets off;
-map $http_upgrade $connection_header { default upgrade; "" ""; }
-map $http_host $host_header { default $http_host; "" $host; }
 proxy_http_version 1.1;
 proxy_request_buffering off;
-proxy_max_temp_file_size 0;
-proxy_buffer_size 16k;
-proxy_buffers 16 16k;
-proxy_connect_timeout 1s;
-proxy_read_timeout 24h;
-proxy_send_timeout 24h;
-proxy_next_upstream_timeout 10s;
-proxy_set_header Host $host_header;
-proxy_set_header Upgrade $http_upgrade;
-proxy_set_header Connection $connection_header;
-proxy_set_header X-Real-IP $remote_addr;
-proxy_set_header X-Forwarded-For $remote_addr;
-proxy_set_header X-Forwarded-Proto $scheme;
-proxy_set_header X-Forwarded-Host $host_header;
+proxy_buffering off;
+proxy_buffers 4 64k;  # unused, but checked against proxy_buffer_size
+proxy_redirect off;
+proxy_headers_hash_bucket_size 128;
+proxy_headers_hash_max_size 2048;
 """ + "".join(
-    f'proxy_set_header {name} "";\n'
-    for name in (
-        "Forwarded",
-        "Proxy",
-        *map("X-Forwarded-{}".format, ("Port", "Prefix", "Protocol", "Scheme", "Server", "Ssl")),
+    f"{module}_{directive};\n"
+    for module in ("proxy", "grpc")
+    for directive in (
+        "buffer_size 64k",
+        "connect_timeout 1s",
+        "read_timeout 24h",
+        "send_timeout 24h",
+        "socket_keepalive on",
+        "next_upstream_timeout 10s",
+        "pass_header Server",
+        "ignore_headers X-Accel-Redirect X-Accel-Limit-Rate X-Accel-Buffering X-Accel-Charset",
     )
 )
+_TO_HTTPS: Final = "return 308 https://$host$request_uri;"
+_TCP: Final = "proxy_timeout 24d; proxy_half_close on; proxy_socket_keepalive on;"
 
 
 def render(plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str]) -> str:
@@ -117,19 +119,22 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
     listeners = sorted({one for route in routes for one in listeners_of(route) if one in available})
 
     def server(port: int, domain: str | None, body: str) -> str:
-        options = "" if domain else f" default_server backlog=4096{' ssl http2' * (port == 443)}"
+        options = f" default_server backlog=4096 so_keepalive=on{' ssl http2' * (port == 443)}"
+        options = "" if domain else options + " proxy_protocol" * plan.proxies.proxy_protocol
         listen = "".join(f"listen {one}{options}; " for one in listeners if one.port == port)
         return f"server {{ {listen}server_name {domain or '_'}; {body} }}" if listen else ""
 
     challenge = ""
     if plan.thumbprint:
         path = r'"^/\.well-known/acme-challenge/([A-Za-z0-9_-]+)$"'
-        challenge = f'location ~ {path} {{ default_type text/plain; return 200 "$1.{plan.thumbprint}"; }}'
+        response = f'location ~ {path} {{ default_type text/plain; return 200 "$1.{plan.thumbprint}"; }}'
+        challenge = f"location ^~ /.well-known/acme-challenge/ {{ {response} return 404; }}"
     by_domain: dict[str | None, list[Route]] = {}
     for route in routes:
         by_domain.setdefault(route.domain, []).append(route)
     upstreams = Upstreams(plan.addresses)
     bodies = {domain: domain_locations(plan, shared, upstreams) for domain, shared in by_domain.items()}
+    yield client_directives(plan.proxies)
     yield from upstreams.definitions()
     yield from http_definitions(plan)
     for domain, body in bodies.items():
@@ -138,9 +143,13 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
         file = certificate_files.get(domain)
         tls = f"ssl_certificate {file}; ssl_certificate_key {file};"
         secure = server(443, domain, f"{tls} {challenge} {body}") if file else ""
+        if secure and plan.proxies.sources:
+            body = f"if ($needs_https) {{ {_TO_HTTPS} }} {body}"
+            secure = server(443, domain, f"{tls} {challenge} {body}")
+        elif secure:
+            body = f"location / {{ {_TO_HTTPS} }}"
         yield secure
-        plain = "location / { return 308 https://$host$request_uri; }" if secure else body
-        yield server(80, domain, f"{challenge} {plain}")
+        yield server(80, domain, f"{challenge} {body}")
     yield server(80, None, bodies.get(None, "return 404;"))
     yield server(443, None, "ssl_reject_handshake on; return 404;")
 
@@ -148,8 +157,9 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
 def _streams(plan: IngressPlan, available: Collection[Listener]) -> Iterator[str]:
     for index, route in enumerate(plan.routes):
         # With reuseport, all datagrams of a client reach the same worker.
-        listen = "".join(f"listen {one}{' reuseport' * one.udp}; " for one in listeners_of(route) if one in available)
+        options = " reuseport" if route.udp else " so_keepalive=on"
+        listen = "".join(f"listen {one}{options}; " for one in listeners_of(route) if one in available)
         if listen and not route.is_http:
-            timeouts = f"proxy_connect_timeout 1s; proxy_timeout {'30s' if route.udp else '24h'};"
+            timeouts = f"proxy_connect_timeout 1s; {'proxy_timeout 30s;' if route.udp else _TCP}"
             yield f"upstream route{index} {{ {servers(plan.addresses[route.service], route.target)}}}"
             yield f"server {{ {listen}{timeouts} proxy_pass route{index}; }}"

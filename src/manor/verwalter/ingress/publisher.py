@@ -18,6 +18,7 @@ from manor.kernel.files import write_whole
 from manor.lithos import process_config as lithos
 from manor.verwalter.errors import Errors
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
+from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies
 from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
 from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Settings
@@ -42,6 +43,13 @@ def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Servic
     }
     label = ",".join(sorted(map(str, versions - {None})))
     return label or str(found_at(schedule, "roles", role, "version") or "")
+
+
+def _read_proxies() -> TrustedProxies:
+    try:
+        return msgspec.json.decode(Path(PROXIES_FILE).read_bytes(), type=TrustedProxies)
+    except FileNotFoundError:
+        return TrustedProxies()
 
 
 class IngressPublisher:
@@ -104,7 +112,7 @@ class IngressPublisher:
                     plan.versions[route.service] = version_label(schedule, route.role, service)
             else:
                 problems.append(f"{route.service}: {problem}")
-        return plan, problems
+        return msgspec.structs.replace(plan, proxies=_read_proxies()), problems
 
     def _with_certificates(self, plan: IngressPlan) -> IngressPlan:
         if (source := self.certificates) is None:

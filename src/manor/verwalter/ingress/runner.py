@@ -29,6 +29,7 @@ from manor.kernel import pidfds
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
 from manor.lithos.process_config import INGRESS_PORTS_FILE, IngressPort
+from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.ingress.metrics import count_requests
 from manor.verwalter.ingress.nginx import (
     PLAN_FILE,
@@ -59,7 +60,10 @@ def main() -> int:
     versions, labels = dict[str, str](), set[tuple[str, str]]()
     with contextlib.suppress(OSError, msgspec.MsgspecError):  # reported below
         versions |= _read_plan(plan_file).versions
-    threading.Thread(target=count_requests, args=[pipe, versions], daemon=True).start()
+    access_log = AccessLog(Path(os.environ["ACCESS_LOG_DIR"])) if "ACCESS_LOG_DIR" in os.environ else None
+    if access_log is not None:
+        threading.Thread(target=access_log.run, daemon=True).start()
+    threading.Thread(target=count_requests, args=[pipe, versions, access_log], daemon=True).start()
     applied, retry_at = None, 0.0
     with contextlib.closing(Nginx(directory)) as nginx:
         if sys.argv[3:]:

@@ -2,16 +2,56 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping
 from typing import Final
 
 TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
 # Reused connections end well within the drain delay, and before a server's own idle timeout.
 _KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
+_HEADERS: Final = {
+    "Host": "$host_header",
+    "X-Real-IP": "$remote_addr",
+    "X-Forwarded-For": "$remote_addr",
+    "X-Forwarded-Proto": "$client_scheme",
+    "X-Forwarded-Host": "$host_header",
+    "Forwarded": '""',
+    "Proxy": '""',
+    **{f"X-Forwarded-{name}": '""' for name in ("Port", "Prefix", "Protocol", "Scheme", "Server", "Ssl")},
+}
+# Escaping can make a field four times as long, and a line must fit into one atomic write to the pipe.
+_VARIABLES: Final = """\
+map $http_upgrade $upgrade_header { default $http_upgrade; ~*h2c ""; }  # that tunnel would bypass the routes
+map $upgrade_header $connection_header { default upgrade; "" ""; }
+map $http_host $host_header { default $http_host; "" $host; }
+map $content_type $is_grpc { "~^application/grpc($|[+;])" $http2; }
+map "$request_method $client_scheme://$host$request_uri" $logged_request { "~^([^?#;]{0,600})" $1; }
+map $http_user_agent $logged_agent { "~^(.{0,200})" $1; }
+"""
+_LOG_LINE: Final = '$time_iso8601 $remote_addr "$logged_request" $status $body_bytes_sent $request_time "$logged_agent"'
 
 
 def servers(address: str, port: int) -> str:
     return f"server {address}:{port} max_fails=0; " * TRIES
+
+
+def _underscore_spellings(name: str) -> Iterator[str]:
+    """CGI and WSGI servers take these for the header itself."""
+    first, *words = name.split("-")
+    for separators in itertools.product("-_", repeat=len(words)):
+        if "_" in separators:
+            yield first + "".join(separator + word for separator, word in zip(separators, words, strict=True))
+
+
+def _set_headers(extra: Mapping[str, str]) -> str:
+    headers = {**_HEADERS, **extra}
+    for name in [*headers, "Content-Length", "Transfer-Encoding"]:
+        headers |= dict.fromkeys(_underscore_spellings(name), '""')
+    directives = [
+        f"{module}_set_header {name} {value};" for module in ("proxy", "grpc") for name, value in headers.items()
+    ]
+    upgrade = "proxy_set_header Upgrade $upgrade_header; proxy_set_header Connection $connection_header;"
+    return "\n".join([*directives, upgrade])
 
 
 class Upstreams:
@@ -27,14 +67,20 @@ class Upstreams:
         name = self._log_formats.setdefault(service, f"service{len(self._log_formats)}")
         return f"access_log requests {name} buffer=4k flush=1s;"  # a pipe keeps writes of this size whole
 
-    def forward(self, service: str, port: int) -> str:
-        """Log and proxy the requests of a `location` block. It must come before any `rewrite ... break`."""
+    def forward(self, service: str, port: int, headers: Mapping[str, str] | None = None) -> str:
+        """Log and proxy the requests of a `location` block. It must come before any `rewrite ... break`.
+
+        `headers` are set in addition to the usual ones. Their values are nginx's syntax.
+        """
         name = self._upstreams.setdefault((service, port), f"upstream{len(self._upstreams)}")
-        return f"{self.log(service)} proxy_pass http://{name};"
+        passes = f"if ($is_grpc) {{ grpc_pass grpc://{name}-grpc; }} proxy_pass http://{name};"
+        return f"{self.log(service)} {_set_headers(headers) if headers else ''} {passes}"
 
     def definitions(self) -> Iterator[str]:
         """These must precede the blocks that use them."""
+        yield _VARIABLES + _set_headers({})
         for (service, port), name in self._upstreams.items():
-            yield f"upstream {name} {{ {servers(self._addresses[service], port)}{_KEEPALIVE} }}"
+            for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections
+                yield f"upstream {pool} {{ {servers(self._addresses[service], port)}{_KEEPALIVE} }}"
         for service, name in self._log_formats.items():
-            yield f'log_format {name} "{service} $status $request_time";'
+            yield f"log_format {name} '{service} $status $request_time\\t{_LOG_LINE}';"

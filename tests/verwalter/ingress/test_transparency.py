@@ -1,0 +1,166 @@
+"""The same client against the application and through a real nginx; and the ingress behind other proxies."""
+
+import hashlib
+import json
+import socket
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from manor.lithos.process_config import OutputReader
+from manor.verwalter.ingress.proxies import parse_proxies
+from manor.verwalter.ingress.routes import declared_routes
+from manor.verwalter.ingress.runner import NGINX
+from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.verwalter.ingress.nginx import Ingress
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+ROUTES = declared_routes("shop/web", {"domains": ["shop.test:8000"], "publish": ["9001:8001"]})
+CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout - -subj /CN=shop.test"
+COOKIES = [f"part{number}={'x' * 3800}" for number in range(6)]
+WAYS = [["http://127.0.0.2:8000"], ["--http1.1", "https://shop.test"], ["--http2", "https://shop.test"]]
+CDN = """daemon off; pid cdn.pid; events {} http { access_log off; server {
+    listen 127.0.0.1:8443 ssl; ssl_certificate cdn.crt; ssl_certificate_key cdn.crt;
+    location / {
+        proxy_pass http://127.0.0.1; proxy_bind 127.0.0.9; proxy_set_header Host $host;
+        proxy_buffer_size 64k; proxy_buffers 4 64k;
+        proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for; proxy_set_header X-Forwarded-Proto $scheme;
+    }
+} }"""
+
+
+class Application(BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.path == "/events":
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n")
+            self.rfile.read()  # until the client leaves
+            return
+        body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+        seen = {name.lower(): value for name, value in self.headers.items()}
+        self.send_response(200)
+        for cookie in COOKIES:
+            self.send_header("Set-Cookie", cookie)
+        self.end_headers()
+        self.wfile.write(json.dumps(seen | {"path": self.path, "body": hashlib.sha256(body).hexdigest()}).encode())
+
+    do_POST = do_GET
+
+
+class Site(Ingress):
+    def start(self, proxies="none"):
+        self.pem = subprocess.check_output(CERTIFICATE.split(), text=True)
+        server = self.enter_context(self.network.call(ThreadingHTTPServer, ("127.0.0.2", 8000), Application))
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        self.callback(server.shutdown)
+        self.serve(ROUTES, certificates={"shop.test": self.pem}, thumbprint="print", proxies=parse_proxies(proxies))
+        wait_until(lambda: self.problems() is not None)
+        assert self.problems() == []
+
+    def command(self, *words):
+        return [
+            "curl",
+            "-skN",
+            "--noproxy",
+            "*",
+            "-m",
+            str(PATIENCE_S),
+            "--connect-to",
+            "shop.test::127.0.0.1:",
+            *words,
+        ]
+
+    def curl(self, *words):
+        return self.network.run(*self.command(*words))
+
+    def client(self, *words):
+        seen = json.loads(self.curl(*words))
+        return seen["x-forwarded-for"], seen["x-forwarded-proto"]
+
+
+@pytest.fixture
+def site():
+    with Site() as site:
+        yield site
+
+
+def test_what_works_directly_works_through_the_ingress(site):
+    site.start()
+    upload = site.directory / "upload"
+    upload.write_bytes(bytes(range(256)) * 20_000)
+    sent = {"cookie": "; ".join(COOKIES), "api_key": "key", "path": "/a//%2Fb?c=%20"}
+    request = ["-H", f"Cookie: {sent['cookie']}", "-H", "api_key: key", "--data-binary", f"@{upload}", "-i"]
+    for *options, url in WAYS:
+        head, _, body = site.curl(*options, *request, url + sent["path"]).rpartition("\n\n")
+        assert json.loads(body).items() >= (sent | {"body": hashlib.sha256(upload.read_bytes()).hexdigest()}).items()
+        assert all(cookie in head for cookie in COOKIES) and ("HTTP/2 200" in head) == ("--http2" in options)
+        events = site.spawn(*site.command(*options, f"{url}/events"), stdout=subprocess.PIPE)
+        assert events.stdout.readline() == b"data: 1\n"
+    assert "forged" not in site.curl("-H", "X_Forwarded-For: forged", "-H", "X_Real_IP: forged", "https://shop.test")
+    assert site.curl("https://shop.test/.well-known/acme-challenge/token") == "token.print"
+
+    with site.network.call(socket.create_server, ("127.0.0.2", 8001)) as listener, site.network.socket() as client:
+        listener.settimeout(PATIENCE_S)
+        client.connect(("127.0.0.1", 9001))
+        client.sendall(b"request")
+        client.shutdown(socket.SHUT_WR)
+        with listener.accept()[0] as server, server.makefile("rb") as stream:
+            server.sendall(stream.read().upper())
+        assert client.recv(100) == b"REQUEST"
+
+
+def test_a_grpc_request_reaches_the_application_over_http2(site):
+    config = """daemon off; pid grpc.pid; events {} http { access_log off; server {
+        listen 127.0.0.2:8002 http2; add_trailer grpc-status 0;
+        sub_filter_types *; sub_filter none none;  # this removes Content-Length, after which curl would stop reading
+        return 200 "$server_protocol $host"; } }"""
+    (site.directory / "grpc.conf").write_text(config)
+    site.spawn(NGINX, "-e", "stderr", "-p", site.directory, "-c", "grpc.conf")
+    pem = subprocess.check_output(CERTIFICATE.split(), text=True)
+    site.serve(declared_routes("shop/api", {"domains": ["shop.test:8002"]}), certificates={"shop.test": pem})
+    command = site.command("-i", "-H", "Content-Type: application/grpc", "-d", "", "https://shop.test/Shop/Order")
+
+    def call():
+        return site.network.call(subprocess.run, command, capture_output=True, text=True).stdout
+
+    assert "grpc-status: 0" in wait_until(lambda: "HTTP/2.0 shop.test" in (output := call()) and output)
+
+
+def test_only_a_trusted_proxy_tells_the_address_and_scheme_and_the_log_has_no_credentials(site):
+    site.start("cloudflare,127.0.0.8/30")
+    (site.directory / "cdn.conf").write_text(CDN)
+    (site.directory / "cdn.crt").write_text(site.pem)
+    site.spawn(NGINX, "-e", "stderr", "-p", site.directory, "-c", "cdn.conf")
+    wait_until(lambda: site.request("shop.test", port=8443)[0] == 400)
+    forged = ["--interface", "127.0.0.5", "-H", "X-Forwarded-For: 192.0.2.1", "-H", "X-Forwarded-Proto: https"]
+    secrets = ["-u", "user:secret", "-b", "id=secret", "-e", "https://a.test/?secret", "-A", 'my "agent"']
+    assert site.client(*forged, *secrets, "https://shop.test:8443/cart?token=secret") == ("127.0.0.5", "https")
+    assert site.client(*forged, "https://shop.test/") == ("127.0.0.5", "https")
+    assert "308" in site.curl(*forged, "http://shop.test/")
+    assert "308" in site.curl("--interface", "127.0.0.9", "-H", "X-Forwarded-Proto: http", "http://shop.test/")
+    assert site.client("--interface", "127.0.0.9", "http://shop.test/") == ("127.0.0.9", "http")
+    assert site.curl("http://shop.test/.well-known/acme-challenge/token") == "token.print"
+
+    def logged():
+        return [line.text for line in OutputReader(site.logs / "shop/web.log").read() if "/cart" in line.text]
+
+    [line] = wait_until(lambda: logged() or None)
+    assert ' 127.0.0.5 "GET https://shop.test/cart" 200 ' in line and line.endswith(r'"my \x22agent\x22"')
+    assert "secret" not in line
+
+
+def test_the_proxy_protocol_is_believed_only_from_a_trusted_address(site):
+    site.start("127.0.0.9,proxy-protocol")
+
+    def request(source, port):
+        with site.network.socket() as connection, connection.makefile("rb") as stream:
+            connection.bind((source, 0))
+            connection.connect(("127.0.0.1", 80))
+            connection.sendall(f"PROXY TCP4 192.0.2.1 192.0.2.2 5000 {port}\r\n".encode())
+            connection.sendall(b"GET / HTTP/1.0\r\nHost: shop.test\r\nX-Forwarded-Proto: https\r\n\r\n")
+            return stream.read().decode()
+
+    assert '"x-forwarded-for": "192.0.2.1", "x-forwarded-proto": "https"' in request("127.0.0.9", 443)
+    assert request("127.0.0.9", 80).startswith("HTTP/1.1 308") and request("127.0.0.5", 443).startswith("HTTP/1.1 308")
