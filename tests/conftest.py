@@ -14,6 +14,7 @@ import pytest
 
 from manor.container.launch import INIT
 from manor.packaging.targets import compile_init, local_architecture
+from tests.no_docker import keep_from_docker
 
 # Byte code makes every started command faster; an environment that switches it off would slow hundreds of them.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -22,6 +23,9 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, signal.SIG_DFL)
+
+# Builds use any Docker engine that they can reach. A test that wants one starts it, and sets DOCKER_HOST itself.
+keep_from_docker()
 
 
 def pytest_sessionstart() -> None:

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from manor.compose.build_access import access_options
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.service import Service
@@ -31,6 +32,7 @@ def project_root(project: Project) -> Path:
     for service in project.spec.services.values():
         if (build := service.build) and os.path.isabs(build.context):
             directories += [build.context, os.path.dirname(_dockerfile(build))]
+            directories += filter(os.path.isabs, build.additional_contexts.values())
     return Path(os.path.commonpath(directories))
 
 
@@ -76,7 +78,7 @@ def _build(service: Service, build: Build, root: Path) -> Tagged:
         "target": build.target or None,
         "args": build.args,
     }
-    return Tagged("Dockerfile", given(options | _import_options(service)))
+    return Tagged("Dockerfile", given(options | access_options(service, build, root) | _import_options(service)))
 
 
 def _import_options(service: Service) -> Data:

@@ -36,7 +36,11 @@ _SUPPORTED: Final = {
         "pulled by the deploying machine with your registry logins, for the nodes' architecture. "
         "Also `vagga:NAME` (a container of `vagga.yaml`) and `oci:DIRECTORY`."
     ),
-    "build.context build.dockerfile build.dockerfile_inline build.target build.args": "built by rootless buildah",
+    "build.context build.dockerfile build.dockerfile_inline build.target build.args": (
+        "built by [Docker or buildah](../howto/dockerfile.md#choose-the-builder)"
+    ),
+    "build.secrets build.ssh": "for `RUN --mount`; in no image, cache key or log. Secrets may have 64 KiB together.",
+    "build.additional_contexts": "directories and `docker-image://`; not `service:` or URLs",
     "profiles": "the service is deployed only with `--profile`",
     "command entrypoint working_dir user group_add stop_signal stop_grace_period": "override the image",
     "environment env_file secrets configs": (
@@ -88,8 +92,6 @@ _WARNED: Final = {
     "build.tags build.provenance build.sbom": "images are not pushed to a registry",
     "build.platforms": "images are built for the nodes' architecture",
     "build.network": "builds use this machine's network",
-    "build.secrets": "set `build-secrets` in vagga's settings",
-    "build.ssh": "set `forward-ssh-agent` in vagga's settings",
     "deploy.rollback_config deploy.update_config.max_failure_ratio": "a failed update rolls back all services",
     "security_opt": "the sandbox's seccomp filter applies, and no AppArmor or SELinux profile",
     "cpuset cpu_count cpu_percent cpu_rt_period cpu_rt_runtime": "use `cpus`",

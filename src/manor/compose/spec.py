@@ -25,6 +25,9 @@ class Build(_Section, frozen=True, kw_only=True):
     dockerfile_inline: str | None = None
     target: str | None = None
     args: dict[str, str] = {}
+    additional_contexts: dict[str, str] = {}
+    secrets: list[FileUse] = []
+    ssh: Any = None  # `ID` or `ID=PATH` in a list, or a mapping
 
 
 class Healthcheck(_Section, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.compose.build_access import build_credentials
 from manor.compose.compiler import NativeProject, compile_project, explain_finding
 from manor.compose.encryption import Encryptor
 from manor.compose.images import project_root
@@ -141,6 +142,7 @@ class ComposeDeployment:
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
         self._announce_volumes(native, display)
+        build_credentials(self.project).export()
         return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
 
     def release(self, role: ProjectRole, display: Display) -> Release:

@@ -23,7 +23,14 @@ from tests.vagga.conftest import own_network, users_project  # noqa: F401
 # ruff: noqa: F811
 
 DIFFERENCES = ROOT / "docs/reference/docker-differences.md"
-NOT_OBSERVABLE = {"env_file", "deploy.placement", "deploy.update_config"}  # resolved by the parser; Swarm only
+NOT_OBSERVABLE = {
+    "build.additional_contexts",
+    "build.secrets",
+    "build.ssh",
+    "env_file",
+    "deploy.placement",
+    "deploy.update_config",
+}  # resolved by the parser; Swarm only
 
 
 class Nodes:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from manor.compose.build_access import build_credentials
 from manor.compose.compiler import SERVICES_MAX
 from manor.compose.container import extension_command, image_overrides
 from manor.compose.images import base_containers, project_root
@@ -78,6 +79,7 @@ def run_project(
         diagnostics.raise_errors()
         for warning in diagnostics.warnings:
             print(warning, file=sys.stderr)
+        build_credentials(project).export()
         how = BuildOptions(refresh_before=time.time() * pull, builder=builder)
         built = build(images, sorted(set(containers.values())), how)
         addresses, processes = assign_addresses(services), list[Process]()

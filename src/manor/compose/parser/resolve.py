@@ -59,6 +59,9 @@ def resolve_environment(service: Data, scope: Scope) -> None:
         service["environment"] = UserMap(from_files | own)
     if (build := service.get("build")) is not None:
         build.setdefault("context", str(scope.directory))
+        for name, source in build.get("additional_contexts", {}).items():
+            if not re.match(r"[a-z-]+://|service:|target:|git@|github\.com/", source):
+                build["additional_contexts"][name] = os.path.normpath(scope.directory / os.path.expanduser(source))
 
 
 def _filled(values: Data, variables: dict[str, str]) -> Data:

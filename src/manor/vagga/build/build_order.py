@@ -143,7 +143,12 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
         order = _order(images, name, how, maps)
         steps = order.container.setup
         fetcher = Fetcher(
-            images.versions.files, order.settings, store.cache, refresh_before=how.refresh_before, builder=how.builder
+            images.versions.files,
+            order.settings,
+            store.cache,
+            refresh_before=how.refresh_before,
+            builder=how.builder,
+            force=how.force,
         )
 
         def work(ask: CallParent) -> str:
@@ -151,7 +156,8 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
             images.versions.files.save()
             return directory
 
-        directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
+        with fetcher.held:
+            directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
         image = Image(name, store.roots / directory)
         store.point(image)
         return image.meta().version

@@ -14,15 +14,17 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 from manor.kernel.files import remove_tree
-from manor.vagga.builder_choice import BuilderKind
-from manor.vagga.errors import PreparationError, is_quiet
+from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
+from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.store import Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.registry_logins import auth_file_text, find_store_login, registry_of
 from manor.vagga.redaction import redact_urls
 from manor.vagga.settings import Settings, expanded
 from manor.vagga.warm_start.runner import proxy_variables
@@ -96,12 +98,32 @@ class Fetcher:
         *,
         refresh_before: float = 0.0,
         builder: BuilderKind | None = None,
+        force: bool = False,
     ) -> None:
         self.settings = settings
         self.refresh_before = refresh_before
+        self.force = force
         self.files = files
         self._cache = cache
         self._builder = builder
+        self.held = contextlib.ExitStack()  # the caller closes it after the build
+
+    @cached_property
+    def uses_docker(self) -> bool:
+        """Whether the user's Docker engine builds and pulls. The first call contacts it."""
+        if self.requires_docker and not docker_is_reachable():
+            remedy = "check `docker version` and `docker buildx version`, or use `--builder buildah`"
+            raise PreparationError(f"no Docker engine with BuildKit is reachable; {remedy}")
+        requested = requested_builder(self._builder)
+        return choose_builder(None if requested is BuilderKind.NODE else requested) is BuilderKind.DOCKER
+
+    @property
+    def requires_docker(self) -> bool:
+        return requested_builder(self._builder) is BuilderKind.DOCKER
+
+    def own_directory(self) -> Path:
+        """Create a temporary directory in the cache, which lasts until the build ends."""
+        return self.held.enter_context(Store.unfinished(in_cache(self._cache, "docker")))
 
     def file(self, url: str, sha256: str | None = None) -> Path:
         """Return the local path of a file. Raises PreparationError if it is unavailable or its checksum differs."""
@@ -186,8 +208,11 @@ class Fetcher:
         options = [f"--override-arch={architecture}"] if architecture else []
 
         def copy(to: Path) -> None:
+            if transport == "docker" and self.uses_docker and self._pull_with_docker(reference, architecture, to):
+                return
             try:  # `dir:` keeps the config as it is; converting to `oci:` would drop Docker's health check
-                run_host("skopeo", [*options, "copy", "--quiet", reference, f"dir:{to}"])
+                with _store_login(reference) as variables:
+                    run_host("skopeo", [*options, "copy", "--quiet", reference, f"dir:{to}"], variables)
             except PreparationError as error:
                 if found := re.search(r"Digest did not match, expected (sha256:\w{12})", str(error)):
                     text = f"layer {found[1]} is corrupt: its content does not match its digest"
@@ -195,6 +220,42 @@ class Fetcher:
                 raise
 
         return self.kept(f"images/{hashlib.sha256(' '.join([key, *options]).encode()).hexdigest()}", copy)
+
+    def _pull_with_docker(self, reference: str, architecture: str | None, to: Path) -> bool:
+        """Return False if skopeo should try, which has logins and mirrors of its own."""
+        from manor.vagga.inputs.docker_engine import pull_image
+
+        name = reference.removeprefix("docker://")
+        if not is_quiet():
+            print(f"vagga: pulling {name} with docker", file=sys.stderr, flush=True)
+        try:
+            pull_image(name, architecture, to, refresh=self.refresh_before > 0)
+        except PreparationError as error:
+            if self.requires_docker or shutil.which("skopeo") is None:
+                raise
+            warn(f"{error}; trying skopeo")
+            remove_tree(to)
+            return False
+        return True
+
+
+@contextlib.contextmanager
+def _store_login(reference: str) -> Iterator[dict[str, str]]:
+    """Yield the variables that give skopeo a login from Docker's `credsStore`, which it does not read."""
+    registry = registry_of(reference)
+    if not reference.startswith("docker://") or (login := find_store_login(registry)) is None:
+        yield {}
+        return
+    import tempfile
+
+    with tempfile.NamedTemporaryFile(buffering=0, dir=memory_directory()) as file:
+        file.write(auth_file_text({registry: login}))
+        yield {"REGISTRY_AUTH_FILE": file.name}
+
+
+def memory_directory() -> str | None:
+    """Return a directory for temporary files that should not reach a disk, if there is one."""
+    return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 def external_path(url: str, settings: Settings) -> Path:

@@ -1,7 +1,9 @@
-"""`!Dockerfile`: build an image with rootless buildah, then import it like `!Image`.
+"""`!Dockerfile`: build an image with Docker or rootless buildah, then import it like `!Image`.
 
-vagga fetches the base images itself, with the user's registry logins, and copies the context. buildah can therefore
-run in a sandbox without the user's files, which matters because its `chroot` isolation is not a security boundary.
+The builder is not part of the cache key, so changing it rebuilds nothing.
+
+For buildah, vagga fetches the base images itself, with the user's registry logins, and copies the context. It can
+then run in a sandbox without the user's files, which matters because its `chroot` isolation is not a security boundary.
 """
 
 from __future__ import annotations
@@ -15,25 +17,31 @@ import shlex
 import shutil
 import stat
 import subprocess
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
+import msgspec
+
+from manor.config.units import Pattern
 from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
-from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed
+from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image, read_layout
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
+from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.dockerignore import DockerIgnore
-from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem, image_reference
+from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem, image_reference, memory_directory
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.staged_context import StagedContext
-from manor.vagga.settings import LAYERS_MAX_BYTES, expanded
+from manor.vagga.redaction import read_secrets
+from manor.vagga.settings import LAYERS_MAX_BYTES, Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, HOST_FILES, PATH
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, import_image, split_import
@@ -42,6 +50,7 @@ from manor.vagga.steps.step import Action, CacheInputs, Step, content_fields
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
 
+IMAGE_CONTEXT: Final = "docker-image://"
 HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
 CA_BUNDLE: Final = "/dev/.ca-bundle"  # RUN sees the sandbox's /dev, so no mount point is left in the image
@@ -69,9 +78,16 @@ SANDBOX_ENVIRON: Final = {
     "_CONTAINERS_USERNS_CONFIGURED": "done",  # rootless, and already inside its user namespace
 }
 
+MountId = Annotated[str, Pattern(r"\w[\w.-]*", "write letters, digits, `_`, `.` and `-`")]
+
 
 class Dockerfile(Step, frozen=True, kw_only=True):
-    """The image that a Dockerfile describes. `context` defaults to the directory of `path`, and the reverse."""
+    """The image that a Dockerfile describes. `context` defaults to the directory of `path`, and the reverse.
+
+    Attributes:
+        contexts, image_contexts: additional build contexts by name: directories, and images.
+        secrets, ssh: for each id of the Dockerfile, a name in `BuildCredentials`.
+    """
 
     content: ClassVar[str] = "path"
     content_or_mapping: ClassVar[bool] = True
@@ -85,6 +101,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     args: dict[str, str] = {}  # noqa: RUF012  # msgspec copies it
     architecture: Architecture | None = None
     lithos_config: bool = True
+    contexts: dict[str, ProjectPath] = {}  # noqa: RUF012
+    image_contexts: dict[str, str] = {}  # noqa: RUF012
+    secrets: dict[MountId, str] = {}  # noqa: RUF012
+    ssh: dict[MountId, str] = {}  # noqa: RUF012
 
     @property
     def words(self) -> str:
@@ -104,33 +124,104 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             # Without this, an image that was cached with the builder's own TARGETARCH would be used again.
             **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
             **({} if self.lithos_config else {"lithos_config": False}),
-            "images": [image_cache_inputs(image_reference(image.name), files) for image in self._parse(files).images],
+            "images": [image_cache_inputs(self._reference(image), files) for image in self._parse(files).images],
             "files": content_fields(files, self._select_context(files)),
+            **{f"context {name}": content_fields(files, found) for name, found in self._select_others(files).items()},
         }
 
     def fetch(self, fetcher: Fetcher) -> Any:
+        """Return the image that Docker has built, or else the base images for buildah."""
+        files = ProjectFiles(fetcher.files.root)
+        parsed = self._parse(files)
+        local = [line for image, line in parsed.images.items() if not self._reference(image).startswith("docker://")]
+        if local and fetcher.requires_docker:
+            raise parsed.error(local[0], "Docker cannot read an image from the project; use `--builder buildah`")
+        if not local and fetcher.uses_docker:
+            return self._run_docker(fetcher, files, parsed)
         return [
-            [*image, str(fetcher.image(image_reference(image.name), image.architecture or self.architecture))]
-            for image in self._parse(ProjectFiles(fetcher.files.root)).images
+            [*image, str(fetcher.image(self._reference(image), image.architecture or self.architecture))]
+            for image in parsed.images
         ]
 
     def build(self, guest: BuildRoot) -> None:
-        import_image(guest, self._run_buildah(guest), self.architecture, for_lithos=self.lithos_config)
+        import_image(guest, self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
 
     def split(self, guest: BuildRoot) -> tuple[list[tuple[CacheInputs, Action]], Action]:
-        return split_import(self._run_buildah(guest), self.architecture, for_lithos=self.lithos_config)
+        return split_import(self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
 
-    def _run_buildah(self, guest: BuildRoot) -> Path:
+    def _built_image(self, guest: BuildRoot) -> Path:
         """Return the directory of the built image, which lasts until the step ends."""
+        fetched = guest.fetch()
+        if isinstance(fetched, list):
+            with self._with_secrets(guest.settings) as guest.settings:
+                return self._run_buildah(guest, fetched)
+        if fetched["inputs"] != _inputs_digest(guest.counted):
+            raise InputChanged("the build context keeps changing during the build; run it again when it is stable")
+        guest.tell("vagga: built with docker")
+        return Path(fetched["image"])
+
+    def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, parsed: ParsedDockerfile) -> dict[str, str]:
+        """Build a copy of the context, so that Docker sees exactly what the cache key covers."""
+        from manor.vagga.inputs.docker_engine import build_image
+
+        if not is_quiet():
+            print("vagga: building with docker", file=sys.stderr, flush=True)
+        job, inputs = fetcher.own_directory(), _inputs_digest(self.counts(files))
+        context = self._select_context(files)
+        (job / "project").mkdir()
+        copy_inputs(files, context, job / "project")
+        (job / "Dockerfile").write_text(self.text or files.text(self._file))
+        (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
+        options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
+        options += [f"--target={self.target}"] * bool(self.target) + ["--no-cache"] * fetcher.force
+        options += ["--pull"] * (fetcher.refresh_before > 0)
+        options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
+        options += [f"--build-context={name}={job / path}" for name, path in self._copy_others(files, job).items()]
+        options += [f"--build-context={name}={IMAGE_CONTEXT}{image}" for name, image in self.image_contexts.items()]
+        with self._with_secrets(fetcher.settings) as settings:
+            paths = {name: expanded(file) for name, file in settings.build_secrets.items()}
+            options += [f"--secret=id={name},src={path}" for name, path in paths.items()]
+            options += [f"--ssh={name}={path}" for name, path in self._ssh_paths(settings, parsed).items()]
+            build_image(
+                [*options, str(job / "project" / context[0].place)], read_secrets(paths.values()), job / "image"
+            )
+        return {"image": str(job / "image"), "inputs": inputs}
+
+    @contextlib.contextmanager
+    def _with_secrets(self, settings: Settings) -> Iterator[Settings]:
+        """Yield the settings with this step's secrets added as private files, so that output is masked for them too."""
+        if not self.secrets:
+            yield settings
+            return
+        import tempfile
+
+        credentials = BuildCredentials.from_environment()
+        with tempfile.TemporaryDirectory(dir=memory_directory()) as directory:
+            files = {target: f"{directory}/{target}" for target in self.secrets}
+            for target, name in self.secrets.items():
+                Path(files[target]).write_bytes(credentials.secret(name))
+            yield msgspec.structs.replace(settings, build_secrets=settings.build_secrets | files)
+
+    def _ssh_paths(self, settings: Settings, parsed: ParsedDockerfile) -> dict[str, str]:
+        """Return the agent socket or key for each id. There are none unless a RUN mounts one."""
+        if not parsed.uses_ssh:
+            return {}
+        agent = os.environ.get("SSH_AUTH_SOCK") if settings.forward_ssh_agent else None
+        granted = {target: BuildCredentials.from_environment().ssh_path(name) for target, name in self.ssh.items()}
+        return ({"default": agent} if agent else {}) | granted
+
+    def _run_buildah(self, guest: BuildRoot, fetched: list[Any]) -> Path:
         parsed = self._parse(guest.files)
         version = _buildah_version()
-        bases = {BaseImage(name, architecture): Path(place) for name, architecture, place in guest.fetch()}
+        guest.tell("vagga: building with buildah")
+        bases = {BaseImage(name, architecture): Path(place) for name, architecture, place in fetched}
         if bases.keys() != parsed.images.keys():
             raise InputChanged(f"`{self._file}` keeps changing during the build; run it again when it is stable")
         job = guest.own_directory(guest.cache("buildah"))
         context = self._select_context(guest.files)
         (job / "project").mkdir()
         copy_inputs(guest.files, context, job / "project")
+        others = self._copy_others(guest.files, job)
         check_unchanged(self, guest)
 
         commands, names, linked = [], {}, guest.own_directory(job.parent)
@@ -138,7 +229,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             link_for_buildah(place, image.architecture or self.architecture, linked / str(number))
             names[image] = f"localhost/{number}-{'-'.join(re.findall('[a-z0-9]+', image.name.lower()[:80]))}"
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
-        options, shared = _credential_options(guest, uses_ssh=parsed.uses_ssh)
+        options, shared = _credential_options(guest, self._ssh_paths(guest.settings, parsed), uses_ssh=parsed.uses_ssh)
+        options += [f"--build-context={name}=/job/{path}" for name, path in others.items()]
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
         # With this, Python validates byte code by hash. By default it uses file times, which only Compose images keep.
         prologue.append(f"ARG SOURCE_DATE_EPOCH={EPOCH_MIN}")
@@ -183,18 +275,43 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         for side, name in (("BUILD", host_architecture()), ("TARGET", self.architecture or host_architecture())):
             args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
         parsed = ParsedDockerfile(self.text or files.text(self._file), self._file, self.target, args | self.args)
+        parsed.images = {image: line for image, line in parsed.images.items() if image.name not in self.contexts}
         for image, line in parsed.images.items():
-            if problem := image_problem(image_reference(image.name)):
+            if problem := image_problem(self._reference(image)):
                 raise ConfigurationError(f"{self._file}:{line}:1: {problem}")
         return parsed
 
+    def _reference(self, image: BaseImage) -> str:
+        return image_reference(self.image_contexts.get(image.name, image.name))
+
     def _select_context(self, files: ProjectFiles) -> list[SelectedFile]:
-        top = files.behind_links(self.context or os.path.dirname(self._file))
-        if top.kind != stat.S_IFDIR:
-            raise ConfigurationError(f"the build context `{top.place}` is not a directory; correct `context`")
-        ignore = next(filter(files.exists, (f"{self._file}.dockerignore", f"{top.place}/.dockerignore")), None)
-        found = files.select(top.place, DockerIgnore(files.text(ignore), ignore) if ignore else DockerIgnore(""))
-        return [one for one in found if one.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
+        return _select(files, self.context or os.path.dirname(self._file), f"{self._file}.dockerignore")
+
+    def _select_others(self, files: ProjectFiles) -> dict[str, list[SelectedFile]]:
+        return {name: _select(files, path) for name, path in self.contexts.items()}
+
+    def _copy_others(self, files: ProjectFiles, job: Path) -> dict[str, str]:
+        """Copy the additional contexts, and return their paths below `job`."""
+        paths = {}
+        for number, (name, found) in enumerate(self._select_others(files).items()):
+            (job / f"context{number}").mkdir()
+            copy_inputs(files, found, job / f"context{number}")
+            paths[name] = os.path.normpath(f"context{number}/{found[0].place}")
+        return paths
+
+
+def _select(files: ProjectFiles, directory: str, *ignore_files: str) -> list[SelectedFile]:
+    """List a build context. The first of `ignore_files` that exists replaces its .dockerignore."""
+    top = files.behind_links(directory)
+    if top.kind != stat.S_IFDIR:
+        raise ConfigurationError(f"the build context `{top.place}` is not a directory; correct `context`")
+    ignore = next(filter(files.exists, (*ignore_files, f"{top.place}/.dockerignore")), None)
+    found = files.select(top.place, DockerIgnore(files.text(ignore), ignore) if ignore else DockerIgnore(""))
+    return [one for one in found if one.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
+
+
+def _inputs_digest(inputs: Mapping[str, Any]) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode(inputs, order="deterministic")).hexdigest()
 
 
 def _completed(config: bytes, start_interval_s: float | None, volumes: set[str]) -> bytes:
@@ -225,17 +342,18 @@ def _buildah_version() -> tuple[int, ...]:
     return tuple(map(int, found.groups())) if found else HEREDOCS_SINCE
 
 
-def _credential_options(guest: BuildRoot, *, uses_ssh: bool) -> tuple[list[str], dict[str, str]]:
+def _credential_options(
+    guest: BuildRoot, ssh: Mapping[str, str], *, uses_ssh: bool
+) -> tuple[list[str], dict[str, str]]:
     """Return buildah's options for what the settings share with builds, and the mounts behind them."""
     settings = guest.settings
     options = [f"--secret=id={name},src=/secrets/{name}" for name in settings.build_secrets]
     mounts = {f"/secrets/{name}": expanded(file) for name, file in settings.build_secrets.items()}
     if settings.certificates:
         mounts[CA_BUNDLE] = settings.certificates
-    if uses_ssh and settings.forward_ssh_agent and (agent := os.environ.get("SSH_AUTH_SOCK")):
-        options.append("--ssh=default=/ssh-agent")
-        mounts["/ssh-agent"] = agent
-    elif uses_ssh:
+    options += [f"--ssh={name}=/ssh/{name}" for name in ssh]
+    mounts |= {f"/ssh/{name}": path for name, path in ssh.items()}
+    if uses_ssh and not ssh:
         guest.tell("vagga: `--mount=type=ssh` needs a running ssh-agent and `forward-ssh-agent: true` in your settings")
     return options, mounts
 

@@ -1,0 +1,131 @@
+"""Build and pull with the user's own Docker engine, through the `docker` program and so with its context and logins."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import posixpath
+import secrets
+import subprocess
+import sys
+import tarfile
+from collections import deque
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from manor.vagga.errors import PreparationError, StepFailed, is_quiet
+from manor.vagga.image_store.oci_layout import host_architecture
+from manor.vagga.image_store.sparse import write_sparse
+from manor.vagga.redaction import Redactor
+
+LAST_LINES: Final = 50
+MEDIA_TYPE: Final = "application/vnd.docker"
+GZIP_MAGIC: Final = b"\x1f\x8b"
+
+
+class _SavedImage(msgspec.Struct, rename="pascal"):
+    """An entry of manifest.json in the output of `docker save`."""
+
+    config: str
+    layers: list[str] | None = None
+
+
+def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) -> None:
+    """Export an image to a new directory. As in Compose, one that the engine has is not pulled again."""
+    wanted = architecture or host_architecture()
+    found = _docker("image", "inspect", "--format={{.Architecture}} {{len .RepoDigests}}", "--", name).stdout.split()
+    is_present = found[:1] == [wanted]
+    is_only_local = is_present and found[1:] == ["0"]
+    if not is_present or (refresh and not is_only_local):
+        result = _docker("pull", "--quiet", f"--platform=linux/{wanted}", "--", name)
+        if result.returncode:
+            raise PreparationError(f"`docker pull` failed: {_last_line(result.stderr)}")
+    _export(name, to)
+
+
+def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path) -> None:
+    """Run `docker buildx build`, and export the image to a new directory. The engine keeps only its build cache."""
+    tag = f"manor-build:{secrets.token_hex(8)}"
+    command = ["docker", "buildx", "build", "--load", "--progress=plain", f"--tag={tag}", *arguments]
+    variables = os.environ | {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", "BUILDX_GIT_INFO": "0"}
+    last: deque[str] = deque(maxlen=LAST_LINES)
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
+    ) as process:
+        assert process.stdout is not None
+        for block in Redactor(secret_values).stream(process.stdout):
+            last.extend(block.decode(errors="replace").splitlines())
+            if not is_quiet():
+                sys.stderr.buffer.write(block)
+                sys.stderr.flush()
+    if process.returncode:
+        causes = [line for line in last if line.startswith("ERROR")] or list(last)
+        tail = "".join(f"\n    {line}" for line in last) if is_quiet() else ""
+        raise StepFailed(f"Docker failed: {_last_line(''.join(causes[-1:]))}{tail}")
+    try:
+        _export(tag, to)
+    finally:
+        _docker("image", "rm", tag)
+
+
+def _export(name: str, to: Path) -> None:
+    command = ["docker", "save", "--", name]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        try:
+            read_saved_image(process.stdout, to)
+            cause = ""
+        except (tarfile.TarError, msgspec.MsgspecError, LookupError) as error:
+            cause = f"its output is not an image ({error})"
+        errors = process.communicate()[1].decode(errors="replace")
+    if process.returncode or cause:
+        raise PreparationError(f"`docker save` failed: {_last_line(errors or cause)}")
+
+
+def read_saved_image(stream: IO[bytes], to: Path) -> None:
+    """Convert the output of `docker save`, of any version, to skopeo's `dir:` format."""
+    to.mkdir()
+    digests, links = dict[str, str](), dict[str, str]()
+    with tarfile.open(fileobj=stream, mode="r|", bufsize=1 << 16) as archive:
+        for member in archive:
+            if member.issym():  # before Docker 25, a repeated layer
+                links[member.name] = posixpath.normpath(posixpath.join(member.name, "..", member.linkname))
+            elif member.isreg() and (content := archive.extractfile(member)):
+                digest = hashlib.sha256()
+                with open(to / "partial", "wb") as file:
+                    write_sparse(content, file, digest.update)
+                digests[member.name] = digest.hexdigest()
+                os.replace(to / "partial", to / digests[member.name])
+    image = msgspec.json.decode((to / digests["manifest.json"]).read_bytes(), type=list[_SavedImage])[0]
+    config, *layers = (to / digests[links.get(name, name)] for name in (image.config, *(image.layers or ())))
+    for unused in set(to.iterdir()) - {config, *layers}:
+        unused.unlink()
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": f"{MEDIA_TYPE}.distribution.manifest.v2+json",
+        "config": _descriptor(config, "container.image.v1+json"),
+        "layers": [_descriptor(layer, f"image.rootfs.diff.tar{'.gzip' * _is_gzipped(layer)}") for layer in layers],
+    }
+    (to / "manifest.json").write_bytes(msgspec.json.encode(manifest))
+
+
+def _descriptor(blob: Path, kind: str) -> dict[str, Any]:
+    return {"mediaType": f"{MEDIA_TYPE}.{kind}", "digest": f"sha256:{blob.name}", "size": blob.stat().st_size}
+
+
+def _is_gzipped(blob: Path) -> bool:
+    with open(blob, "rb") as file:
+        return file.read(len(GZIP_MAGIC)) == GZIP_MAGIC
+
+
+def _docker(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["docker", *words], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+    )
+
+
+def _last_line(text: str) -> str:
+    return (text.strip().splitlines() or ["no output"])[-1][:1000]

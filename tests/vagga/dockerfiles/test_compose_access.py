@@ -1,0 +1,83 @@
+"""`build.secrets`, `build.ssh` and `build.additional_contexts`, from the Compose file to the image."""
+
+import subprocess
+
+import pytest
+
+from manor.compose.build_access import build_credentials
+from manor.compose.images import base_containers, project_root
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Service
+from manor.compose.yaml_output import dump
+from manor.vagga.inputs.build_credentials import VARIABLE
+from tests.vagga.dockerfiles.project import write_project
+
+COMPOSE = """\
+    name: shop
+    services:
+      web:
+        build:
+          context: app
+          secrets: [from_file, { source: from_variable, target: renamed }]
+          ssh: [deploy=key]
+          additional_contexts: { extra: ./extra }
+    secrets:
+      from_file: { file: token }
+      from_variable: { environment: TOKEN }
+"""
+DOCKERFILE = """\
+    FROM oci:base
+    COPY --from=extra note /note
+    RUN --mount=type=secret,id=from_file --mount=type=secret,id=renamed \\
+        cat /run/secrets/from_file /run/secrets/renamed | busybox tee /dev/stderr | tr a-z A-Z > /upper
+    RUN --mount=type=ssh,id=deploy test -S $SSH_AUTH_SOCK
+"""
+
+
+def compile_project(project):
+    diagnostics = Diagnostics()
+    compose = load_project(project.root, {"TOKEN": "swordfish"}, Selection(), diagnostics)
+    containers, _ = base_containers([Service("web", compose, diagnostics)], project_root(compose))
+    return compose, containers, diagnostics
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_buildah_gets_them_and_no_secret_is_kept(project):
+    write_project(project.root)
+    for name, text in {"compose.yaml": COMPOSE, "app/Dockerfile": DOCKERFILE, "extra/note": "first"}.items():
+        project.write(name, text)
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", project.root / "key"], check=True)
+    compose, containers, diagnostics = compile_project(project)
+    diagnostics.raise_errors()
+    project.config(dump({"containers": containers}))
+    assert b"the build secret `from_file` has no value" in project.run("_build", "shop-web-base").stderr
+
+    granted = {VARIABLE: build_credentials(compose).encode()}
+    result = project.run("_build", "shop-web-base", environ=granted)
+    assert result.returncode == 0, result.stderr.decode()
+    assert b"building with buildah" in result.stderr
+    assert b"hunter2" not in result.stderr
+    assert b"swordfish" not in result.stderr
+    root = project.image("shop-web-base")
+    assert ((root / "upper").read_text(), (root / "note").read_text()) == ("HUNTER2\nSWORDFISH", "first")
+    search = ["grep", "-rlF", "-Dskip", "-e", "hunter2", "-e", "swordfish", "vagga.yaml", ".vagga/"]
+    assert subprocess.run(search, cwd=project.root, capture_output=True).stdout == b""
+
+    assert project.run("_build", "--explain", "shop-web-base").returncode == 0
+    project.write("extra/note", "second")
+    assert project.run("_build", "--explain", "shop-web-base").returncode == 29
+
+
+@pytest.mark.parametrize(
+    ("source", "cause"),
+    [("service:db", "`service:` context"), ("https://git.test/a.git", "remote"), ("./absent", "not a directory")],
+)
+def test_a_context_that_cannot_be_used_is_refused_with_its_line(project, source, cause):
+    project.write("app/Dockerfile", "FROM scratch\n")
+    project.write("compose.yaml", COMPOSE.replace("./extra", f'"{source}"'))
+    [error] = compile_project(project)[2].errors
+    assert "compose.yaml:8:" in str(error)
+    assert cause in str(error)

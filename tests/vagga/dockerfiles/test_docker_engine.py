@@ -1,0 +1,95 @@
+"""Builds and pulls with a real Docker engine, in a test node. `make test-targets` runs this."""
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from manor.demo import base_image
+from manor.demo.wait import wait_until
+from manor.vagga.inputs.build_credentials import VARIABLE
+from tests.demo.docker import DOCKER, debian_13, docker_node, run
+from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif("MANOR_TARGETS" not in os.environ, reason="needs Debian 13's Docker: make test-targets"),
+]
+
+
+@pytest.fixture(scope="module")
+def engine(tmp_path_factory):
+    """The variables with which Debian 13's client reaches the node's engine."""
+    directory, tree = tmp_path_factory.mktemp("docker"), debian_13("docker", (*base_image.PACKAGES, *DOCKER))
+    (directory / "docker").symlink_to(tree / "usr/bin/docker")
+    (directory / "cli-plugins").symlink_to(tree / "usr/libexec/docker/cli-plugins")
+    with docker_node() as cluster:
+        run(cluster, "true")
+        forward = ["-oControlPath=none", "-N", "-L", f"{directory}/socket:/var/run/docker.sock"]
+        with subprocess.Popen([cluster.ssh[0], *forward, *cluster.ssh[1:], cluster.names[0]]) as tunnel:
+            try:
+                wait_until("the forwarded socket", (directory / "socket").exists, within_s=60)
+                yield {
+                    "PATH": f"{directory}:{os.environ['PATH']}",
+                    "DOCKER_HOST": f"unix://{directory}/socket",
+                    "DOCKER_CONFIG": str(directory),
+                }
+            finally:
+                tunnel.kill()
+
+
+@pytest.fixture
+def build(engine, project):
+    write_project(project.root)
+    project.environ |= engine
+    archive = project.home / "base.tar"
+    subprocess.run(["skopeo", "copy", "-q", "oci:base", f"docker-archive:{archive}:base"], cwd=project.root, check=True)
+    subprocess.run(["docker", "load", "-q", "-i", archive], env=engine, check=True)
+
+    def build(step, *options, status=0):
+        project.config(f"containers: {{ c: {{ setup: [{step}] }} }}")
+        result = project.run("_build", *options, "c")
+        assert result.returncode == status, result.stderr.decode()
+        return result.stderr.decode()
+
+    return build
+
+
+def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project):
+    project.settings = f"{{ build-secrets: {{ token: {project.root}/token }} }}"
+    step = f"!Dockerfile {json.dumps({'context': 'app', 'args': ARGUMENTS})}"
+    assert "building with docker" in build(step)
+    root = project.image("c")
+    config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
+    assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
+    assert build(step, "--builder=buildah") == ""
+
+
+def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_base(build, project):
+    build("!Image docker://base", "--builder=docker", "--refresh")
+    assert (project.image("c") / "bin/busybox").is_file()
+    build('!Dockerfile { context: app, text: "FROM base\\nRUN echo ran > /ran" }', "--builder=buildah")
+    assert (project.image("c") / "ran").read_text() == "ran\n"
+
+
+def test_secrets_and_contexts_reach_the_build_and_a_failure_shows_its_output(build, project, engine):
+    project.environ[VARIABLE] = '{"secrets": {"token": "aHVudGVyMg=="}}'
+    text = """\
+        FROM other
+        COPY --from=tree a.txt /
+        RUN --mount=type=secret,id=t cat /run/secrets/t && cat /run/secrets/t /a.txt | busybox wc -c > /size
+    """
+    step = {"context": "app", "contexts": {"tree": "app/tree"}, "image-contexts": {"other": "base"}}
+    step |= {"secrets": {"t": "token"}, "text": text}
+    output = build(f"!Dockerfile {json.dumps(step)}")
+    assert "***" in output
+    assert "hunter2" not in output
+    assert int((project.image("c") / "size").read_text()) == len("hunter2tree/a.txt\n")
+    output = build('!Dockerfile { context: app, text: "FROM base\\nRUN echo $((6 * 7))x; exit 3" }', status=121)
+    assert "42x" in output
+    assert "exit code: 3" in output.splitlines()[-1]
+    assert not list(project.root.glob(".vagga/.cache/docker/*"))
+    assert subprocess.run(["docker", "images", "-q", "manor-build"], env=engine, capture_output=True).stdout == b""
