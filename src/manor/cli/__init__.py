@@ -43,6 +43,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "wait": ("manor.cli.wait:main", "wait until services exit"),
         "cp": ("manor.cli.cp:main", "copy files to or from a running instance"),
         "volumes": ("manor.cli.volumes:main", "list, save, load, move and remove named volumes"),
+        "backup": ("manor.cli.backup:main", "back up volumes off-site, and restore them"),
         "pages": ("manor.cli.pages:pages", "print a sign-in link to the web UI"),
     },
     "Manage the cluster": {

@@ -33,6 +33,8 @@ STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
 WIPE: Final = """
 cd /etc/manor
 rm -f cluster.key tokens.yaml cluster.json cluster.sealed node.key setup.json /etc/default/cantal /etc/default/verwalter
+systemctl stop manor-backup 2>/dev/null || true
+rm -rf backup.json /var/lib/manor/backup /var/lib/manor/backup-status.json
 rm -rf /etc/lithos/keys/* /etc/lithos/processes/* /etc/verwalter/runtime/* /var/lib/manor-ingress/*
 cd /var/lib/verwalter
 rm -rf certificates.json deployed.json election.json history schedule.json* schedules services.json

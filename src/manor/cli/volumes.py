@@ -17,6 +17,7 @@ from typing import IO, Final
 
 import msgspec
 
+from manor.cli.backup_restore import wait_until_ready
 from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -125,6 +126,10 @@ class Volumes:
             transfer.act("check_volume_move", volume.name, node=node)
         stage(transfer, volume.name, node, options.file)
         transfer.activate(volume.name, node)
+        try:
+            wait_until_ready(transfer.agent, volume.users)
+        except ManorError as error:
+            transfer.say(f"warning: {error}")
         print(f"{volume.name} is loaded on {node}")
 
     def move(self, options: argparse.Namespace) -> None:

@@ -23,6 +23,7 @@ from typing import Final
 
 import msgspec
 
+from manor.backup import config as backup
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, Refused
 from manor.kernel.files import write_whole
@@ -135,6 +136,7 @@ class NodeStore:
             if state.is_blank:
                 self.path(RECORD).unlink(missing_ok=True)
             changed = self._write_secret_keys(record, state, {*state.sandboxes.values(), *key_paths})
+            changed += self._write_backup_config(record.backups.config)
             is_current = state.tokens is not None and set(state.tokens) == set(tokens)
             changed += self._write(TOKENS, None if is_current else tokens_file(record).encode(), owner="verwalter")
             is_current = not keys or (state.cluster_keys[:1], set(state.cluster_keys)) == (keys[:1], set(keys))
@@ -167,6 +169,16 @@ class NodeStore:
             public = next(filter(None, map(public_key_of, identities)), None)
             if path == DEFAULT_SANDBOX_KEY and public and self.path(DEFAULT_SANDBOX_PUBLIC_KEY).exists():
                 changed += self._write(DEFAULT_SANDBOX_PUBLIC_KEY, f"{public}\n".encode(), mode=0o644)
+        return changed
+
+    def _write_backup_config(self, config: backup.BackupConfig | None) -> list[str]:
+        """The daemon reads the file before each backup, and exits when it is gone."""
+        if config is None:
+            self.path(backup.CONFIG_FILE).unlink(missing_ok=True)
+            return []
+        changed = self._write(backup.CONFIG_FILE, msgspec.json.encode(config))
+        if self._root == Path("/"):
+            subprocess.run(["systemctl", "start", "--no-block", backup.UNIT], capture_output=True)
         return changed
 
     def _write_record(self, record: Record) -> list[str]:

@@ -68,6 +68,12 @@ PREPARE_INGRESS: Final = """
 rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
 echo missing
 """
+# Prints the node's architecture if restic is missing.
+PREPARE_RESTIC: Final = """
+! command -v restic >/dev/null || exit 0
+rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
+dpkg --print-architecture
+"""
 
 
 class NoPackage(ManorError):
@@ -160,6 +166,20 @@ def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
     except RemoteFailed as error:
         display.say(f"warning: {error}; published ports and domains need {' and '.join(INGRESS_PACKAGES)}")
         return False
+    return True
+
+
+def install_restic(remote: Remote, display: Display) -> bool:
+    """Install restic if it is missing, and return whether it was. Raises RemoteFailed."""
+    if not (architecture := _run_step(remote, PREPARE_RESTIC).strip()):
+        return False
+    display.node(remote.login, "installing restic")
+    names = ["restic"]
+    if (status := _run_step(remote, REACHES, *names)) and architecture == local_target().architecture:
+        for file in _download(names, status, "restic"):
+            _run_step(remote, RECEIVE, file.name, data=file.read_bytes())
+        names = []
+    _run_step(remote, INSTALL, *names)
     return True
 
 

@@ -14,6 +14,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from manor.backup.config import BackupSettings
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.provision.keyring import Keyring, live_keys, merge_keyrings
@@ -71,6 +72,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     cluster_keys: Keyring = {}
     secret_keys: dict[str, Keyring] = {}  # by the path that a sandbox names
     tokens: dict[str, Token] = {}  # by hash
+    backups: BackupSettings = BackupSettings()
 
     @property
     def live_members(self) -> dict[str, Member]:
@@ -98,6 +100,7 @@ def merge_records(first: Record, second: Record) -> Record:
         cluster_keys=merge_keyrings(first.cluster_keys, second.cluster_keys),
         secret_keys=_merge_maps(first.secret_keys, second.secret_keys, merge_keyrings),
         tokens=_merge_maps(first.tokens, second.tokens, later_token),
+        backups=max(first.backups, second.backups, key=lambda backups: (backups.serial, encode(backups))),
     )
 
 

@@ -28,6 +28,7 @@ from manor.provision.packages import (
     find_packages,
     install,
     install_ingress,
+    install_restic,
     is_downgrade,
     plan_packages,
 )
@@ -218,6 +219,8 @@ class _Setup:
         added = in_parallel(
             lambda login: install_ingress(cluster.remote(login), packages[login], display), with_ingress
         )
+        with_backups = self.logins if self.record.backups.config is not None else []
+        added += in_parallel(lambda login: install_restic(cluster.remote(login), display), with_backups)
         return bool(old or new or any(added))
 
     def _connect(self) -> tuple[list[Host], bool]:

@@ -99,19 +99,24 @@ class Volume:
 
     def receive(self, id: str) -> None:
         """An rsync daemon for one connection, confined to the staging directory. It reuses an earlier attempt."""
-        with self._staging(id) as data:
+        with self.staging(id) as data:
             write_whole(config := data.with_name("rsyncd.conf"), _RSYNC_DAEMON.format(path=data).encode())
             _run("rsync", "--server", "--daemon", f"--config={config}", ".")
 
     def extract(self, id: str, *, gzip: bool) -> None:
         """Stage the tar archive on standard input."""
-        with self._staging(id) as data:
+        with self.staging(id) as data:
             remove_tree(data)
             data.mkdir(mode=0o755)
+            if self.path.exists():  # for an archive without an entry for its top directory
+                present = self.path.stat()
+                os.chown(data, present.st_uid, present.st_gid)
+                data.chmod(present.st_mode & 0o7777)
             _run(*_TAR, *(["--gzip"] if gzip else []), "-C", data, "-xpf", "-")
 
     @contextlib.contextmanager
-    def _staging(self, id: str) -> Iterator[Path]:
+    def staging(self, id: str) -> Iterator[Path]:
+        """The directory to fill for `activate`. It counts as complete only if the block succeeds."""
         staging = self.hidden(".incoming")
         staging.mkdir(exist_ok=True)
         with locked_directory(staging):

@@ -28,6 +28,7 @@ ACTIONS: Final = (
     "unlock_volume",
     "forget_volume",
     "promote_volume",
+    "pin_volume",
 )
 
 
@@ -45,6 +46,8 @@ class VolumeActions:
         pin = self.pins.get(key)
         if name == "promote_volume":
             return self._promote(key, host)
+        if name == "pin_volume":
+            return self._pin(key, host)
         if pin is None:
             raise ActionRefused(f"unknown volume `{key}`")
         if host and host not in self.nodes:
@@ -69,6 +72,15 @@ class VolumeActions:
         lock = pin.lock or VolumeLock(id=id, reason=str(action.get("reason") or "an operator")[:100], until_ts=0)
         self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
         return f"volume {key} is locked for {lock.reason}"
+
+    def _pin(self, key: str, host: str) -> str:
+        """Choose the node of a volume that is restored before its project is deployed."""
+        if host not in self.nodes or self.nodes[host].state != "alive":
+            raise ActionRefused(f"node `{host}` is not alive")
+        pin = self.pins.setdefault(key, moved(None, host, max(self.now, self.deleted.get(key, 0)), exists=False))
+        if pin.host != host:
+            raise ActionRefused(f"{key} is on {pin.host} already")
+        return f"volume {key} will be on {host}"
 
     def _promote(self, key: str, host: str) -> str:
         """Make a stale copy the live one, which gives up all later writes."""

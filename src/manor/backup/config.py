@@ -1,0 +1,43 @@
+"""The repository and its schedule: a part of the cluster record, which only root can read."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+
+CONFIG_FILE: Final = "/etc/manor/backup.json"
+UNIT: Final = "manor-backup"
+TRANSFER_WITHIN_S: Final = 20 * 3600.0
+S3_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+
+
+class Repository(msgspec.Struct, frozen=True, kw_only=True):
+    location: str  # as restic spells it
+    key: str
+    environment: dict[str, str] = {}  # S3 credentials and region
+    ssh_key: str = ""
+    known_hosts: str = ""
+
+
+class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
+    repository: Repository
+    cluster: str  # the id of the cluster record
+    schedule: str = "17 2 * * *"
+    keep: dict[str, int] = msgspec.field(default_factory=lambda: {"last": 3, "daily": 7, "weekly": 4, "monthly": 6})
+
+
+class BackupSettings(msgspec.Struct, frozen=True, kw_only=True):
+    config: BackupConfig | None = None  # None: disabled
+    serial: int = 0
+
+
+def sftp_destination(location: str) -> tuple[str, str]:
+    """The login and the port of `sftp:USER@HOST:PATH` or `sftp://USER@HOST:PORT//PATH`."""
+    found = re.match(r"sftp://(\w[\w.@-]*)(?::(\d+))?/|sftp:(\w[\w.@-]*):", location)
+    if found is None:
+        raise ManorError("write an SFTP repository as sftp:USER@HOST:/PATH or sftp://USER@HOST:PORT//PATH")
+    return found[1] or found[3], found[2] or "22"

@@ -1,0 +1,80 @@
+"""manor-backup.service: take the scheduled backups of the volumes that are pinned to this node."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+
+from manor.backup import methods
+from manor.backup.node import Node, now_ms
+from manor.backup.take import apply_retention, back_up
+from manor.config.errors import ManorError
+from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.cron import last_due
+from manor.verwalter.scheduler.roles.state import VolumePin
+
+TICK_S: Final = 2.0
+RETRY_AFTER_MS: Final = 3_600_000
+
+
+def live_volumes(node: Node) -> list[str]:
+    """A stale copy is never backed up, nor a volume during a move or a restore."""
+    pins = msgspec.convert(found_at(node.schedule(), "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+    return [key for key, pin in pins.items() if pin.host == node.name and pin.exists and pin.lock is None]
+
+
+def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
+    previous = status.last_attempt or status.since
+    if status.failure is not None and now - previous >= RETRY_AFTER_MS:
+        return True
+    return (last_due(schedule, "UTC", now) or 0) > previous
+
+
+def take_due_backups(node: Node) -> None:
+    schedule, taken = node.config().schedule, []
+    for key in live_volumes(node):
+        with _logging_errors(key):
+            _notice_killed_backup(node, key)
+            if is_due(node.status(key), schedule, now_ms()) and not methods.is_excluded(node.target(key)):
+                print(f"{key}: saved as {back_up(node, key).id[:8]}", flush=True)
+                taken.append(key)
+    with _logging_errors("retention"):
+        if [key for key in taken if apply_retention(node, key)]:
+            node.restic().run_unlocking(["prune", "--quiet"])
+
+
+def _notice_killed_backup(node: Node, key: str) -> None:
+    with contextlib.suppress(BlockingIOError), node.locked(key, wait=False):
+        if node.status(key).running_since is not None:
+            failure = BackupFailure(cause="killed", text="the backup was interrupted; it is repeated within an hour")
+            node.update_status(key, running_since=None, failure=failure)
+
+
+@contextlib.contextmanager
+def _logging_errors(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except (ManorError, OSError) as error:
+        print(f"<3>{subject}: {error}", file=sys.stderr, flush=True)  # priority `err` in the journal
+
+
+TASKS: Final[tuple[Callable[[Node], None], ...]] = (take_due_backups,)
+
+
+def main() -> None:
+    node = Node()
+    while node.config_file.exists():
+        for task in TASKS:
+            with _logging_errors(task.__name__):
+                task(node)
+        time.sleep(TICK_S)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,22 @@
+"""How a volume is copied, and how its copy is fed back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from manor.backup.model import BackupFailed, Capture, Restored, Target
+from manor.backup.paused_copy import copy_databases
+
+
+def is_excluded(target: Target) -> bool:
+    return False
+
+
+def capture(target: Target, work: Path) -> Capture:
+    """Choose the method. Consistent copies of single files go to `work / "copies"`."""
+    return copy_databases(target, work) or Capture("live")
+
+
+def feed(target: Target, restored: Restored) -> None:
+    """Turn `restored.dump` into the content of `restored.data`."""
+    raise BackupFailed("method", f"this release cannot feed a `{restored.method}` dump; read it with `restic dump`")

@@ -1,0 +1,93 @@
+"""Snapshots, the choice among them, and what a backup method gets and returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.verwalter.backup_status import FailureCause
+
+RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
+
+
+class BackupFailed(ManorError):
+    def __init__(self, cause: FailureCause, text: str) -> None:
+        super().__init__(text)
+        self.cause: FailureCause = cause
+
+
+class ServiceNotDeployed(ManorError):
+    """A dump cannot be fed, because its service is not deployed."""
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """One backup of one volume. Times are ms since 1970."""
+
+    id: str
+    time: int
+    volume: str  # SANDBOX/NAME
+    node: str
+    cluster: str
+    method: str
+    service: str = ""
+    owner: tuple[int, int, int] = (0, 0, 0o755)  # uid, gid and mode of the volume's top directory
+    since: int = 0  # when its node first saw the volume
+    restored: bool = False  # the volume's content came from an earlier backup
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A volume on this node."""
+
+    sandbox: str
+    name: str
+    path: Path
+    schedule: Mapping[str, Any]
+    master: Path
+
+
+@dataclass(frozen=True, slots=True)
+class Capture:
+    """What to store: the output of `stream`, or else the files without `excludes`, and the method's `copies`."""
+
+    method: str
+    service: str = ""
+    stream: Callable[[IO[bytes]], None] | None = None
+    excludes: Sequence[str] = ()  # relative to the volume
+    source: Path | None = None  # a copy of the whole volume, to store in its place
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """A snapshot in a scratch directory. With a `dump`, `data` is empty."""
+
+    data: Path
+    dump: Path | None
+    method: str
+    service: str
+
+
+def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:
+    """The snapshot of one volume to restore: the newest at or before `at`, preferably of this cluster.
+
+    After a cluster is lost, a deployment to its successor creates empty volumes. Their backups do not count until the
+    volume has been restored.
+    """
+    own = [snapshot for snapshot in snapshots if snapshot.cluster == cluster]
+    others = [snapshot for snapshot in snapshots if snapshot.cluster != cluster]
+    if own and others:
+        since = min(snapshot.since for snapshot in own)
+        restored_at = min((snapshot.time for snapshot in own if snapshot.restored), default=None)
+        if max(snapshot.time for snapshot in others) > since:  # two running clusters share the repository
+            others = [snapshot for snapshot in others if snapshot.time < since]
+        if others and restored_at is not None:
+            own = [snapshot for snapshot in own if snapshot.time >= restored_at]
+        elif others and now - since < RECOVERY_WITHIN_MS and len(others) + len(own) == len(snapshots):
+            own = []
+    candidates = (snapshot for snapshot in (*own, *others) if snapshot.time <= at)
+    return max(candidates, key=lambda snapshot: snapshot.time, default=None)

@@ -1,0 +1,84 @@
+"""This node's backup configuration, volumes, locks and status."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import socket
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from manor.backup.config import CONFIG_FILE, BackupConfig, Repository
+from manor.backup.model import Target
+from manor.backup.restic import Restic
+from manor.config.errors import ManorError
+from manor.kernel.files import locked_directory, write_whole
+from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
+from manor.verwalter.backup_status import STATUS_FILE, NodeBackups, VolumeBackupStatus, read_backup_status
+from manor.verwalter.volume_files import find_volume
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Node:
+    """Volumes are named `SANDBOX/NAME`. Methods raise ManorError and OSError."""
+
+    name: str = field(default_factory=socket.gethostname)
+    config_file: Path = Path(CONFIG_FILE)
+    status_file: Path = STATUS_FILE
+    schedule_file: Path = Path("/var/lib/verwalter/schedule.json")
+    directory: Path = Path("/var/lib/manor/backup")
+    master: Path = DEFAULT_MASTER_CONFIG
+
+    def config(self) -> BackupConfig:
+        try:
+            return msgspec.json.decode(self.config_file.read_bytes(), type=BackupConfig)
+        except FileNotFoundError:
+            raise ManorError("backups are not enabled; run `manor backup enable REPOSITORY`") from None
+        except msgspec.MsgspecError as error:
+            raise ManorError(f"{self.config_file}:1:1: {error}; run `manor backup enable` again") from error
+
+    def restic(self, repository: Repository | None = None) -> Restic:
+        return Restic(repository or self.config().repository, self._private())
+
+    def schedule(self) -> dict[str, Any]:
+        try:
+            return dict(msgspec.json.decode(self.schedule_file.read_bytes())["data"])
+        except (FileNotFoundError, KeyError, msgspec.MsgspecError):
+            return {}
+
+    def target(self, key: str) -> Target:
+        sandbox, _, name = key.partition("/")
+        return Target(sandbox, name, find_volume(self.master, key).path, self.schedule(), self.master)
+
+    @contextlib.contextmanager
+    def locked(self, key: str, *, wait: bool = True) -> Iterator[Path]:
+        """Exclude other backups of a volume, and yield its private directory. Raises BlockingIOError unless `wait`."""
+        if not all(map(is_plain_name, key.split("/"))):
+            raise ManorError(f"invalid volume name `{key}`")
+        directory = self._private() / "volumes" / key
+        directory.mkdir(parents=True, exist_ok=True)
+        with locked_directory(directory, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
+            yield directory
+
+    def status(self, key: str) -> VolumeBackupStatus:
+        return read_backup_status(self.status_file).volumes.get(key) or self.update_status(key)
+
+    def update_status(self, key: str, **fields: object) -> VolumeBackupStatus:
+        with locked_directory(self._private()):
+            volumes = read_backup_status(self.status_file).volumes
+            status = msgspec.structs.replace(volumes.get(key) or VolumeBackupStatus(since=now_ms()), **fields)
+            write_whole(self.status_file, msgspec.json.encode(NodeBackups(volumes=volumes | {key: status})))
+        return status
+
+    def _private(self) -> Path:
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return self.directory

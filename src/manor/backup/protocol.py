@@ -1,0 +1,26 @@
+"""The messages between `manor backup` and `on_node.py`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from manor.backup.config import Repository
+from manor.backup.model import Snapshot
+from manor.verwalter.backup_status import BackupFailure, NodeBackups
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    operation: Literal["init", "check", "list", "status", "back-up", "stage", "mark-restored"]
+    repository: Repository | None = None  # of `init` and `check`
+    volume: str = ""
+    snapshot: Snapshot | None = None
+    transfer: str = ""
+
+
+class Response(msgspec.Struct, frozen=True, kw_only=True):
+    failure: BackupFailure | None = None
+    id: str = ""  # of the repository after `check`, of the cluster after `list`
+    snapshots: list[Snapshot] = []
+    status: NodeBackups = NodeBackups()

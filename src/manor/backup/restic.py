@@ -1,0 +1,232 @@
+"""Run restic 0.14 or later. Credentials reach it through its environment and private files, never its arguments."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+
+from manor.backup.config import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_destination
+from manor.backup.model import BackupFailed, Snapshot
+from manor.kernel.process import set_parent_death_signal
+from manor.verwalter.backup_status import FailureCause
+
+QUERY_WITHIN_S: Final = 120.0
+LOCK_WITHIN_S: Final = 120.0
+SOME_FILES_UNREAD: Final = 3
+# Before 0.17, restic exits with 1 whatever went wrong, so its messages are all there is. The first match counts.
+_CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
+    ("wrong_key", "wrong password", "the recovery key does not open the repository"),
+    ("locked", "already locked", "the repository is locked; an abandoned lock is removed after 30 minutes"),
+    ("full", "no space left|quota|storage.*full", "the repository or this node's disk is full"),
+    (
+        "credentials",
+        "access denied|access key|signature|permission denied|host key verification",
+        "the repository refuses the credentials; run `manor backup enable` with valid ones",
+    ),
+    ("unreachable", "dial tcp|ssh: |connection re|timeout|x509", "the repository is unreachable"),
+    ("missing", "does not exist|no such file.*\n.*is there a repo", "there is no repository at this location"),
+)
+
+
+class _Listed(msgspec.Struct):
+    id: str
+    time: datetime
+    hostname: str = ""
+    tags: list[str] | None = None
+
+
+class _Group(msgspec.Struct):
+    remove: list[_Listed] | None = None
+
+
+def classify(errors: str) -> BackupFailed:
+    lines = errors.strip().splitlines() or ["no message"]
+    for cause, pattern, text in _CAUSES:
+        if found := re.search(pattern, errors, re.IGNORECASE):
+            line = errors.split("\n")[errors.count("\n", 0, found.start())]
+            return BackupFailed(cause, f"{text} (restic: {line.strip()[:200]})")
+    return BackupFailed("other", f"restic: {lines[-1][:300]}")
+
+
+def tags_of(snapshot: Snapshot) -> list[str]:
+    uid, gid, mode = snapshot.owner
+    tags = [*_volume_tags(snapshot.volume), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
+    tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
+    return [*tags, "restored"] if snapshot.restored else tags
+
+
+def _volume_tags(key: str) -> list[str]:
+    project, _, name = key.partition("/")
+    return ["manor", f"project={project}", f"volume={name}"]
+
+
+def _snapshot_of(listed: _Listed) -> Snapshot:
+    """Raises KeyError or ValueError if manor did not make it."""
+    tags = {name: value for name, _, value in (tag.partition("=") for tag in listed.tags or ())}
+    uid, gid, mode = tags["owner"].split(":")
+    return Snapshot(
+        id=listed.id,
+        time=int(listed.time.timestamp() * 1000),
+        volume=f"{tags['project']}/{tags['volume']}",
+        node=listed.hostname,
+        cluster=tags["cluster"],
+        method=tags["method"],
+        service=tags["service"],
+        owner=(int(uid), int(gid), int(mode, 8)),
+        since=int(tags["since"]),
+        restored="restored" in tags,
+    )
+
+
+class Restic:
+    """One repository. Methods raise BackupFailed."""
+
+    def __init__(self, repository: Repository, directory: Path, lock_within_s: float = LOCK_WITHIN_S) -> None:
+        """`directory` is private, and holds the cache."""
+        self._repository, self._directory, self._lock_within_s = repository, directory, lock_within_s
+
+    def repository_id(self) -> str:
+        return str(msgspec.json.decode(self.run(["cat", "config", "--no-lock"]))["id"])
+
+    def snapshots(self, key: str | None = None) -> list[Snapshot]:
+        """Those of one volume, or of all, oldest first."""
+        tags = ",".join(_volume_tags(key)) if key else "manor"
+        output = self.run(["snapshots", "--json", "--no-lock", f"--tag={tags}"])
+        found = []
+        for listed in msgspec.json.decode(output, type=list[_Listed] | None) or ():
+            with contextlib.suppress(KeyError, ValueError):
+                found.append(_snapshot_of(listed))
+        return sorted(found, key=lambda snapshot: snapshot.time)
+
+    def expired(self, key: str, cluster: str, keep: dict[str, int]) -> set[str]:
+        """The snapshots of a volume that the policy does not keep. Those of other clusters never expire."""
+        tags = ",".join([*_volume_tags(key), f"cluster={cluster}"])
+        policy = [f"--keep-{unit}={count}" for unit, count in (keep | {"last": max(1, keep.get("last", 1))}).items()]
+        output = self.run_unlocking(["forget", "--dry-run", "--json", "--group-by=", f"--tag={tags}", *policy])
+        groups = msgspec.json.decode(output.strip() or b"null", type=list[_Group] | None) or ()
+        return {listed.id for group in groups for listed in group.remove or ()}
+
+    def run_unlocking(
+        self,
+        words: Sequence[str],
+        *,
+        prepare: Callable[[], None] | None = None,
+        stream: Callable[[IO[bytes]], None] | None = None,
+    ) -> bytes:
+        """Run a command that needs a lock: remove stale ones, and wait for those of other nodes."""
+        deadline = None
+        while True:
+            try:
+                return self.run(words, within_s=TRANSFER_WITHIN_S, prepare=prepare, stream=stream)
+            except BackupFailed as error:
+                if error.cause != "locked" or (deadline is not None and time.monotonic() > deadline):
+                    raise
+            time.sleep(0 if deadline is None else 2)
+            deadline = deadline or time.monotonic() + self._lock_within_s
+            self.run(["unlock"])
+
+    def run(
+        self,
+        words: Sequence[str],
+        *,
+        within_s: float = QUERY_WITHIN_S,
+        prepare: Callable[[], None] | None = None,
+        stream: Callable[[IO[bytes]], None] | None = None,
+    ) -> bytes:
+        """Return restic's output. `prepare` runs in the child process, and `stream` writes its input."""
+
+        def before_exec() -> None:
+            set_parent_death_signal(signal.SIGKILL)
+            os.nice(10)
+            Path("/proc/self/oom_score_adj").write_text("1000")
+            if prepare is not None:
+                prepare()
+
+        reader, writer = os.pipe()
+        with (
+            open(reader, "rb") as source,
+            open(writer, "wb", buffering=0) as sink,
+            self._command() as (command, environment),
+            tempfile.TemporaryFile(dir=self._directory) as output,
+            tempfile.TemporaryFile(dir=self._directory) as errors,
+            subprocess.Popen(
+                [*command, *words], stdin=source, stdout=output, stderr=errors, env=environment, preexec_fn=before_exec
+            ) as child,
+        ):
+            source.close()
+            try:
+                if stream is not None:
+                    _write_input(child, stream, sink)
+                sink.close()
+                child.wait(within_s)
+            except subprocess.TimeoutExpired:
+                raise BackupFailed("unreachable", f"no response from the repository in {within_s:.0f} s") from None
+            finally:
+                child.kill()  # before its input ends, or it would store a partial dump
+            output.seek(0)
+            errors.seek(0)
+            text = errors.read().decode(errors="replace")
+            if child.returncode < 0:
+                raise BackupFailed("killed", f"restic was killed by signal {-child.returncode}")
+            if child.returncode == 0 or (child.returncode == SOME_FILES_UNREAD and words[0] == "backup"):
+                return output.read() + (text.encode() if child.returncode else b"")
+            raise classify(text)
+
+    @contextlib.contextmanager
+    def _command(self) -> Iterator[tuple[list[str], dict[str, str]]]:
+        repository = self._repository
+        if (program := shutil.which("restic")) is None:
+            raise BackupFailed("no_restic", "restic is not installed; run `manor setup`")
+        # Without keys, restic would ask the cloud's metadata service for some.
+        if repository.location.startswith("s3:") and not all(map(repository.environment.get, S3_KEYS)):
+            raise BackupFailed("credentials", f"an S3 repository needs {' and '.join(S3_KEYS)}")
+        command = [program, f"--cache-dir={self._directory / 'cache'}"]
+        with tempfile.TemporaryDirectory(dir=self._directory) as private:
+            if repository.location.startswith("sftp:"):
+                command += ["-o", f"sftp.command={_ssh_command(repository, Path(private))}"]
+            yield (
+                command,
+                {
+                    **repository.environment,
+                    "PATH": os.defpath,
+                    "TMPDIR": private,
+                    "GOGC": "50",
+                    "RESTIC_REPOSITORY": repository.location,
+                    "RESTIC_PASSWORD": repository.key,
+                },
+            )
+
+
+def _write_input(child: subprocess.Popen[bytes], stream: Callable[[IO[bytes]], None], sink: IO[bytes]) -> None:
+    """If restic has exited, its error is the cause of the writer's."""
+    try:
+        stream(sink)
+    except Exception:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(1)
+        if not child.returncode:
+            raise
+
+
+def _ssh_command(repository: Repository, private: Path) -> str:
+    login, port = sftp_destination(repository.location)
+    for name, text in (("key", repository.ssh_key), ("known_hosts", repository.known_hosts)):
+        (private / name).touch(0o600)
+        (private / name).write_text(text.strip() + "\n")
+    options = ["BatchMode=yes", "IdentitiesOnly=yes", "ConnectTimeout=30", "ServerAliveInterval=30"]
+    options += ["StrictHostKeyChecking=yes", f"UserKnownHostsFile={private / 'known_hosts'}"]
+    words = ["ssh", "-F", "/dev/null", "-i", str(private / "key"), "-p", port, *(f"-o{option}" for option in options)]
+    return shlex.join([*words, login, "-s", "sftp"])

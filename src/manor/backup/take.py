@@ -1,0 +1,114 @@
+"""Take a backup of one volume, and apply retention to its earlier ones.
+
+A snapshot holds `/files`, the volume, and `/copies`, a method's consistent copies of some files; or else only `/dump`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import stat
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from manor.backup import methods
+from manor.backup.model import BackupFailed, Capture, Snapshot
+from manor.backup.node import Node, now_ms
+from manor.backup.restic import Restic, tags_of
+from manor.backup.volume_mount import mount_privately
+from manor.config.errors import ManorError
+from manor.kernel.files import remove_tree
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.verwalter.backup_status import BackupFailure
+
+
+def back_up(node: Node, key: str) -> Snapshot:
+    """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
+    with node.locked(key) as directory:
+        node.update_status(key, last_attempt=now_ms(), running_since=now_ms())
+        work = directory / "work"
+        try:
+            remove_tree(work)
+            work.mkdir()
+            snapshot = _take(node, key, work)
+        except (ManorError, OSError) as error:
+            failure = BackupFailure(cause=error.cause if isinstance(error, BackupFailed) else "other", text=str(error))
+            node.update_status(key, running_since=None, failure=failure)
+            raise
+        finally:
+            remove_tree(work)
+        node.update_status(
+            key, running_since=None, failure=None, last_good=snapshot.time, snapshot=snapshot.id, method=snapshot.method
+        )
+    return snapshot
+
+
+def _take(node: Node, key: str, work: Path) -> Snapshot:
+    target, status, restic = node.target(key), node.status(key), node.restic()
+    top = target.path.stat()
+    capture = methods.capture(target, work)
+    snapshot = Snapshot(
+        id="",
+        time=now_ms(),
+        volume=key,
+        node=node.name,
+        cluster=node.config().cluster,
+        method=capture.method,
+        service=capture.service,
+        owner=(top.st_uid, top.st_gid, stat.S_IMODE(top.st_mode)),
+        since=status.since,
+        restored=status.restored,
+    )
+    words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]
+    if capture.stream is not None:
+        output = restic.run_unlocking([*words, "--stdin", "--stdin-filename=dump"], stream=capture.stream)
+    else:
+        output = _store_files(restic, words, capture, capture.source or target.path, work)
+    messages = [json.loads(line) for line in output.decode(errors="replace").split("\n") if line.startswith("{")]
+    summary: dict[str, Any] = next((message for message in messages if message.get("snapshot_id")), {})
+    if not summary:
+        raise BackupFailed("other", "restic did not report a snapshot")
+    unread = (str(message.get("item")) for message in messages if message.get("message_type") == "error")
+    if capture.stream is not None and not summary.get("total_bytes_processed"):
+        problem = "the dump is empty"
+    elif path := next((path for path in unread if _is_unreadable(target.path, work, path)), None):
+        problem = f"cannot read {path}"
+    else:
+        return replace(snapshot, id=summary["snapshot_id"])
+    restic.run_unlocking(["forget", summary["snapshot_id"]])
+    raise BackupFailed("method", problem)
+
+
+def _store_files(restic: Restic, words: list[str], capture: Capture, volume: Path, work: Path) -> bytes:
+    files = work / "files"
+    excludes = ["--exclude=" + re.sub(r"[\\*?\[]", r"\\\g<0>", str(files / path)) for path in capture.excludes]
+    paths = ["files", "copies"] if (work / "copies").exists() else ["files"]
+    return restic.run_unlocking([*words, *excludes, *paths], prepare=lambda: mount_privately(volume, work))
+
+
+def _is_unreadable(volume: Path, work: Path, item: str) -> bool:
+    """Whether a file that restic has skipped is damaged, rather than deleted or replaced during the backup."""
+    path = os.path.relpath(work / item, work / "files")
+    try:
+        descriptor = open_beneath_no_symlinks(volume, path, os.O_RDONLY | os.O_NONBLOCK)
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, descriptor)
+            while stat.S_ISREG(os.fstat(descriptor).st_mode) and os.read(descriptor, 1 << 20):
+                pass
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
+
+
+def apply_retention(node: Node, key: str) -> bool:
+    """Forget a volume's expired snapshots, and return whether there were any. Raises ManorError."""
+    config, restic, status = node.config(), node.restic(), node.status(key)
+    protected = tuple(filter(None, (status.snapshot, status.verified)))  # restic 0.14 reports abbreviated ids
+    expired = sorted(id for id in restic.expired(key, config.cluster, config.keep) if not id.startswith(protected))
+    if expired:
+        restic.run_unlocking(["forget", *expired])
+    return bool(expired)

@@ -1,0 +1,124 @@
+"""`manor backup enable` and `disable`: check a repository, and store it in the cluster record."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import secrets
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from manor.backup.config import S3_KEYS, BackupConfig, BackupSettings, Repository, sftp_destination
+from manor.backup.model import BackupFailed
+from manor.backup.protocol import Request
+from manor.cli.backup_nodes import call
+from manor.cli.runner import Context, Parser
+from manor.config.errors import ManorError
+from manor.provision.credentials import require_current_release
+from manor.provision.joining import in_parallel
+from manor.provision.packages import install_restic
+from manor.provision.remote import Remote
+from manor.provision.ssh_nodes import SshNodes
+from manor.provision.survey import Survey, publish, survey_cluster
+from manor.verwalter.scheduler.roles.cron import schedule_problem
+
+
+def enable_arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("repository", metavar="REPOSITORY", help="s3:https://HOST/BUCKET, sftp:USER@HOST:/PATH or /DIRECTORY")
+    add("--schedule", type=_schedule, help="a cron expression in UTC, or `every 6h` (default: 17 2 * * *)")
+    add("--keep", type=_retention, help="the retention (default: last=3,daily=7,weekly=4,monthly=6)")
+    add("--key-file", metavar="FILE", type=Path, help="the recovery key of an existing repository")
+    add("--ssh-key", metavar="FILE", type=Path, help="for SFTP: a private key without a passphrase")
+    add("--known-hosts", metavar="FILE", type=Path, help="for SFTP: the server's host key, from `ssh-keyscan`")
+
+
+def _schedule(text: str) -> str:
+    if problem := schedule_problem(text):
+        raise argparse.ArgumentTypeError(problem)
+    return text
+
+
+def _retention(text: str) -> dict[str, int]:
+    parts = [re.fullmatch("(last|hourly|daily|weekly|monthly|yearly)=([0-9]{1,6})", part) for part in text.split(",")]
+    if not all(parts):
+        raise argparse.ArgumentTypeError("write counts of last, hourly, daily, weekly, monthly or yearly: `daily=7`")
+    return {part[1]: int(part[2]) for part in parts if part}
+
+
+def _read(file: Path | None, default: str) -> str:
+    return default if file is None else file.read_text("utf-8-sig", errors="replace").strip()
+
+
+def _repository(options: argparse.Namespace, known: Repository) -> Repository:
+    """What the command line leaves out is taken from `known`. The key is empty if it is not known."""
+    location = known.location
+    if not location.startswith(("s3:", "sftp:", "/")) or re.match(r"s3:(\w+://)?[^/]*@", location):
+        raise ManorError("write the repository as s3:https://HOST/BUCKET, sftp:USER@HOST:/PATH or /DIRECTORY")
+    repository = replace(known, key=_read(options.key_file, known.key))
+    if location.startswith("s3:"):
+        given = {name: os.environ[name] for name in (*S3_KEYS, "AWS_DEFAULT_REGION") if os.environ.get(name)}
+        repository = replace(repository, environment=known.environment | given)
+        if not all(map(repository.environment.get, S3_KEYS)):
+            raise ManorError(f"set {' and '.join(S3_KEYS)} to the credentials of the bucket")
+    if location.startswith("sftp:"):
+        sftp_destination(location)
+        ssh_key, known_hosts = _read(options.ssh_key, known.ssh_key), _read(options.known_hosts, known.known_hosts)
+        if not (ssh_key and known_hosts):
+            raise ManorError("an SFTP repository needs --ssh-key and --known-hosts")
+        repository = replace(repository, ssh_key=ssh_key, known_hosts=known_hosts)
+    return repository
+
+
+def _open_or_create(remote: Remote, repository: Repository) -> Repository:
+    candidate = replace(repository, key=repository.key or secrets.token_hex(24))
+    try:
+        call(remote, Request(operation="check", repository=candidate))
+    except BackupFailed as error:
+        if error.cause == "wrong_key" and not repository.key:
+            raise ManorError("this repository exists already; pass its recovery key with --key-file") from error
+        if error.cause != "missing":
+            raise
+        call(remote, Request(operation="init", repository=candidate))
+        print(f"created the repository {repository.location}")
+        if not repository.key:
+            print(f"recovery key: {candidate.key}")
+            print("Keep it outside the cluster. It is not shown again, and no backup opens without it.", flush=True)
+    return candidate
+
+
+def enable(context: Context) -> None:
+    options, cluster = context.options, context.cluster
+    survey = survey_cluster(SshNodes(cluster), cluster.file)
+    record = require_current_release(survey)
+    known = Repository(location=options.repository, key="")
+    before = record.backups.config or BackupConfig(repository=known, cluster=record.id)
+    repository = _repository(options, before.repository if before.repository.location == known.location else known)
+    remotes = [cluster.remote(survey.logins[name]) for name in survey.configured]
+    in_parallel(lambda remote: install_restic(remote, context.display), remotes)
+    repository = _open_or_create(remotes[0], repository)
+    try:
+        found = in_parallel(lambda remote: call(remote, Request(operation="check", repository=repository)).id, remotes)
+    except BackupFailed as error:
+        raise ManorError(f"{error}; every node must reach the same repository, so backups are unchanged") from error
+    if len(set(found)) > 1:
+        raise ManorError(f"the nodes have different repositories at {repository.location}; share one between them")
+    schedule, keep = options.schedule or before.schedule, options.keep or before.keep
+    _store(context, survey, BackupConfig(repository=repository, cluster=record.id, schedule=schedule, keep=keep))
+    print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
+
+
+def disable(context: Context) -> None:
+    if not context.options.yes:
+        raise ManorError("the nodes will forget the recovery key; check that you have it, and confirm with --yes")
+    _store(context, survey_cluster(SshNodes(context.cluster), context.cluster.file), None)
+    print("backups are disabled; the repository keeps the existing ones")
+
+
+def _store(context: Context, survey: Survey, config: BackupConfig | None) -> None:
+    record = require_current_release(survey)
+    settings = BackupSettings(config=config, serial=record.backups.serial + 1)
+    for name, reason in publish(SshNodes(context.cluster), survey, replace(record, backups=settings)).items():
+        context.warn(f"{reason}; run `manor setup` when {name} is back")

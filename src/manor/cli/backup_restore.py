@@ -1,0 +1,121 @@
+"""`manor backup restore`: download snapshots while the services run, then stop them and swap the volumes."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import time
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+
+from manor.backup.model import Snapshot, choose_snapshot
+from manor.backup.protocol import Request
+from manor.cli.backup_nodes import BackupNodes
+from manor.config.errors import ManorError
+from manor.config.units import parse_duration
+from manor.deployment.scaling import POLL_S, is_stuck
+from manor.deployment.services import ClusterView
+from manor.http.client import Client
+from manor.verwalter.projects.volumes import Inventory
+
+
+def parse_time(text: str, now: datetime | None = None) -> int:
+    """The last millisecond that `--at` includes. A day means its end; times are local unless they have an offset."""
+    now = now or datetime.now()
+    text = str(now.date() - timedelta(days=1)) if text == "yesterday" else text
+    try:
+        if text.endswith(" ago"):
+            return int((now.timestamp() - parse_duration(text.removesuffix(" ago"))) * 1000)
+        length = timedelta(days=1) if re.fullmatch("[0-9-]+", text) else timedelta(seconds=1)
+        return int((datetime.fromisoformat(text) + length).timestamp() * 1000) - 1
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError("write `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00`") from None
+
+
+def format_time(ms: int) -> str:
+    return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def is_selected(key: str, name: str | None) -> bool:
+    """Whether a volume is the one named, or belongs to the project named."""
+    return name in (None, key, key.partition("/")[0])
+
+
+def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
+    transfer, chosen = nodes.transfer, _choose(nodes, name, options)
+    inventory = nodes.inventory()
+    hosts = _place(chosen, inventory, options.node)
+    pins = transfer.pins()
+    for key, host in hosts.items():
+        if key in pins and pins[key].host != host:
+            together = transfer.act("check_volume_move", key, node=host).split()
+            if left := [other for other in together if other in pins and hosts.get(other, pins[other].host) != host]:
+                raise ManorError(f"{key} shares a service with {', '.join(left)}; restore the whole project")
+    for key, snapshot in chosen.items():
+        transfer.say(f"{key}: downloading {snapshot.id[:8]} of {format_time(snapshot.time)} to {hosts[key]}")
+        nodes.call(hosts[key], Request(operation="stage", volume=key, snapshot=snapshot, transfer=transfer.id))
+    for key in chosen.keys() - pins.keys():
+        transfer.act("pin_volume", key, node=hosts[key])
+    with transfer.stopped(list(chosen), "`manor backup restore`"):
+        for key, host in hosts.items():
+            if replaced := transfer.on_node(host, "activate", key):
+                transfer.say(f"the previous content is kept; to go back: manor volumes load {key} {host}:{replaced}")
+            nodes.call(host, Request(operation="mark-restored", volume=key))
+    for key, host in hosts.items():
+        transfer.act("unlock_volume", key, node=host)
+    users = {user for key in chosen if key in inventory.volumes for user in inventory.volumes[key].users}
+    wait_until_ready(transfer.agent, sorted(users))
+    for key, host in hosts.items():
+        print(f"{key} is restored on {host}")
+
+
+def _choose(nodes: BackupNodes, name: str, options: argparse.Namespace) -> dict[str, Snapshot]:
+    """The snapshot for each volume to restore into."""
+    listing, now = nodes.list_snapshots(), int(time.time() * 1000)
+    snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
+    if options.snapshot:
+        snapshots = [snapshot for snapshot in snapshots if snapshot.id.startswith(options.snapshot)]
+    chosen = {}
+    for key in sorted({snapshot.volume for snapshot in snapshots}):
+        of_volume = [snapshot for snapshot in snapshots if snapshot.volume == key]
+        project, _, volume = key.partition("/")
+        latest = max(snapshot.time for snapshot in of_volume) if options.at is None else options.at
+        if snapshot := choose_snapshot(of_volume, listing.id, latest, now):
+            chosen[f"{options.project_name or project}/{volume}"] = snapshot
+        else:
+            nodes.transfer.say(f"warning: {key} has no backup that old, and is left as it is")
+    if not chosen:
+        raise ManorError(f"no backup of `{name}` matches; see `manor backup list`")
+    return chosen
+
+
+def _place(chosen: Mapping[str, Snapshot], inventory: Inventory, wanted: str | None) -> dict[str, str]:
+    """A volume stays on its node if that is alive. The others join those that they shared a node with."""
+    live = inventory.live_nodes
+    if wanted is not None and wanted not in live:
+        raise ManorError(f"`{wanted}` is not a live node; choose one of {', '.join(sorted(live))}")
+    pinned = {key: inventory.volumes[key].node or "" for key in chosen if key in inventory.volumes}
+    hosts = {key: host for key, host in pinned.items() if host in live}
+    if wanted is not None and len(hosts) == len(chosen) and set(hosts.values()) != {wanted}:
+        raise ManorError("its node is alive; leave out --node, and use `manor volumes move` afterwards")
+    successors = {chosen[key].node: host for key, host in hosts.items()}
+    for key, snapshot in chosen.items():
+        default = snapshot.node if snapshot.node in live else min(live)
+        hosts.setdefault(key, wanted or successors.get(snapshot.node, default))
+    return hosts
+
+
+def wait_until_ready(agent: Client, users: Sequence[str]) -> None:
+    """Wait for services, named `PROJECT/SERVICE`, whose volumes were just unlocked. Raises ManorError."""
+    started_at = time.monotonic()
+    for user in users:
+        project, _, name = user.partition("/")
+        while True:
+            view, waited_s = ClusterView.fetch(agent), time.monotonic() - started_at
+            service = view.services(project).get(name) if project in view.projects else None
+            if service is None or service.state in ("running", "stopped", "completed", "job"):
+                break
+            if is_stuck(service, waited_s):
+                cause = service.error or service.state
+                raise ManorError(f"the data is in place, but {user} is not ready: {cause}; see `manor logs {user}`")
+            time.sleep(POLL_S)

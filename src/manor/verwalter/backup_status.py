@@ -1,0 +1,43 @@
+"""The state of a node's off-site backups, as `manor.backup` writes it. It holds no secrets. Times are ms since 1970."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+STATUS_FILE: Final = Path("/var/lib/manor/backup-status.json")
+
+FailureCause = Literal[
+    "unreachable", "full", "credentials", "wrong_key", "missing", "locked", "killed", "method", "no_restic", "other"
+]
+
+
+class BackupFailure(msgspec.Struct, frozen=True, kw_only=True):
+    cause: FailureCause
+    text: str
+
+
+class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    since: int  # when this node first saw the volume
+    restored: bool = False  # its content came from a backup
+    last_attempt: int | None = None
+    running_since: int | None = None
+    failure: BackupFailure | None = None  # of the last attempt
+    last_good: int | None = None
+    snapshot: str | None = None
+    method: str | None = None
+    verified: str | None = None  # a snapshot that is known to restore; retention keeps it
+
+
+class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
+    volumes: dict[str, VolumeBackupStatus] = {}  # by `SANDBOX/NAME`
+
+
+def read_backup_status(path: Path = STATUS_FILE) -> NodeBackups:
+    """Empty if the file is missing or corrupt: the repository has all that a restore needs."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=NodeBackups)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return NodeBackups()

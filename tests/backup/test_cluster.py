@@ -1,0 +1,123 @@
+"""`manor backup` on real nodes. The repository is on the last one: SFTP, or S3 if MANOR_TEST_WEED names SeaweedFS."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from manor.demo.wait import wait_until
+from tests.compose.deployment import Deployer
+from tests.demo.machines import machines
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+DOCKERFILE = """\
+FROM scratch
+COPY busybox /bin/busybox
+RUN ["/bin/busybox", "--install", "-s", "/bin"]
+RUN mkdir /data && chown 999:999 /data
+USER 999:999
+"""
+COMPOSE = """\
+services:
+  db:
+    build: .
+    command: [sh, -c, "while echo row >> /data/rows; do sleep 0.1; done"]
+    stop_grace_period: 1s
+    volumes: [data:/data]
+volumes: { data: }
+"""
+
+
+def sftp_repository(cluster, host, directory):
+    key, known_hosts, address = directory / "sftp-key", directory / "known_hosts", cluster.address(host)
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    script = 'useradd -m -p "*" store; mkdir /home/store/.ssh; echo "$0" > /home/store/.ssh/authorized_keys'
+    cluster.run(host, "sh", "-ec", script, key.with_suffix(".pub").read_text().strip())
+    known_hosts.write_text(cluster.run(host, "ssh-keyscan", address))
+    return [f"sftp:store@{address}:/home/store/backups", f"--ssh-key={key}", f"--known-hosts={known_hosts}"]
+
+
+def s3_repository(cluster, host, monkeypatch):
+    address, keys = cluster.address(host), {"accessKey": "test-key", "secretKey": "test-secret"}
+    shutil.copy(os.environ["MANOR_TEST_WEED"], cluster.file(host, "/usr/local/bin/weed"))
+    identity = {"name": "test", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
+    cluster.file(host, "/etc/s3.json").write_text(json.dumps({"identities": [identity]}))
+    server = ["weed", "server", "-dir=/srv", f"-ip={address}", "-master.telemetry=false", "-volume.max=100"]
+    cluster.run(host, "systemd-run", *server, "-master.volumeSizeLimitMB=64", "-s3", "-s3.config=/etc/s3.json")
+    wait_until("the S3 server", lambda: cluster.connect(host, 8333).close() or True, within_s=120)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", keys["accessKey"])
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", keys["secretKey"])
+    return [f"s3:http://{address}:8333/backups"]
+
+
+def test_a_volume_survives_a_mistake_and_the_loss_of_its_cluster(tmp_path, monkeypatch):
+    project = tmp_path / "shop"
+    project.mkdir()
+    shutil.copy(shutil.which("busybox"), project)
+    (project / "Dockerfile").write_text(DOCKERFILE)
+    (project / "compose.yaml").write_text(COMPOSE)
+    with machines(2) as cluster:
+        old, new = cluster.names
+        user = Deployer(cluster, tmp_path / "old", None)
+
+        def manor(*words, status=0):
+            started_at = time.monotonic()
+            output = user.manor(project, *words, status=status)
+            print(f"{time.monotonic() - started_at:5.1f} s  manor {' '.join(words[:4])}")
+            return output
+
+        def in_db(script, name="shop"):
+            return manor("exec", f"{name}/db", "sh", "-ec", script).strip()
+
+        is_s3 = "MANOR_TEST_WEED" in os.environ
+        repository = s3_repository(cluster, new, monkeypatch) if is_s3 else sftp_repository(cluster, new, tmp_path)
+        manor("setup", old)
+        manor("deploy")
+        key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository))[1]
+        rows = int(in_db("echo first > /data/note; wc -l < /data/rows"))
+        manor("backup", "now")
+
+        in_db("echo mistake > /data/note")
+        manor("backup", "restore", "shop")
+        assert in_db("touch /data/writable; cat /data/note") == "first"
+        assert cluster.run(old, "sh", "-c", "cat /var/lib/manor/volumes/shop/.replaced/*/note").strip() == "mistake"
+
+        def backups():
+            return json.loads(manor("backup", "list", "--json"))
+
+        in_db("echo second > /data/note")
+        assert key not in manor("backup", "enable", repository[0], "--schedule", "every 5s")
+        wait_until("a scheduled backup", lambda: len(backups()) > 1, within_s=180)
+        cluster.kill_node(old)
+
+        user = Deployer(cluster, tmp_path / "new", None)
+        manor("setup", new)
+        assert "--key-file" in manor("backup", "enable", *repository, status=1)
+        (tmp_path / "key").write_text(f"{key}\r\n")
+        manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
+
+        # Restore, then deploy.
+        manor("backup", "restore", "shop", "-p", "staging")
+        manor("deploy", "-p", "staging")
+        assert in_db("touch /data/writable; cat /data/note", "staging") == "second"
+
+        # Deploy, then restore: the backup of the new, empty volume does not count.
+        manor("deploy")
+        manor("backup", "now", "shop")
+        manor("backup", "restore", "shop/data")
+        note, restored_rows = in_db("cat /data/note; wc -l < /data/rows").split()
+        assert note == "second"
+        assert int(restored_rows) >= rows
+
+        # An archive without a top directory leaves the volume's owner alone, and `load` waits for the service.
+        subprocess.run(["tar", "-czf", tmp_path / "empty.tar.gz", "-T", "/dev/null"], check=True)
+        manor("volumes", "load", "shop/data", str(tmp_path / "empty.tar.gz"))
+        assert in_db("touch /data/writable; ls /data/writable; test ! -e /data/note") == "/data/writable"
+
+        manor("backup", "disable", "--yes")
+        assert not cluster.file(new, "/etc/manor/backup.json").exists()

@@ -1,0 +1,98 @@
+"""Databases under steady writes are backed up, their cluster is destroyed, and a new one has every earlier row."""
+
+import os
+import re
+import time
+
+import pytest
+
+from manor.demo.wait import wait_until
+from tests.backup.test_cluster import s3_repository, sftp_repository
+from tests.compose.applications.images import write_mariadb
+from tests.compose.deployment import Deployer
+from tests.compose.stand_in_images import write_postgres, write_python
+from tests.demo.machines import machines
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.slow,
+    pytest.mark.skipif("MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="set MANOR_TEST_DATABASE_BACKUPS=1"),
+]
+
+COMPOSE = """\
+services:
+  postgres:
+    image: oci:images/postgres
+    environment: { POSTGRES_USER: shop, POSTGRES_PASSWORD: secret }
+    healthcheck: { test: pg_isready -U shop, interval: 1s, retries: 120 }
+    volumes: [postgres:/var/lib/postgresql/data]
+  mariadb:
+    image: oci:images/mariadb
+    environment: { MARIADB_DATABASE: shop, MARIADB_USER: shop, MARIADB_PASSWORD: secret }
+    healthcheck: { test: mariadb-admin ping, interval: 1s, retries: 120 }
+    volumes: [mariadb:/var/lib/mysql]
+  app:
+    image: oci:images/python
+    command: [python, -c, "import time; time.sleep(9999)"]
+    stop_grace_period: 1s
+    volumes: [sqlite:/data, uploads:/uploads]
+volumes: { postgres: , mariadb: , sqlite: , uploads: }
+"""
+SQLITE = """python -c 'import sqlite3, sys
+database = sqlite3.connect("/data/app.db", isolation_level=None, timeout=60)
+database.execute("pragma journal_mode = wal")
+print(*database.execute(sys.argv[1]).fetchone() or ())'"""
+CLIENTS = {"postgres": "psql -U shop -Atc", "mariadb": "mariadb -ushop -psecret shop -Ne", "app": SQLITE}
+
+
+def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monkeypatch):
+    project = tmp_path / "shop"
+    for name, write in (("postgres", write_postgres), ("mariadb", write_mariadb), ("python", write_python)):
+        write(project / "images" / name)
+    (project / "compose.yaml").write_text(COMPOSE)
+    with machines(2) as cluster:
+        old, new = cluster.names
+        user = Deployer(cluster, tmp_path / "old", None)
+
+        def manor(*words):
+            started_at = time.monotonic()
+            output = user.manor(project, *words)
+            if words[0] != "exec":
+                print(f"{time.monotonic() - started_at:5.1f} s  manor {' '.join(words[:3])}", flush=True)
+            return output
+
+        def shell(service, script):
+            return manor("exec", service, "sh", "-ec", script)
+
+        def counts():
+            rows = {name: int(shell(name, f"{client} 'select count(*) from t'")) for name, client in CLIENTS.items()}
+            return rows | {"uploads": len(shell("app", "ls /uploads").split())}
+
+        is_s3 = "MANOR_TEST_WEED" in os.environ
+        repository = s3_repository(cluster, new, monkeypatch) if is_s3 else sftp_repository(cluster, new, tmp_path)
+        manor("setup", old)
+        manor("deploy")
+        key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository))[1]
+        for name, client in CLIENTS.items():
+            shell(name, f"{client} 'create table t (n integer)'")
+            upload = "echo $n > /uploads/$n;" if name == "app" else ""
+            loop = f'n=0; while {client} "insert into t values ($n)"; do {upload} n=$((n + 1)); sleep 0.05; done'
+            shell(name, f"({loop}) </dev/null >/dev/null 2>&1 &")
+        wait_until("writes", lambda: min(counts().values()) > 10, within_s=60)
+        before = counts()
+        methods = dict(re.findall(r"shop/(\w+): saved as \w+ \((\w+)\)", manor("backup", "now")))
+        assert methods == dict.fromkeys(("postgres", "mariadb", "sqlite"), "paused") | {"uploads": "live"}
+        assert all(count > before[name] for name, count in counts().items())
+        cluster.kill_node(old)
+
+        user = Deployer(cluster, tmp_path / "new", None)
+        (tmp_path / "key").write_text(key)
+        manor("setup", new)
+        manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
+        manor("backup", "restore", "shop")
+        manor("deploy")
+        for name, client in CLIENTS.items():
+            query = f"select count(distinct n) from t where n < {before[name]}"
+            assert int(shell(name, f"{client} '{query}'")) == before[name]
+        uploads = " ".join(f"/uploads/{number}" for number in range(before["uploads"]))
+        assert shell("app", f"cat {uploads}").split() == list(map(str, range(before["uploads"])))
