@@ -24,13 +24,10 @@ from tests.vagga.conftest import own_network, users_project  # noqa: F401
 
 DIFFERENCES = ROOT / "docs/reference/docker-differences.md"
 NOT_OBSERVABLE = {
-    "build.additional_contexts",
-    "build.secrets",
-    "build.ssh",
-    "env_file",
-    "deploy.placement",
-    "deploy.update_config",
-}  # resolved by the parser; Swarm only
+    "env_file",  # resolved by the parser
+    *("deploy.placement", "deploy.update_config"),  # Swarm only
+    *("build.additional_contexts", "build.secrets", "build.ssh"),  # see tests/vagga/dockerfiles
+}
 
 
 class Nodes:

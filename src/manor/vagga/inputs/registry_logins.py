@@ -65,11 +65,12 @@ def auth_file_text(logins: Mapping[str, Login]) -> bytes:
 
 def _auth_files() -> Iterator[_AuthFile]:
     home, variables = Path(os.path.expanduser("~")), os.environ
-    paths: list[str | Path | None] = [
+    runtime = variables.get("XDG_RUNTIME_DIR")
+    paths = [
         variables.get("REGISTRY_AUTH_FILE"),
-        (runtime := variables.get("XDG_RUNTIME_DIR")) and Path(runtime, "containers/auth.json"),
-        Path(variables.get("XDG_CONFIG_HOME") or home / ".config", "containers/auth.json"),
-        Path(variables.get("DOCKER_CONFIG") or home / ".docker", "config.json"),
+        runtime and os.path.join(runtime, "containers/auth.json"),
+        os.path.join(variables.get("XDG_CONFIG_HOME") or home / ".config", "containers/auth.json"),
+        os.path.join(variables.get("DOCKER_CONFIG") or home / ".docker", "config.json"),
     ]
     for path in filter(None, paths):
         try:
