@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.oci_layout import host_architecture
 from tests.demo.docker import debian_13
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
@@ -71,3 +72,23 @@ def test_a_stage_on_the_builders_platform_knows_the_targets(build):
     """
     root = build(text=text, architecture=other)
     assert (root / "result").read_text() == f"{other} linux/{other} {host_architecture()}\n"
+
+
+def test_old_steps_are_deleted_while_those_of_every_current_stage_stay_cached(build, project):
+    text = """\
+        FROM oci:base AS slow
+        RUN cat /proc/sys/kernel/random/uuid > /once
+        FROM scratch
+        COPY --from=slow /once /once
+        COPY --from=extra a.txt /
+    """
+    results, counts = set(), []
+    for number in range(BUILDS_MAX + 2):
+        project.write("extra/a.txt", str(number))
+        root = build(text=text, contexts={"extra": "extra"})
+        assert (root / "a.txt").read_text() == str(number)
+        results.add((root / "once").read_text())
+        [layers] = project.root.glob(".vagga/.cache/buildah/*/data/storage/overlay")
+        counts.append(len(list(layers.glob("*/diff/a.txt"))))
+    assert len(results) == 1
+    assert counts == [*range(1, BUILDS_MAX + 1), BUILDS_KEPT, BUILDS_KEPT + 1]

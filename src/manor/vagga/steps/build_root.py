@@ -285,7 +285,9 @@ class BuildRoot:
         terminal.give_back()
         os.close(ours)
 
-    def run_on_host(self, words: Sequence[str], *, environ: Mapping[str, str] = {}) -> None:
+    def run_on_host(
+        self, words: Sequence[str], *, environ: Mapping[str, str] = {}, observe: Callable[[bytes], None] | None = None
+    ) -> None:
         """Run a host program in the build's user namespace, in a PID namespace that dies with this process."""
         wrapped = [
             "setpriv",
@@ -303,7 +305,7 @@ class BuildRoot:
             wrapped, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
         ) as process:
             assert process.stdout is not None
-            last = self._relay(os.dup(process.stdout.fileno()))
+            last = self._relay(os.dup(process.stdout.fileno()), observe)
         _check(words, process.returncode, last)
 
     def environment(self) -> dict[str, str]:
@@ -385,14 +387,16 @@ class BuildRoot:
         except OSError:
             return False
 
-    def _relay(self, output: int) -> list[str]:
-        """Copy output to stderr and the log with secrets masked, and return its last lines."""
+    def _relay(self, output: int, observe: Callable[[bytes], None] | None = None) -> list[str]:
+        """Copy output to stderr and the log with secrets masked, and return its last lines. `observe` gets it too."""
         last: deque[str] = deque(maxlen=LAST_LINES)
         rest = b""
         redactor = Redactor(read_secrets(map(expanded, self.settings.build_secrets.values())))
         with open(output, "rb", buffering=0) as stream:
             for block in redactor.stream(iter(lambda: stream.read(BLOCK_BYTES), b"")):
                 self._log.write(block)
+                if observe is not None:
+                    observe(block)
                 if not is_quiet():
                     sys.stderr.buffer.write(block)
                     sys.stderr.flush()

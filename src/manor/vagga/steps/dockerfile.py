@@ -29,6 +29,7 @@ from manor.config.units import Pattern
 from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
+from manor.vagga.image_store.buildah_history import record_build, step_ids
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image, read_layout
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
@@ -261,13 +262,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         with _layer_cache(guest, self._file) as cache:
             refuse_link(export := cache / "export")
             remove_tree(export if guest.force or guest.refresh_before else export / "index.json")
-            _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            steps = _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             for path in (export, job / "config.json"):
                 refuse_link(path)
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
             link_image(export, self.architecture, config, result)
             for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
                 remove_tree(export / BLOBS / name)
+            if unused := record_build(cache, cache.parent / "builds.json", f"{self.target} {self.architecture}", steps):
+                # Deleting an image also deletes its unused parents, so buildah reports some as missing.
+                remove = ["sh", "-c", 'buildah rmi -- "$@" > /dev/null 2>&1 || true', "sh", *reversed(unused)]
+                _run_sandboxed(guest, cache, guest.own_directory(job.parent), [remove], {})
         return result
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
@@ -372,8 +377,12 @@ def _layer_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
 
 def _run_sandboxed(
     guest: BuildRoot, cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]
-) -> None:
-    """Run commands with the host's programs, the job directory, this Dockerfile's layer cache and read-only mounts."""
+) -> list[str]:
+    """Run commands with the host's programs, the job directory, this Dockerfile's layer cache and read-only mounts.
+
+    Returns the ids of the steps that buildah has built or reused.
+    """
+    steps: list[str] = []
     (job / "etc/containers").mkdir(parents=True)
     for name, text in SANDBOX_FILES.items():
         (job / "etc" / name).write_text(text)
@@ -387,7 +396,12 @@ def _run_sandboxed(
     words += [word for path, host in mounts.items() for word in ("--ro-bind", host, path)]
     environ = SANDBOX_ENVIRON | ({"SSL_CERT_FILE": CA_BUNDLE} if CA_BUNDLE in mounts else {})
     try:
-        guest.run_on_host([*words, "/bin/sh", "-e", "/job/script"], environ=environ)
+        guest.run_on_host(
+            [*words, "/bin/sh", "-e", "/job/script"],
+            environ=environ,
+            observe=lambda lines: steps.extend(step_ids(lines)),
+        )
     except StepFailed as error:
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
         raise StepFailed(f"buildah failed: {causes[-1][:1000]}") from None
+    return steps

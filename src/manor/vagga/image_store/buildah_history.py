@@ -1,0 +1,54 @@
+"""Decide which of buildah's cached steps to delete: those that no recent build of the Dockerfile has used.
+
+buildah records no time of use, and its own pruning would also delete every stage but the last.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel.files import write_whole
+from manor.vagga.image_store.store import refuse_link
+
+BUILDS_KEPT: Final = 2
+BUILDS_MAX: Final = 4  # more than are kept, so that most builds spend no time on deleting
+ID_DIGITS: Final = 11  # buildah prints at least these
+_STEP_RESULT: Final = re.compile(rb"(?m)^--> (?:Using cache )?([0-9a-f]{%d})[0-9a-f]*$" % ID_DIGITS)
+
+
+class _StoredImage(msgspec.Struct):
+    id: str
+    names: list[str] = []
+
+
+def step_ids(output: bytes) -> list[str]:
+    """Return the steps that buildah reports as built or reused."""
+    return [found.decode() for found in _STEP_RESULT.findall(output)]
+
+
+def record_build(cache: Path, history_file: Path, variant: str, steps: list[str]) -> list[str]:
+    """Record a successful build, and return the images to delete now. Each target and architecture is a `variant`."""
+    refuse_link(history_file)
+    try:
+        history = msgspec.json.decode(history_file.read_bytes(), type=dict[str, list[list[str]]])
+    except (OSError, msgspec.MsgspecError):
+        history = {}
+    builds = history.setdefault(variant, [])
+    builds[:] = [*(build for build in builds if build != steps), steps]
+    is_due = bool(steps) and len(builds) > BUILDS_MAX
+    del builds[: -BUILDS_KEPT if is_due else 0]
+    write_whole(history_file, msgspec.json.encode(history))
+    if not is_due:
+        return []
+    used = {step for builds in history.values() for build in builds for step in build}
+    try:
+        images = msgspec.json.decode(
+            (cache / "storage/overlay-images/images.json").read_bytes(), type=list[_StoredImage]
+        )
+    except (OSError, msgspec.MsgspecError):  # the size limit still applies
+        return []
+    return [image.id for image in images if not image.names and image.id[:ID_DIGITS] not in used]
