@@ -104,6 +104,13 @@ class InternalError:
 
 
 @dataclass(frozen=True, slots=True)
+class Drained:
+    """A retiring container gets no new connections, and has none that are worth waiting for."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
 class StopAll:
     """The master is shutting down."""
 
@@ -125,6 +132,7 @@ Event = (
     | ProbeDone
     | Notified
     | InternalError
+    | Drained
     | StopAll
     | Hold
 )

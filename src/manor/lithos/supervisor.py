@@ -25,7 +25,7 @@ from manor.lithos.agenda import Agenda
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import log_of
-from manor.lithos.formats.state import Ending, InstanceStatus, Life, Record
+from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record
 from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
 from manor.lithos.policies import first_probe_in_s, is_restarted, probe_interval_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, ProbeState, Slot, Step, counts_as_failure
@@ -59,6 +59,7 @@ class Supervisor:
         drain_delay: Callable[[Record], float] = lambda _: 0.0,
         final_exits: Mapping[str, FinalExit] | None = None,
         unready_dependency: Callable[[Instance, float], str | None] = lambda _instance, _waited_s: None,
+        plan_drain: Callable[[Record, float], Drain | None] = lambda _record, _now: None,
     ) -> None:
         """Create a slot for each desired instance.
 
@@ -68,10 +69,11 @@ class Supervisor:
             to_epoch_s: the offset from this clock to Unix time.
             final_exits: the stored exits of instances that stay stopped.
             unready_dependency: names a service that an instance still waits for, after so many seconds.
+            plan_drain: describes the drain of a service's instance, which `Drained` can end early.
         """
         self._wanted = wanted
         self._boot_id = boot_id
-        self._drain_delay = drain_delay
+        self._drain_delay, self._plan_drain = drain_delay, plan_drain
         self._unready_dependency = unready_dependency
         self.final_exits = {name: one for name, one in (final_exits or {}).items() if self._still_holds(name, one)}
         self._starts_at_once = starts_at_once
@@ -172,6 +174,9 @@ class Supervisor:
                 return self._probe_done(slot, event, now)
             case e.Notified():
                 return self._notified(slot, event.notice, now)
+            case e.Drained() if slot.phase is Phase.DRAINING and (record := slot.record) and record.drain:
+                slot.record = _changed(record, term_at=record.drain.since + record.pre_stop_delay, drain=None)
+                return [e.WriteRecord(slot.record)]
             case e.InternalError():
                 return self._record_error(slot, event.reason)
         return []
@@ -554,7 +559,10 @@ class Supervisor:
         slot.step(Step.DRAIN, now)
         slot.stop_asked_at = None
         delay_s = max(slot.record.pre_stop_delay, self._drain_delay(slot.record))
-        slot.record = _changed(slot.record, state="stopping", term_at=now + delay_s)
+        drain = self._plan_drain(slot.record, now)
+        if drain is not None and drain.request_ports:
+            delay_s = max(delay_s, slot.record.kill_timeout)
+        slot.record = _changed(slot.record, state="stopping", term_at=now + delay_s, drain=drain)
         if delay_s <= 0:
             return self._send_stop_signal(slot, now)
         return [e.WriteRecord(slot.record)]

@@ -132,8 +132,8 @@ class Lan(contextlib.ExitStack):
         roles = self.schedule["nodes"].setdefault(node.name, {"roles": {}})["roles"]
         roles[role] = {"daemons": {name: {"daemon": name.partition("_")[0]} for name in configs}}
 
-    def publish(self, *only, wait=True):
-        """Give the nodes a new service map and wait until they have applied it."""
+    def publish(self, *only, wait=True, confirm=False):
+        """Give the nodes a new service map and wait until they have applied it. Only with `confirm` do they say so."""
         nodes = [host for host in self.hosts.values() if host.machine]
         reports = {
             node.name: {
@@ -143,6 +143,8 @@ class Lan(contextlib.ExitStack):
             }
             for node in nodes
         }
+        for node in nodes if confirm else ():
+            reports[node.name]["report"]["routes_generation"] = node.machine.status().routes_generation
         document = {"nodes": reports, "parents": [self.schedule], "now": int(time.time() * 1000)}
         self.schedule["network"] = service_map(self.schedule, document)
         for node in only or nodes:

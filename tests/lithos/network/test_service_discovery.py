@@ -4,12 +4,14 @@ import errno
 import select
 import signal
 import socket
+import time
 
 import pytest
 
 from manor.kernel import netlink
+from manor.lithos.formats.state import RecordStore
 from tests.lithos.machine import wait_until
-from tests.lithos.network.lan import Lan, load
+from tests.lithos.network.lan import CONFIGS, Lan, load
 
 pytestmark = pytest.mark.system
 
@@ -126,6 +128,37 @@ def test_a_replaced_instance_serves_nodes_that_have_not_heard_of_it_yet(lan):
         lan.publish()
         wait_until(lambda: results[-30:] == ["shop/db_new.0"] * 30)
     assert set(results) <= {"shop/db_old.0", "shop/db_new.0"}
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_a_retiring_instance_stops_when_its_requests_have_ended(lan, is_confirmed):
+    """Only the end of the request can stop it in time. Nodes of an older release confirm no map."""
+    configs = {"server": CONFIGS["server"] | {"kill-timeout": 3600}}
+    a, b = lan.node("a"), lan.node("b", configs, **{"drain-delay": 3600 if is_confirmed else 0})
+    lan.schedule["roles"]["shop"]["services"] = {"db": {"listen": [80], "domains": ["shop.test:80"]}}
+    lan.place(a, "shop", web="idle")
+    lan.place(b, "shop", db_old="server")
+    start(lan, a, b)
+    db = a.container("shop/web.0").resolve("db")
+    with a.socket() as request:
+        request.connect((db, 80))
+        assert request.recv(100).startswith(b"shop/db_old.0")
+        lan.place(a, "shop", web="idle", db_new="server")
+        a.machine.signal(signal.SIGHUP)
+        a.container("shop/db_new.0")
+        lan.place(b, "shop")
+        b.machine.signal(signal.SIGHUP)
+        wait_until(lambda: b.machine.states() == {"shop/db_old.0": "stopping"}, b.machine.describe)
+        b.machine.signal(signal.SIGHUP)  # the drain survives a reload
+        lan.publish()
+        generation = lan.schedule["network"]["generation"]
+        wait_until(lambda: all(node.machine.status().routes_generation == generation for node in (a, b)))
+        lan.publish(confirm=is_confirmed)
+        assert {a.fetch(db) for _ in range(20)} == {"shop/db_new.0"}
+        time.sleep(0.5)  # several readings of its connections
+        [record] = RecordStore(b.machine.run_dir / "containers").read_all()[0]
+        assert record.term_sent_at is None
+    wait_until(lambda: b.machine.states() == {}, b.machine.describe)
 
 
 def test_flows_leave_a_dead_node_and_udp_leaves_a_removed_instance(lan):

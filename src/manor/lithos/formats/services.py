@@ -83,6 +83,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         backends: by node name.
         networks: if there are any, all its ports are reachable, from the containers in these networks.
         listens: an instance has a listening TCP port, so new ones are expected to open one too.
+        request_ports: those that the ingress sends HTTP requests to.
     """
 
     sandbox: _SandboxName
@@ -92,6 +93,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     backends: dict[str, Backend] = {}
     networks: tuple[_HostName, ...] = ()
     listens: bool = False
+    request_ports: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         for port in self.ports:
@@ -106,6 +108,8 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         networks: sandbox -> the shared networks it asks to join.
         services: by `ROLE/DAEMON`.
         tunnel_port: the node port that carries the overlay network.
+        generation: grows when an instance is taken out of use.
+        confirmed_generation: every living node has applied this one or a later one.
     """
 
     version: Literal[1]
@@ -114,6 +118,8 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     networks: dict[_SandboxName, tuple[_HostName, ...]] = {}
     services: dict[_ServiceName, Service] = {}
     tunnel_port: _NodePort | None = None
+    generation: int = 0
+    confirmed_generation: int = 0
 
     def __post_init__(self) -> None:
         subnets = [node.subnet for node in self.nodes.values() if node.subnet is not None]

@@ -24,6 +24,14 @@ RECORD_VERSION: Final = 1
 RECORD_BYTES_MAX: Final = 2**20
 
 
+class Drain(msgspec.Struct, frozen=True, kw_only=True):
+    """When a service's instance began to retire, its declared TCP ports, and those that the ingress sends HTTP to."""
+
+    since: float
+    ports: tuple[int, ...] = ()
+    request_ports: tuple[int, ...] = ()
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True):
     """RUNTIME_DIR/containers/ID.json: what a new master needs to adopt a container.
 
@@ -65,6 +73,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     restart_process_only: bool = False
     normal_exit_codes: tuple[int, ...] = ()
     term_at: float | None = None
+    drain: Drain | None = None  # it may get its stop signal before `term_at`
     term_sent_at: float | None = None
     kill_at: float | None = None
     kill_timeout: float = 5.0
@@ -279,6 +288,7 @@ class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str
     master: int
     instances: tuple[InstanceStatus, ...]
+    routes_generation: int = 0  # of the service map in force
 
 
 def read_status(path: Path) -> MasterStatus | None:

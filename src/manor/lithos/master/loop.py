@@ -121,6 +121,7 @@ class Master:
             cgroup=f"/{host.config.cgroup_name}",
             earlier=earlier,
             drain_delay=self._network.drain_delay,
+            plan_drain=self._network.plan_drain,
             to_epoch_s=time.time() - process.boottime(),
             final_exits=final_exits,
             unready_dependency=self._unready_dependency,
@@ -129,8 +130,9 @@ class Master:
             self._write_final_exits(self._supervisor.final_exits)
         self._wanted = wanted
         self._meters: dict[str, CpuMeter] = {}  # by sandbox, because its starts wait for each other's layers
-        self._status = StatusPublisher(host.places.status_file, boot_id, self._look)
+        self._status = StatusPublisher(host.places.status_file, boot_id, self._look, lambda: self._network.generation)
         self._pidfds: dict[str, int] = {}  # of the inits, by container
+        self._draining: set[str] = set()  # the containers whose connections are watched
         self._launching: set[asyncio.Future[Any]] = set()
         self._removing: dict[str, asyncio.Lock] = {}  # by sandbox
         self._late: dict[str, asyncio.Future[Started]] = {}  # starts that hang, by container
@@ -156,6 +158,7 @@ class Master:
         for record in records:
             try:
                 self._adopt(record)
+                self._watch_drain(record)
             except Exception as error:
                 self._report_error(record.id, error)
         self._all_known = True
@@ -288,6 +291,7 @@ class Master:
                 self._reserve.balance()
                 self._spawn(record.id, self._launch(instance, record))
             case e.WriteRecord(record):
+                self._watch_drain(record)
                 try:
                     self._write_record(record)
                 except OSError as error:
@@ -323,6 +327,18 @@ class Master:
                     log.error("cannot write to %s: %s", record.output, error.strerror)
             case e.Count(entry, counter, by):
                 self._metrics.count(entry, counter, by)
+
+    def _watch_drain(self, record: Record) -> None:
+        async def watch() -> None:
+            try:
+                if await self._network.wait_until_drained(partial(self._supervisor.record_of, record.id)):
+                    self._feed(e.Drained(record.id))
+            finally:
+                self._draining.discard(record.id)
+
+        if record.drain is not None and record.term_sent_at is None and record.id not in self._draining:
+            self._draining.add(record.id)
+            self._spawn(record.id, watch())
 
     def _write_record(self, record: Record) -> None:
         self._reserve.balance()

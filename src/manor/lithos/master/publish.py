@@ -27,11 +27,18 @@ WRITE_AGAIN_S: Final = 1.0  # after a failure, such as a full disk
 class StatusPublisher:
     """Rewrites the file at each change, at most ten times a second, the last change included."""
 
-    def __init__(self, path: Path, boot_id: str, look: Callable[[], tuple[InstanceStatus, ...]]) -> None:
+    def __init__(
+        self,
+        path: Path,
+        boot_id: str,
+        look: Callable[[], tuple[InstanceStatus, ...]],
+        routes_generation: Callable[[], int] = int,
+    ) -> None:
         self._path = path
         self._boot_id = boot_id
         self._look = look
-        self._written: tuple[InstanceStatus, ...] | None = None
+        self._routes_generation = routes_generation
+        self._written: tuple[tuple[InstanceStatus, ...], int] | None = None
         self._last_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
         self._failed = False
@@ -53,12 +60,14 @@ class StatusPublisher:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        statuses = self._look()
-        if statuses == self._written:
+        statuses, generation = self._look(), self._routes_generation()
+        if (statuses, generation) == self._written:
             return
-        self._last_at, self._written = asyncio.get_running_loop().time(), statuses
+        self._last_at, self._written = asyncio.get_running_loop().time(), (statuses, generation)
         now = time.time_ns() // 1_000_000
-        status = MasterStatus(written=now, boot_id=self._boot_id, master=os.getpid(), instances=statuses)
+        status = MasterStatus(
+            written=now, boot_id=self._boot_id, master=os.getpid(), instances=statuses, routes_generation=generation
+        )
         try:
             write_whole(self._path, msgspec.json.encode(status) + b"\n")
             self._failed = False

@@ -61,6 +61,9 @@ class Routes:
         container_addresses: of the local routed containers.
         published: see `published_ports.py`.
         host_ports: link group -> the ports of the nodes that its sandbox opens.
+        service_of: the service of each of `instances`.
+        withdrawn: the ids of the stopping containers that no node with this map sends new connections to.
+        generation, confirmed_generation: of the map.
     """
 
     node_address: str | None
@@ -79,6 +82,10 @@ class Routes:
     container_addresses: set[str] = field(default_factory=set)
     published: dict[tuple[str, int], list[Endpoint]] = field(default_factory=dict)
     host_ports: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    service_of: dict[str, Service] = field(default_factory=dict)
+    withdrawn: set[str] = field(default_factory=set)
+    generation: int = 0
+    confirmed_generation: int = 0
 
     def is_stale(self, flow: Flow) -> bool:
         """Whether to forget a tracked flow. TCP may finish on a removed instance; UDP would stick to it for ever."""
@@ -117,6 +124,8 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
     routes = Routes(own_address, sorted(members), dead=sorted(members - set(nodes.values())))
     host_address = own_address or gateway_address(config)
     records = list(records)
+    routes.generation, routes.confirmed_generation = services.generation, services.confirmed_generation
+    routes.withdrawn = {record.id for record in records if record.state == "stopping"}
     _plan_pools(config, services, records, routes)
     serving: dict[str, list[Record]] = defaultdict(list)
     for record in filter(_is_serving, records):
@@ -129,6 +138,8 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
             (nodes[name], one) for name, one in service.backends.items() if name in nodes and name != services.node
         ]
         routes.instances.update(one.name for one in local)
+        routes.service_of |= {record.name: service for record in local}
+        routes.withdrawn -= _still_used(service, here, current, local)
         for text, node_port in service.ports.items():
             port, protocol = parse_service_port(text)
             ready = _endpoints((one for one in current if one.state == "running"), protocol, port, host_address)
@@ -141,6 +152,16 @@ def plan_routes(config: MasterConfig, services: ServiceMap, records: Iterable[Re
             if own_address is not None:
                 routes.frontends[Frontend(own_address, protocol, node_port)] = inbound
     return routes
+
+
+def _still_used(service: Service, here: Backend, current: list[Record], local: list[Record]) -> set[str]:
+    """The ids of the local containers that the map counts on, or that fill in until their successors are ready."""
+    backends = service.backends.values()
+    if any(backend.entries for backend in backends) and not any(backend.ready for backend in backends):
+        return {record.id for record in local}
+    if here.ready and not any(record.state == "running" for record in current):
+        return {record.id for record in local}
+    return {record.id for record in local if record.address in here.ready_addresses}
 
 
 def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Record], routes: Routes) -> None:

@@ -13,16 +13,18 @@ import msgspec
 
 from manor.kernel import inotify, process
 from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.services import standby_path
-from manor.lithos.formats.state import InstanceStatus, Record
+from manor.lithos.formats.services import parse_service_port, standby_path
+from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
+from manor.lithos.network.draining import DrainProgress, open_connections
 from manor.lithos.network.listeners import is_listening, is_overdue
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
 
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
 INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it cannot be watched
+DRAIN_POLL_S: Final = 0.1
 BATCH_S: Final = 0.02  # between two updates
 _WRITTEN_OR_REMOVED: Final = 0x8 | 0x40 | 0x80 | 0x200  # sys/inotify.h: CLOSE_WRITE, MOVED_FROM, MOVED_TO, DELETE
 
@@ -55,6 +57,29 @@ class NetworkWatcher:
     def drain_delay(self, record: Record) -> float:
         """How long a container keeps serving before it gets its stop signal."""
         return self._config.drain_delay if record.name in self._routes.instances and record.stop_reason is None else 0.0
+
+    @property
+    def generation(self) -> int:
+        return self._routes.generation
+
+    def plan_drain(self, record: Record, now: float) -> Drain | None:
+        service = self._routes.service_of.get(record.name)
+        if service is None or record.stop_reason is not None:
+            return None
+        ports = tuple(port for port, protocol in map(parse_service_port, service.ports) if protocol == "tcp")
+        return Drain(since=now, ports=ports, request_ports=service.request_ports)
+
+    async def wait_until_drained(self, current_record: Callable[[], Record | None]) -> bool:
+        """Return False if the container gets its stop signal or exits first."""
+        progress = None
+        while (record := current_record()) and record.drain and record.term_sent_at is None:
+            progress = progress or DrainProgress(record.drain, self._config.drain_delay)
+            if progress.is_withdrawn(record.id, self._routes, process.boottime()):
+                connections = await asyncio.to_thread(open_connections, record, record.drain)
+                if progress.has_ended(connections, process.boottime()):
+                    return True
+            await asyncio.sleep(DRAIN_POLL_S)
+        return False
 
     def hold_back(self, status: InstanceStatus) -> InstanceStatus:
         """Report a ready instance as starting until it is reachable, and add its address on the overlay network."""

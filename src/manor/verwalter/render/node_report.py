@@ -268,6 +268,7 @@ class Reporter:
             machine=deployer.machine,
             sandboxes=self._sandboxes,
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
+            routes_generation=0 if status is None else status.routes_generation,
             instances=None
             if self.lithos is None
             else {

@@ -83,6 +83,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     default_sandbox: bool = False  # it accepts images for roles that have no sandbox file
     state_format: int = 1  # the newest STATE_FORMAT that the node would understand as leader
     container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
+    routes_generation: int = 0  # of the service map that its lithos has applied
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

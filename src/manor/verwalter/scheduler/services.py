@@ -23,6 +23,7 @@ from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes
 from manor.verwalter.schedule import count_of, entries, found_at
+from manor.verwalter.scheduler.generations import number_map
 
 T = TypeVar("T")
 
@@ -119,12 +120,20 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                 backends=backends,
                 networks=one.networks,
                 listens=bool(one.networks) and _listens(one.sandbox, backends, hosts, previous.get(name)),
+                request_ports=tuple(sorted({route.target for route in one.routes if route.is_http})),
             )
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
         errors["all roles"] = f"only {len(lithos.SUBNET_NUMBERS)} nodes get a subnet; forget the dead ones"
+    generation, confirmed = number_map(services, parents, document.get("nodes") or {})
     result = lithos.ServiceMap(
-        version=1, nodes=nodes, networks=networks, services=services, tunnel_port=node_ports.get(TUNNEL)
+        version=1,
+        nodes=nodes,
+        networks=networks,
+        services=services,
+        tunnel_port=node_ports.get(TUNNEL),
+        generation=generation,
+        confirmed_generation=confirmed,
     )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     routes, refused = grant((route for name in services for route in declared[name].routes), held)

@@ -1,0 +1,71 @@
+"""Decide when a retiring instance has drained, so that it can get its stop signal.
+
+First no node may send it new connections: all have confirmed a service map without it, or `drain-delay` has passed.
+Then the connections that are open at that moment have to end. After `drain-delay` only those on the ports that the
+ingress sends requests to count, because a database's clients keep theirs for ever.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from manor.lithos.formats.state import Drain, Record
+from manor.lithos.network.routing import Routes
+
+_FIN_WAIT2, _TIME_WAIT, _LISTEN = "05", "06", "0A"  # include/net/tcp_states.h
+READINGS: Final = 2  # the kernel's list can skip an entry while others come and go
+
+
+class Connection(NamedTuple):
+    port: int
+    client: str
+
+
+class DrainProgress:
+    """Of one container. It can start again at any time, as it does after a reload of the supervisor."""
+
+    def __init__(self, drain: Drain, delay_s: float) -> None:
+        self._drain, self._delay_ends_at = drain, drain.since + delay_s
+        self._generation: int | None = None  # of the first map that did without it
+        self._awaited: set[Connection] = set()
+        self._readings = self._idle_readings = 0
+
+    def is_withdrawn(self, container_id: str, routes: Routes, now: float) -> bool:
+        if container_id not in routes.withdrawn:
+            self._generation = None
+        elif not self._generation:
+            self._generation = routes.generation
+        return now >= self._delay_ends_at or 0 < (self._generation or 0) <= routes.confirmed_generation
+
+    def has_ended(self, connections: set[Connection], now: float) -> bool:
+        """Take a reading of the open connections, once it is withdrawn."""
+        self._readings += 1
+        if self._readings <= READINGS:
+            self._awaited |= connections
+        remaining = self._awaited & connections
+        if now >= self._delay_ends_at:
+            remaining = {connection for connection in remaining if connection.port in self._drain.request_ports}
+        self._idle_readings = 0 if remaining else self._idle_readings + 1
+        return self._idle_readings >= READINGS
+
+
+def open_connections(record: Record, drain: Drain) -> set[Connection]:
+    """The TCP connections that clients have to a container, accepted or not."""
+    sockets, ports = list(_sockets(str(record.init_pid))), set(drain.ports)
+    if record.address is not None:  # its own network namespace
+        ports |= {connection.port for connection, state in sockets if state == _LISTEN}
+    found = {connection for connection, state in sockets if state != _LISTEN and connection.port in ports}
+    if held := {int(address.rpartition(":")[2]) for address in record.ports}:  # these are in the node's namespace
+        found |= {connection for connection, state in _sockets("self") if state != _LISTEN and connection.port in held}
+    return found
+
+
+def _sockets(pid: str) -> Iterator[tuple[Connection, str]]:
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/net/{table}") as file:
+            file.readline()
+            for _, local, remote, state, _, _, _, _, _, inode, *_ in map(str.split, file):
+                if state != _TIME_WAIT and (state, inode) != (_FIN_WAIT2, "0"):  # closed, with all data delivered
+                    yield Connection(int(local.partition(":")[2], 16), remote), state

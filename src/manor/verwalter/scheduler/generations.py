@@ -1,0 +1,38 @@
+"""Number the service maps, so that a retiring instance learns when no node uses it any more. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from manor.lithos import process_config as lithos
+
+
+def number_map(
+    services: Mapping[str, lithos.Service], parents: Sequence[lithos.ServiceMap], nodes: Mapping[str, Any]
+) -> tuple[int, int]:
+    """Return the new map's generation, and the oldest that a living node has applied; an older release reports none."""
+    living = [node for node in nodes.values() if node.get("state") != "dead"]
+    applied: list[int] = [(node.get("report") or {}).get("routes_generation", 0) for node in living]
+    generation = max((parent.generation for parent in parents), default=0)
+    is_changed = any(
+        _affects_draining(before, services.get(name)) for parent in parents for name, before in parent.services.items()
+    )
+    if is_changed or max(applied, default=0) > generation:  # the latter comes from another side of a partition
+        generation = max([generation, *applied]) + 1
+    return generation, min(applied, default=0)
+
+
+def _affects_draining(before: lithos.Service, after: lithos.Service | None) -> bool:
+    """Other changes keep the generation, because each new one costs a report from every node."""
+    if after is None:
+        return True
+    if before.backends == after.backends:
+        return False
+    for host, old in before.backends.items():
+        new = after.backends.get(host, lithos.Backend())
+        if new.draining or new.ready < old.ready:
+            return True
+        if {*old.entries, *old.ready_addresses} - {*new.entries, *new.ready_addresses}:
+            return True
+    return False
