@@ -1,4 +1,4 @@
-"""Requests through the ingress, metrics included, against a minimal nginx proxy with keep-alive and no access log.
+"""Requests through the ingress, with metrics and access log, against a minimal nginx proxy with keep-alive and no log.
 
 Both forward to the same nginx on loopback; `service_network` measures the virtual IP separately.
 """
