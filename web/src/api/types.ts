@@ -336,6 +336,7 @@ export type NodeReport = {
   default_sandbox?: boolean
   state_format?: number
   container_format?: number
+  routes_generation?: number
 }
 
 export type Ok = {
