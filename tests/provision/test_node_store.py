@@ -1,5 +1,6 @@
 """The record and the files derived from it on real disks, and its way to a node that was down."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -11,11 +12,12 @@ from manor.provision.key_files import generate_identity, parse_identities, publi
 from manor.provision.keyring import live_keys, with_file
 from manor.provision.node_state import CLUSTER_KEY, RECORD, TOKENS
 from manor.provision.node_store import SEALED, NodeStore
-from manor.provision.record import parse_tokens, with_tokens, without_member
+from manor.provision.record import parse_tokens, with_proxies, with_tokens, without_member
 from manor.provision.sealed_record import open_record, public_node_key, seal_record
 from manor.provision.sync import catch_up
 from manor.trust.keys import generate_key
 from manor.trust.tokens import Tokens, make_token
+from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies, parse_proxies
 
 TOKEN, ENTRY = make_token("ci", "deployer", 3600, roles_allowed=("shop-*",), limit_reads=True)
 
@@ -143,3 +145,20 @@ def test_a_returning_machine_keeps_only_its_keys_for_secrets(stores):
     assert (state.tokens, state.cluster_keys) == (wanted.tokens, wanted.cluster_keys)
     assert state.record.members == wanted.record.members
     assert set(state.secret_keys[DEFAULT_SANDBOX_KEY]) == identities
+
+
+def test_trusted_proxies_reach_a_node_that_was_down_and_outlast_a_record_without_them(stores):
+    before, proxies = stores["a"].read_record(), parse_proxies("Cloudflare, 10.0.0.7,proxy-protocol")
+    stores["a"].install(with_proxies(before, proxies))
+    catch_up(stores["b"], "b", lambda address: stores[address].path(SEALED).read_bytes())
+    stores["b"].install(before)
+    stored = msgspec.json.decode(stores["b"].path(PROXIES_FILE).read_bytes(), type=TrustedProxies)
+    assert stored.proxy_protocol and {"10.0.0.7/32", "104.16.0.0/13"} < set(stored.ranges())
+    stores["b"].install(with_proxies(stores["b"].read_record(), parse_proxies("none")))
+    assert msgspec.json.decode(stores["b"].path(PROXIES_FILE).read_bytes(), type=TrustedProxies).ranges() == []
+
+
+@pytest.mark.parametrize("text", ["", "proxy-protocol", "10.0.0.1/8", "none,10.0.0.1", "10.0.0.1; deny", "fe80::1%a;b"])
+def test_only_address_ranges_are_trusted_proxies(text):
+    with pytest.raises(ValueError, match=r"10\.0\.0\.0/24"):
+        parse_proxies(text)

@@ -13,6 +13,14 @@ from manor.provision.clusters import DEFAULT, Cluster
 from manor.provision.members import refresh_members
 from manor.provision.planning import SetupOptions
 from manor.provision.setup import setup as setup
+from manor.verwalter.ingress.proxies import TrustedProxies, parse_proxies
+
+
+def _proxies(text: str) -> TrustedProxies:
+    try:
+        return parse_proxies(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _arguments(parser: Parser) -> None:
@@ -33,6 +41,10 @@ def _arguments(parser: Parser) -> None:
     add(
         "--encrypt-network", metavar="CIDR", type=wireguard.parse_network,
         help=f"like --encrypt, with these WireGuard addresses (default: {wireguard.DEFAULT_NETWORK})",
+    )  # fmt: skip
+    add(
+        "--trusted-proxies", metavar="LIST", type=_proxies,
+        help="proxies in front of the ingress: address ranges, `cloudflare`, `proxy-protocol`; or `none` (remembered)",
     )  # fmt: skip
     add("--allow-downgrade", action="store_true", help="install even on nodes that have a newer version")
     add("--remove", metavar="HOST", action="append", default=[], help="remove a node, like `manor node remove`")

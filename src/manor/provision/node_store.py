@@ -46,6 +46,7 @@ from manor.provision.record import Record, cluster_key_file, live_tokens, tokens
 from manor.provision.sealed_record import public_node_key, seal_record
 from manor.trust.keys import SEALED_RECORD_FILE, ClusterKeys
 from manor.trust.requests import MACHINE_ID_FILE, sign
+from manor.verwalter.ingress.proxies import PROXIES_FILE
 
 NODE_KEY: Final = "/etc/manor/node.key"
 SEALED: Final = str(SEALED_RECORD_FILE)
@@ -137,6 +138,8 @@ class NodeStore:
                 self.path(RECORD).unlink(missing_ok=True)
             changed = self._write_secret_keys(record, state, {*state.sandboxes.values(), *key_paths})
             changed += self._write_backup_config(record.backups.config)
+            if record.proxies.serial or self.path(PROXIES_FILE).exists():
+                changed += self._write(PROXIES_FILE, msgspec.json.encode(record.proxies), mode=0o644)
             is_current = state.tokens is not None and set(state.tokens) == set(tokens)
             changed += self._write(TOKENS, None if is_current else tokens_file(record).encode(), owner="verwalter")
             is_current = not keys or (state.cluster_keys[:1], set(state.cluster_keys)) == (keys[:1], set(keys))

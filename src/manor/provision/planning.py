@@ -16,6 +16,7 @@ from manor.provision.errors import SetupFailed
 from manor.provision.keyring import fingerprint, with_file
 from manor.provision.record import Member, Record, Settings, with_member
 from manor.provision.survey import Survey
+from manor.verwalter.ingress.proxies import TrustedProxies
 
 EtcFiles = dict[str, tuple[bytes, bool]]  # by path below /etc: content, and whether it is executable
 
@@ -34,6 +35,7 @@ class SetupOptions:
     encrypt_network: str | None = None
     allow_downgrade: bool = False
     dry_run: bool = False
+    trusted_proxies: TrustedProxies | None = None
 
 
 def logins_to_set_up(survey: Survey) -> list[str]:

@@ -19,6 +19,7 @@ from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.provision.keyring import Keyring, live_keys, merge_keyrings
 from manor.trust.tokens import TokenEntry
+from manor.verwalter.ingress.proxies import TrustedProxies
 
 T = TypeVar("T")
 
@@ -73,6 +74,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     secret_keys: dict[str, Keyring] = {}  # by the path that a sandbox names
     tokens: dict[str, Token] = {}  # by hash
     backups: BackupSettings = BackupSettings()
+    proxies: TrustedProxies = TrustedProxies()  # not in `settings`: an older release that changes those drops it
 
     @property
     def live_members(self) -> dict[str, Member]:
@@ -96,6 +98,7 @@ def merge_records(first: Record, second: Record) -> Record:
         id=first.id,
         name=max(first.name, second.name),
         settings=max(first.settings, second.settings, key=lambda settings: (settings.serial, encode(settings))),
+        proxies=max(first.proxies, second.proxies, key=lambda proxies: (proxies.serial, encode(proxies))),
         members=_merge_maps(first.members, second.members, later_member),
         cluster_keys=merge_keyrings(first.cluster_keys, second.cluster_keys),
         secret_keys=_merge_maps(first.secret_keys, second.secret_keys, merge_keyrings),
@@ -113,6 +116,13 @@ def with_settings(record: Record, settings: Settings) -> Record:
     if replace(settings, serial=serial) == record.settings:
         return record
     return replace(record, settings=replace(settings, serial=serial + 1))
+
+
+def with_proxies(record: Record, proxies: TrustedProxies | None) -> Record:
+    serial = record.proxies.serial
+    if proxies is None or replace(proxies, serial=serial) == record.proxies:
+        return record
+    return replace(record, proxies=replace(proxies, serial=serial + 1))
 
 
 def with_member(record: Record, name: str, member: Member) -> Record:

@@ -35,7 +35,7 @@ from manor.provision.packages import (
 from manor.provision.planning import EtcFiles, SetupOptions
 from manor.provision.preflight import Facts, gather_facts, problems_of
 from manor.provision.readmission import readmit
-from manor.provision.record import Record, Settings, live_tokens, with_settings, with_tokens
+from manor.provision.record import Record, Settings, live_tokens, with_proxies, with_settings, with_tokens
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_after_failures
 from manor.trust.keys import generate_key
@@ -258,7 +258,7 @@ class _Setup:
         node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
 
         settings = self._settings()
-        record = {"record": with_settings(self.record, settings)}
+        record = {"record": with_proxies(with_settings(self.record, settings), self.options.trusted_proxies)}
         changed = in_parallel(
             lambda host: node_config.configure(cluster, host, requests[host.login] | record, self.display), hosts
         )
