@@ -23,6 +23,7 @@ LAST_LINES: Final = 20
 OUTDATED: Final = 29  # exit status of `vagga _build --explain`
 
 _REPEATED_NAME: Final = re.compile(r"^\[(\S+)\] (?:vagga: )?(?=\1[ .])")  # the prefix of parallel builds
+_BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buildah)$")
 
 
 def build_roles(
@@ -51,7 +52,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
     if not containers:
         return
     last: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
-    is_built = threading.Event()
+    is_built, builders = threading.Event(), set[str]()
     running = subprocess.Popen(
         [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
@@ -69,6 +70,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
                     previous = label
                     last.clear()
                 last.append(line := _REPEATED_NAME.sub("", line))
+                builders.update(_BUILDER.findall(line))
                 if "vagga: warning: " in line:  # it may be why the release will not start
                     display.say(line)
                 elif not is_built.is_set():
@@ -84,7 +86,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
         raise DeployFailed("\n    ".join(["the build failed:", *last]))
     is_built.set()
     if last or not isinstance(display, QuietDisplay):
-        show_row(display, "build", "ready")
+        show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
 
 
 def _show_progress(display: Display, line: str) -> None:
