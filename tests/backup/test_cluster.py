@@ -13,7 +13,7 @@ from manor.demo.wait import wait_until
 from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
 
-pytestmark = [pytest.mark.system, pytest.mark.slow]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 DOCKERFILE = """\
 FROM scratch

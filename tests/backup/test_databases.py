@@ -16,6 +16,7 @@ from tests.demo.machines import machines
 pytestmark = [
     pytest.mark.system,
     pytest.mark.slow,
+    pytest.mark.timeout(1200),
     pytest.mark.skipif("MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="set MANOR_TEST_DATABASE_BACKUPS=1"),
 ]
 

@@ -15,6 +15,8 @@ from manor.backup.node import Node
 from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
+from manor.verwalter.backup_status import read_backup_status
+from manor.verwalter.health.backup_errors import LATE_AFTER_MS, describe_backup_errors
 from manor.verwalter.volume_files import Volume
 
 pytestmark = pytest.mark.system
@@ -102,7 +104,13 @@ def test_failures_have_a_cause(node, tmp_path):
     node.schedule_file.write_bytes(msgspec.json.encode({"data": {"state": {"_cluster": {"volumes": pins}}}}))
     node.update_status(KEY, last_attempt=2**62)
     daemon.take_due_backups(node)
-    assert node.status(KEY).failure.cause == "killed"
+    daemon.publish_due_times(node)
+    errors = describe_backup_errors(read_backup_status(node.status_file), 0)
+    assert errors == "the backup of shop/data failed: it was killed"
+    node.update_status(KEY, failure=None)
+    backups = read_backup_status(node.status_file)
+    assert describe_backup_errors(backups, backups.due[KEY] + LATE_AFTER_MS) is None
+    assert describe_backup_errors(backups, backups.due[KEY] + LATE_AFTER_MS + 1) == "the backup of shop/data is late"
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus
 from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.cron import last_due
+from manor.verwalter.scheduler.roles.cron import last_due, next_due
 from manor.verwalter.scheduler.roles.state import VolumePin
 
 TICK_S: Final = 2.0
@@ -49,6 +49,15 @@ def take_due_backups(node: Node) -> None:
             node.restic().run_unlocking(["prune", "--quiet"])
 
 
+def publish_due_times(node: Node) -> None:
+    """From these, verwalter tells that a backup is late, also if this daemon hangs."""
+    schedule = node.config().schedule
+    statuses = {key: node.status(key) for key in live_volumes(node)}
+    node.publish_due_times(
+        {key: next_due(schedule, "UTC", status.last_good or status.since) for key, status in statuses.items()}
+    )
+
+
 def _notice_killed_backup(node: Node, key: str) -> None:
     with contextlib.suppress(BlockingIOError), node.locked(key, wait=False):
         if node.status(key).running_since is not None:
@@ -64,7 +73,7 @@ def _logging_errors(subject: str) -> Iterator[None]:
         print(f"<3>{subject}: {error}", file=sys.stderr, flush=True)  # priority `err` in the journal
 
 
-TASKS: Final[tuple[Callable[[Node], None], ...]] = (take_due_backups,)
+TASKS: Final[tuple[Callable[[Node], None], ...]] = (publish_due_times, take_due_backups)
 
 
 def main() -> None:
@@ -74,6 +83,7 @@ def main() -> None:
             with _logging_errors(task.__name__):
                 task(node)
         time.sleep(TICK_S)
+    node.publish_due_times({})
 
 
 if __name__ == "__main__":

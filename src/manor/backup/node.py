@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.backup.config import CONFIG_FILE, BackupConfig, Repository
 from manor.backup.model import Target
@@ -74,10 +75,18 @@ class Node:
 
     def update_status(self, key: str, **fields: object) -> VolumeBackupStatus:
         with locked_directory(self._private()):
-            volumes = read_backup_status(self.status_file).volumes
-            status = msgspec.structs.replace(volumes.get(key) or VolumeBackupStatus(since=now_ms()), **fields)
-            write_whole(self.status_file, msgspec.json.encode(NodeBackups(volumes=volumes | {key: status})))
+            backups = read_backup_status(self.status_file)
+            status = replace(backups.volumes.get(key) or VolumeBackupStatus(since=now_ms()), **fields)
+            self._write_status(replace(backups, volumes=backups.volumes | {key: status}))
         return status
+
+    def publish_due_times(self, due: dict[str, int | None]) -> None:
+        with locked_directory(self._private()):
+            if (backups := read_backup_status(self.status_file)).due != due:
+                self._write_status(replace(backups, due=due))
+
+    def _write_status(self, backups: NodeBackups) -> None:
+        write_whole(self.status_file, msgspec.json.encode(backups), durable=True)
 
     def _private(self) -> Path:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -58,7 +58,7 @@ def classify(errors: str) -> BackupFailed:
         if found := re.search(pattern, errors, re.IGNORECASE):
             line = errors.split("\n")[errors.count("\n", 0, found.start())]
             return BackupFailed(cause, f"{text} (restic: {line.strip()[:200]})")
-    return BackupFailed("other", f"restic: {lines[-1][:300]}")
+    return BackupFailed("other", f"restic: {'; '.join(lines[-3:])[:400]}")
 
 
 def tags_of(snapshot: Snapshot) -> list[str]:
@@ -172,7 +172,10 @@ class Restic:
                     _write_input(child, stream, sink)
                 sink.close()
                 child.wait(within_s)
-            except subprocess.TimeoutExpired:
+            except subprocess.TimeoutExpired:  # since 0.17, restic retries most errors for 15 minutes
+                failure = classify(os.pread(errors.fileno(), 1 << 16, 0).decode(errors="replace"))
+                if failure.cause != "other":
+                    raise failure from None
                 raise BackupFailed("unreachable", f"no response from the repository in {within_s:.0f} s") from None
             finally:
                 child.kill()  # before its input ends, or it would store a partial dump

@@ -42,7 +42,7 @@ def _move_copies(copies: Path, data: Path) -> None:
 def stage(node: Node, snapshot: Snapshot, key: str, transfer: str) -> None:
     """Prepare a snapshot as the next content of the volume `key`, which stays in use. Raises ManorError, OSError."""
     target = node.target(key)
-    with Volume(target.path).staging(transfer) as data:
+    with node.locked(key), Volume(target.path).staging(transfer) as data:  # a running backup would block the swap
         scratch = data.with_name("snapshot")
         try:
             restored = fetch(node, snapshot, scratch)

@@ -33,6 +33,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[str, VolumeBackupStatus] = {}  # by `SANDBOX/NAME`
+    due: dict[str, int | None] = {}  # the volumes that this node backs up now, and the time of their next backup
 
 
 def read_backup_status(path: Path = STATUS_FILE) -> NodeBackups:

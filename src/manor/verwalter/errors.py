@@ -10,7 +10,7 @@ log = logging.getLogger(__name__)
 
 DOMAINS: Final = (
     "scheduler", "scheduler_load", "scheduler_impure", "schedule_shape", "runtime", "nodes", "cantal", "metrics",
-    "renderer", "disk", "config", "tokens", "delivery", "packets",
+    "renderer", "disk", "config", "tokens", "delivery", "packets", "backup",
 )  # fmt: skip
 
 

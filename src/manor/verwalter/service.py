@@ -41,6 +41,7 @@ from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
 from manor.verwalter.event_loop import new_event_loop
+from manor.verwalter.health.backup_errors import watch_backups
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
 from manor.verwalter.ingress.publisher import IngressPublisher
@@ -312,6 +313,7 @@ class Daemon:
         yield "service map", self.service_map.run()
         yield "certificates", self.certificates.run()
         yield "health", self.health.run()
+        yield "backups", watch_backups(self.errors)
         yield "reporter", self.reporter.run()
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()

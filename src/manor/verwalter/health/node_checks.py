@@ -100,13 +100,14 @@ def _daemon_errors(snapshot: Snapshot) -> Iterator[Problem]:
         for domain, text in errors.items():
             by_domain[domain][host] = text
     for domain, errors in by_domain.items():
+        unit = "manor-backup" if domain == "backup" else "verwalter"
         yield snapshot.problem(
             Kind.VERWALTER_ERROR,
             "critical" if domain in CRITICAL_DOMAINS else "warning",
             f"{domain} error on {name_nodes(errors)}: {errors[min(errors)]}",
             subject=domain,
             errors=errors,
-            remedy=f"Fix what the error names. On {min(errors)}, `journalctl -u verwalter` has the details.",
+            remedy=f"Fix what the error names. On {min(errors)}, `journalctl -u {unit}` has the details.",
         )
 
 

@@ -1,0 +1,48 @@
+"""Report this node's failed and late off-site backups as the error domain `backup`.
+
+Only the cause is shown: restic's own message may name the repository or a project's files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Final
+
+from manor.verwalter.backup_status import FailureCause, NodeBackups, read_backup_status
+from manor.verwalter.errors import Errors
+
+READ_EVERY_S: Final = 5.0
+LATE_AFTER_MS: Final = 6 * 3_600_000
+CAUSES: Final[dict[FailureCause, str]] = {
+    "unreachable": "the repository is unreachable",
+    "full": "the repository or the node's disk is full",
+    "credentials": "the repository refuses the credentials",
+    "wrong_key": "the key does not open the repository",
+    "missing": "the repository does not exist",
+    "locked": "the repository is locked",
+    "killed": "it was killed",
+    "method": "the volume could not be copied",
+    "no_restic": "restic is not installed",
+    "other": "an error occurred",
+}
+
+
+def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
+    found = []
+    for key, due in sorted(backups.due.items()):
+        status = backups.volumes.get(key)
+        if status is not None and status.failure is not None:
+            found.append(f"the backup of {key} failed: {CAUSES[status.failure.cause]}")
+        elif due is not None and now > due + LATE_AFTER_MS:
+            found.append(f"the backup of {key} is late")
+    return "; ".join(found) or None
+
+
+async def watch_backups(errors: Errors) -> None:
+    while True:
+        with contextlib.suppress(OSError):
+            backups = await asyncio.to_thread(read_backup_status)
+            errors.set("backup", describe_backup_errors(backups, int(time.time() * 1000)))
+        await asyncio.sleep(READ_EVERY_S)
