@@ -73,11 +73,15 @@ simulate: venv
 fuzz: venv
 	.venv/bin/python -m tests.fuzz $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(TARGET) $(ARGS)
 
+# The packages that must work on macOS
+CLIENT = cli deployment provision compose packaging http trust config verwalter/ctl kernel/files.py
 lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/container/init.c
 	.venv/bin/mypy
+	.venv/bin/mypy --platform darwin --follow-imports silent --no-warn-unused-ignores --cache-dir .mypy_cache/darwin \
+		--exclude /compose/local/ $(CLIENT:%=src/manor/%)
 	.venv/bin/lint-imports
 	@scripts/node npm run --silent check --prefix web
 

@@ -57,7 +57,11 @@ class _Finder:
 
 sys.meta_path.insert(0, _Finder)
 
-if not vars(posix).keys() >= {"memfd_create", "pidfd_open", "P_PIDFD"}:
+if sys.platform != "linux":
+    from manor.kernel.platforms import exit_if_linux_only
+
+    exit_if_linux_only(sys.argv)
+elif not vars(posix).keys() >= {"memfd_create", "pidfd_open", "P_PIDFD"}:
     from manor.kernel.polyfills import install
 
     install()

@@ -11,6 +11,7 @@ import pytest
 
 from manor.packaging import archive, sources, targets, wheels
 from manor.packaging.archive import File
+from tests.portable.client import bare_environment
 
 UV = Path(sys.executable).with_name("uv")
 
@@ -69,6 +70,7 @@ def test_a_missing_compiler_is_reported_with_the_remedy(monkeypatch, tmp_path, m
     monkeypatch.setattr("platform.machine", lambda: machine)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setattr(targets, "find_spec", lambda name: None)
     with pytest.raises(targets.BuildFailed, match=f"`sudo apt install {packages}`"):
         targets.compile_init(target, tmp_path / "init")
 
@@ -82,9 +84,15 @@ def test_an_installed_sdist_builds_the_same_package_which_passes_lintian(tmp_pat
     locked = f"--constraint={sources.SHARE}/requirements.lock"
     output(UV, "pip", "install", "-q", "--python=.venv", locked, *tmp_path.glob("*.tar.gz"), cwd=tmp_path)
 
+    (metadata,) = tmp_path.glob(".venv/lib/*/site-packages/manor-*.dist-info/WHEEL")
+    assert "Tag: py3-none-any" in metadata.read_text()
+    inits = tmp_path.glob(".venv/lib/*/site-packages/manor/container/*/manor-init")
+    assert {init.parent.name: init.read_bytes()[18] for init in inits} == {"x86_64": 62, "aarch64": 183}  # e_machine
+
     output(".venv/bin/manor", "demo", "--copy-example", "site", cwd=tmp_path)
     assert os.access(tmp_path / "site/make-secrets", os.X_OK)
-    package = output(".venv/bin/manor", "package", "--output", tmp_path, cwd=tmp_path)
+    options = ["--system=debian-12", f"--architecture={targets.local_architecture()}", f"--output={tmp_path}"]
+    package = output(".venv/bin/manor", "package", *options, cwd=tmp_path, env=bare_environment(tmp_path / "client"))
     assert output("dpkg-deb", "--field", package, "Version") == sources.package_version()
     listing = output("dpkg-deb", "--contents", package)
     for name in ("manor/pages/index.html", "container/manor-init", "man1/manor-setup.1.gz", "lithos.service"):

@@ -1100,7 +1100,7 @@ static int pass_on(const struct signalfd_siginfo *info)
 static void run(void)
 {
     sigset_t all;
-    sigfillset(&all);
+    memset(&all, 0xff, sizeof all); /* musl's sigfillset() leaves out signal 34 */
     struct pollfd events[3 + STREAMS_MAX] = {
         {signalfd(-1, &all, SFD_CLOEXEC), POLLIN, 0}, {control, POLLIN, 0}, {line, 0, 0},
     };
@@ -1176,7 +1176,7 @@ static int be_parent_of(char **words, const sigset_t *all)
 int main(int argc, char **argv)
 {
     sigset_t all;
-    sigfillset(&all);
+    memset(&all, 0xff, sizeof all); /* musl's sigfillset() leaves out signal 34 */
     sigprocmask(SIG_SETMASK, &all, NULL);
     signal(SIGCHLD, SIG_DFL); /* if the caller ignores it, the kernel discards the statuses of our children */
     if (argc > 1 && !strcmp(argv[1], "--before")) {

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 BWRAP = "/usr/bin/bwrap"
 INIT = os.path.join(os.path.dirname(__file__), "manor-init")
+if not os.path.exists(INIT):  # a wheel has one for each architecture
+    INIT = os.path.join(os.path.dirname(__file__), os.uname().machine, "manor-init")
 INIT_INSIDE = "/dev/.manor-init"
 WITH_INIT = (INIT_INSIDE, "--parent-of")  # before a command with `pid_1`: run it below a minimal init
 

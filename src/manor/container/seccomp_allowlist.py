@@ -144,7 +144,7 @@ def profile(machine: str) -> dict[str, object]:
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": ENOSYS,
-        "architectures": list(ARCHITECTURES[machine]),
+        "architectures": list(ARCHITECTURES["aarch64" if machine == "arm64" else machine]),  # macOS's name
         "syscalls": [
             _allow(sorted(ALLOWED)),
             _deny(sorted(DENIED)),

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -50,9 +51,10 @@ def write_whole(
 
 
 def _open_unnamed(directory: Path) -> int | None:
-    with contextlib.suppress(OSError):  # not every filesystem supports it
-        os.stat("/proc/self/fd")
-        return os.open(directory, os.O_WRONLY | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # not every filesystem supports it
+            os.stat("/proc/self/fd")
+            return os.open(directory, os.O_WRONLY | os.O_TMPFILE | os.O_CLOEXEC, 0o600)
     return None
 
 
@@ -171,11 +173,14 @@ def _open_directory(name: str, dir_fd: int | None) -> int:
         os.close(fd)
     except PermissionError:
         pass
-    held = os.open(name, os.O_PATH | flags, dir_fd=dir_fd)
-    try:
-        os.chmod(f"/proc/self/fd/{held}", stat.S_IRWXU)  # the owner may have removed their own permissions
-    finally:
-        os.close(held)
+    if sys.platform == "linux":  # the owner may have removed their own permissions
+        held = os.open(name, os.O_PATH | flags, dir_fd=dir_fd)
+        try:
+            os.chmod(f"/proc/self/fd/{held}", stat.S_IRWXU)
+        finally:
+            os.close(held)
+    else:
+        os.chmod(name, stat.S_IRWXU, dir_fd=dir_fd, follow_symlinks=False)
     return os.open(name, os.O_RDONLY | flags, dir_fd=dir_fd)
 
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
+import sys
 from typing import Final
 
 # System calls newer than 5.1 have the same number on every architecture (asm-generic/unistd.h).
@@ -29,5 +31,7 @@ def check(result: int, *names: str | os.PathLike[str]) -> int:
 
 def syscall(number: int, *arguments: object, name: str | None = None) -> int:
     """A system call by number; Python integers are passed as 64 bits, `name` is the file an error speaks of."""
+    if sys.platform != "linux":  # the number means something else there
+        raise OSError(errno.ENOSYS, "this operation needs Linux", name)
     wide = [ctypes.c_long(a) if isinstance(a, int) else a for a in arguments]
     return check(int(libc.syscall(ctypes.c_long(number), *wide)), *([name] if name else []))

@@ -7,10 +7,13 @@ ordinary .tar.gz, so the large layer of dependencies is compressed once and reus
 from __future__ import annotations
 
 import gzip
+import io
+import lzma
 import tarfile
+import zlib
 from collections.abc import Collection, Mapping, Sequence
 from hashlib import md5
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import msgspec
@@ -53,6 +56,22 @@ def _header(name: str, kind: bytes, file: File, mtime: int) -> bytes:
     entry.type, entry.size, entry.mode, entry.linkname = kind, len(file.content), file.mode, file.link
     entry.mtime, entry.uname, entry.gname = mtime, "root", "root"
     return entry.tobuf(tarfile.GNU_FORMAT)
+
+
+def read_control(package: Path) -> str:
+    """Return the control file of a package, or nothing if the package is damaged."""
+    with package.open("rb") as file:
+        try:
+            if file.read(8) != b"!<arch>\n":
+                return ""
+            for _member in ("debian-binary", "control.tar"):
+                size = int(file.read(60)[48:58])
+                content = file.read(size + size % 2)[:size]
+            with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+                control = archive.extractfile("./control")
+                return control.read().decode() if control else ""
+        except (ValueError, KeyError, EOFError, gzip.BadGzipFile, tarfile.TarError, zlib.error, lzma.LZMAError):
+            return ""
 
 
 def pack_deb(control: Mapping[str, File], layers: Sequence[Layer]) -> bytes:

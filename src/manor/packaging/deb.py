@@ -26,7 +26,15 @@ from manor.kernel.files import write_whole
 from manor.packaging import manuals, sources
 from manor.packaging.archive import MTIME, File, Layer, pack_deb, pack_layer
 from manor.packaging.sources import PACKAGE, SHARE
-from manor.packaging.targets import THIS_PYTHON, BuildFailed, Target, compile_init, local_architecture, local_target
+from manor.packaging.targets import (
+    MACHINES,
+    THIS_PYTHON,
+    BuildFailed,
+    Target,
+    compile_init,
+    local_architecture,
+    local_target,
+)
 from manor.packaging.wheels import runtime_requirements, unpack_wheels
 
 BUILT: Final = SHARE / "dist" if sources.IS_CHECKOUT else sources.cache_directory() / "dist"
@@ -120,11 +128,13 @@ def _manor_files(target: Target) -> dict[str, File]:
     files = {name: _read(path) for name, path in sources.source_files().items()}
     files[f"share/{sources.COMMIT_TIME}"] = File(b"%d\n" % sources.commit_time())
     with tempfile.TemporaryDirectory(prefix="manor-init-") as directory:
-        init = PACKAGE / sources.INIT
-        if sources.IS_CHECKOUT or target.architecture != local_architecture():  # a checkout's may be out of date
+        init = PACKAGE / sources.shipped_init(MACHINES[target.architecture])
+        if not (init.exists() or sources.IS_CHECKOUT) and target.architecture == local_architecture():
+            init = PACKAGE / sources.INIT  # this manor is a node package
+        if not init.exists():
             init = Path(directory) / init.name
             compile_init(target.architecture, init)
-        files[sources.INIT] = _read(init)
+        files[sources.INIT] = File(init.read_bytes(), 0o755)
     return {f"{_site_packages(target)}/manor/{name}": file for name, file in files.items()}
 
 

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pkgutil import resolve_name
 from typing import Final
 
+from manor.kernel.platforms import is_linux_only
 from manor.packaging import sources
 from manor.packaging.targets import BuildFailed
 
@@ -51,10 +52,17 @@ def collect_help() -> dict[str, tuple[str, dict[str, str]]]:
     """Map each command to its help and that of its subcommands."""
     found = {}
     for name, entry in sources.entry_points().items():
+        if not _can_run(name):
+            continue
         text = help_of(entry, name)
         words = SUBCOMMAND.findall(text) if name in WITH_SUBCOMMANDS else []
-        found[name] = text, {word: help_of(entry, name, word) for word in words}
+        found[name] = text, {word: help_of(entry, name, word) for word in words if _can_run(f"{name} {word}")}
     return found
+
+
+def _can_run(command: str) -> bool:
+    """Linux-only commands cannot be imported elsewhere, so a package that is built there lacks their man pages."""
+    return sys.platform == "linux" or not is_linux_only(command)
 
 
 def help_of(entry: str, *words: str) -> str:

@@ -53,6 +53,11 @@ def source_files() -> dict[str, Path]:
     return own | shared_files()
 
 
+def shipped_init(machine: str) -> str:
+    """Return where a wheel has manor-init for a machine such as `aarch64`, relative to the package."""
+    return f"container/{machine}/manor-init"
+
+
 def entry_points() -> dict[str, str]:
     """Map each command to its `module:function`."""
     return dict(tomllib.loads((SHARE / "pyproject.toml").read_text())["project"]["scripts"])

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -42,7 +43,11 @@ def is_supported(system: str) -> bool:
 
 
 def local_system() -> str:
-    release = platform.freedesktop_os_release()
+    """Return `ID VERSION_ID`, or on a system without os-release(5), such as macOS, the platform's name."""
+    try:
+        release = platform.freedesktop_os_release()
+    except OSError:
+        return f"{sys.platform} "
     return f"{release['ID']} {release.get('VERSION_ID', '')}"
 
 
@@ -55,13 +60,29 @@ def local_target() -> Target:
     return Target(local_architecture(), SYSTEMS.get(local_system(), THIS_PYTHON))
 
 
-def compile_init(architecture: str, output: Path) -> None:
-    """Compile manor-init as a static executable. Raises BuildFailed."""
+def has_compiler(architecture: str) -> bool:
+    """Whether the system can link a static Linux program for an architecture."""
+    compiler, _ = _system_compiler(architecture)
+    command = [*compiler, "-static", "-xc", "-", "-o", os.devnull]
+    if sys.platform != "linux" or not shutil.which(compiler[0]):
+        return False
+    program = b"#include <linux/openat2.h>\nint main(void) { return 0; }\n"
+    return subprocess.run(command, input=program, capture_output=True).returncode == 0
+
+
+def _system_compiler(architecture: str) -> tuple[list[str], str]:
+    """Return the command, and the Debian packages that provide it."""
     if architecture == local_architecture():
-        compiler, packages = shlex.split(os.environ.get("CC") or "cc"), "gcc libc6-dev"
-    else:
-        triplet = f"{MACHINES[architecture]}-linux-gnu"
-        compiler, packages = [f"{triplet}-gcc"], f"gcc-{triplet.replace('_', '-')} libc6-dev-{architecture}-cross"
+        return shlex.split(os.environ.get("CC") or "cc"), "gcc libc6-dev"
+    triplet = f"{MACHINES[architecture]}-linux-gnu"
+    return [f"{triplet}-gcc"], f"gcc-{triplet.replace('_', '-')} libc6-dev-{architecture}-cross"
+
+
+def compile_init(architecture: str, output: Path) -> None:
+    """Compile manor-init as a static executable, with the system's compiler or else `ziglang`. Raises BuildFailed."""
+    compiler, packages = _system_compiler(architecture)
+    if find_spec("ziglang") and not has_compiler(architecture):
+        compiler = [sys.executable, "-m", "ziglang", "cc", "-target", f"{MACHINES[architecture]}-linux-musl"]
     remedy = f"run `sudo apt install {packages}`"
     if not shutil.which(compiler[0]):
         raise BuildFailed(f"manor needs a C compiler for {architecture}; {remedy}")

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Iterator
 from dataclasses import asdict
 
 from manor.cli.doctor.finding import Finding, Verdict
-from manor.cli.doctor.machine import CHECKS
+from manor.cli.doctor.machine import CHECKS, client
 from manor.cli.runner import Command, Context, Parser
 
 
@@ -37,7 +38,7 @@ def _run(context: Context) -> int:
 
 def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:
     if not arguments.hosts and arguments.cluster is None:
-        for check in CHECKS:
+        for check in CHECKS if sys.platform == "linux" else (client,):
             yield from check()
         return
     from manor.cli.clusters import DEFAULT, Cluster

@@ -35,7 +35,7 @@ def launcher() -> Iterator[Finding]:
     if os.access(INIT, os.X_OK):
         yield Finding("manor-init", Verdict.GOOD, INIT)
     else:
-        yield Finding("manor-init", Verdict.LACKING, f"{INIT} is missing; reinstall manor with a C compiler present")
+        yield Finding("manor-init", Verdict.LACKING, f"{INIT} is missing; reinstall manor")
 
 
 def _check_bubblewrap(path: str) -> Finding:
@@ -78,6 +78,13 @@ def programs() -> Iterator[Finding]:
             yield Finding(program, Verdict.GOOD, found)
         else:
             yield Finding(program, Verdict.WARNING, f"not found; {use} needs it: `apt install {package}`")
+
+
+def client() -> Iterator[Finding]:
+    """The only check on a computer without Linux."""
+    found = shutil.which("ssh")
+    yield Finding("ssh", Verdict.GOOD if found else Verdict.LACKING, found or "not found; install OpenSSH")
+    yield Finding("containers", Verdict.WARNING, "not Linux; `manor up`, `manor demo` and `vagga` do not run here")
 
 
 def machine_id() -> Iterator[Finding]:
