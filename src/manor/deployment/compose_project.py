@@ -24,6 +24,7 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import RouteCheck, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
+from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.file_times import mounted_paths
@@ -49,7 +50,8 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
     """What compiling needs from the cluster. Stored after each deployment, so that `--show` works offline."""
 
     encryptor: Encryptor
-    architecture: str | None = None
+    architecture: str | None = None  # None: this machine's
+    restricted_to: str | None = None  # the architecture, in a cluster that has several
     own_sandbox: bool = False
     allowances: Allowances | None = None
     volumes: list[str] | None = None
@@ -111,6 +113,8 @@ class ComposeDeployment:
         record_hostnames(native.release, self.project.spec, facts.kept_hostnames)
         record_image_sources(native.release, self.project)
         record_external_volumes(native.release, self.project)
+        if facts.restricted_to:
+            architectures.record_architecture(native.release, facts.restricted_to)
         self._orphans = find_orphans(native.release, facts.current)
         if not self._remove_orphans:
             keep_orphans(native.release, facts.current, self._orphans)
@@ -121,9 +125,11 @@ class ComposeDeployment:
     ) -> ProjectRole:
         """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
         self._fetch_facts(agent, present, version)
+        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+        self._choose_architecture(nodes, present, display)
         native = self.compile(None if is_in_roles_file(present) else partial(route_problems, agent, [self.name]))
         self.native = native
-        require_current_nodes(agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
+        require_current_nodes(nodes)
         if changes := describe_new_behavior(self._facts.current):
             display.say(f"{self.name}: {changes}")
         if self._orphans:
@@ -210,6 +216,16 @@ class ComposeDeployment:
             kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, base["release"]),
             current=base["release"],
         )
+
+    def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: Mapping[str, Any], display: Display) -> None:
+        facts, by_node = self._facts, architectures.node_architectures(nodes)
+        chosen = facts.restricted_to = architectures.choose_architecture(
+            by_node, facts.current, present.get("nodes") or ()
+        )
+        if chosen is not None:
+            facts.architecture = None if chosen == ARCHITECTURES.get(os.uname().machine) else chosen
+        if restriction := architectures.describe_restriction(by_node, chosen):
+            display.say(f"{self.name}: {restriction}")
 
     def _print_warnings(self) -> None:
         for warning in sorted(self._diagnostics.warnings, key=lambda problem: problem.at):

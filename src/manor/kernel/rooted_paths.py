@@ -10,6 +10,7 @@ import ctypes
 import errno
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -51,6 +52,26 @@ def open_beneath_no_symlinks(
 def open_beneath(root: Root, path: str | Path, flags: int = os.O_RDONLY) -> int:
     """Open a relative path; links are followed, but whatever leads out of `root` is refused (EXDEV)."""
     return _open(root, path, flags, 0, _RESOLVE_BENEATH | _RESOLVE_NO_MAGICLINKS)
+
+
+def resolve_beneath(root: str | Path, path: str | Path) -> str:
+    """Return the absolute path, without links, of what `open_beneath` would open."""
+    if sys.platform != "linux":
+        return _resolve_unguarded(root, path)
+    fd = open_beneath(root, path, os.O_PATH)
+    try:
+        return os.readlink(f"/proc/self/fd/{fd}")
+    finally:
+        os.close(fd)
+
+
+def _resolve_unguarded(root: str | Path, path: str | Path) -> str:
+    """For clients without openat2, which read only their user's project: it races with renames."""
+    top = os.path.realpath(root)
+    place = os.path.realpath(os.path.join(top, os.fspath(path).lstrip("/")), strict=True)
+    if os.path.commonpath([top, place]) != top:
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV), os.fspath(path))
+    return place
 
 
 def read_inside(root: Root, path: str | Path, limit: int) -> bytes:
@@ -110,6 +131,8 @@ def open_parent_inside(root: Root, path: str | Path) -> Iterator[tuple[int, str]
 
 def _open(root: Root, path: str | Path, flags: int, mode: int, resolve: int) -> int:
     if not isinstance(root, int):
+        if sys.platform != "linux":
+            return os.open(_resolve_unguarded(root, path), flags | os.O_CLOEXEC, mode)
         root_fd = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             return _open(root_fd, path, flags, mode, resolve)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import re
+import shutil
 import subprocess
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -12,11 +13,12 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.config.programs import require_programs
 from manor.delivery.progress import Display
+from manor.packaging.archive import read_control
 from manor.packaging.deb import build_package, package_path
 from manor.packaging.sources import cache_directory, package_version
 from manor.packaging.targets import Target, local_target
+from manor.packaging.versions import is_older
 from manor.provision.remote import Remote, RemoteFailed
 
 CACHE: Final = cache_directory() / "packages"
@@ -114,8 +116,7 @@ def ensure_built(package: Package, display: Display) -> None:
 def is_downgrade(installed: str, version: str) -> bool:
     """Compare Debian versions without their content digest: builds of one commit have no order."""
     old, new = (re.sub(r"(\+git\d+)\.[0-9a-f]{8}$", r"\1", text) for text in (installed, version))
-    require_programs("dpkg")
-    return subprocess.run(["dpkg", "--compare-versions", new, "lt", old]).returncode == 0
+    return is_older(new, old)
 
 
 def _read_package(path: Path) -> Package:
@@ -129,8 +130,13 @@ def _read_package(path: Path) -> Package:
 
 
 def _depends(path: Path) -> str:
-    require_programs("dpkg-deb")
-    return subprocess.run(["dpkg-deb", "-f", str(path), "Depends"], capture_output=True, text=True).stdout
+    found = re.search(r"(?m)^Depends: (.*)", read_control(path))
+    return found[1] if found else ""
+
+
+def _can_download_for(package: Package) -> bool:
+    """Whether this computer's apt has the packages of the system that `package` is for."""
+    return shutil.which("apt-get") is not None and package.fits(*local_target())
 
 
 def install(remote: Remote, name: str, package: Package, display: Display) -> None:
@@ -140,7 +146,7 @@ def install(remote: Remote, name: str, package: Package, display: Display) -> No
     display.node(name, "installing")
     status = _run_step(remote, REPAIR + REACHES)
     if status.strip():
-        if not package.fits(*local_target()):
+        if not _can_download_for(package):
             raise RemoteFailed(
                 f"{name}: apt cannot find manor's dependencies, and this machine's packages are for another system; "
                 f"give the node a package mirror, or install {_depends(package.path).strip()}"
@@ -158,7 +164,7 @@ def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
     display.node(remote.login, "installing nginx")
     try:
         names: Sequence[str] = INGRESS_PACKAGES
-        if (status := _run_step(remote, REACHES, *names)) and package.fits(*local_target()):
+        if (status := _run_step(remote, REACHES, *names)) and _can_download_for(package):
             for file in _download(names, status, " ".join(names)):
                 _run_step(remote, RECEIVE, file.name, data=file.read_bytes())
             names = ()

@@ -141,6 +141,23 @@ def test_a_node_that_missed_an_upgrade_gets_nothing_that_it_cannot_read(play):
     assert job_hosts == {host for host, _ in running(play)} == {"n3"}
 
 
+@pytest.mark.parametrize(("instances", "ready"), [(3, 3), ({"per-node": 1}, 1)])
+def test_instances_and_jobs_go_only_to_nodes_that_can_run_their_image(play, instances, ready):
+    def report_architectures(document):
+        for host, node in document["nodes"].items():
+            node["report"]["machine"] = {"cpu_architecture": "arm64" if host == "n2" else "amd64"}
+
+    edit_input(play, report_architectures)
+    settle(play)
+    process = {"image": "web.2", "architecture": "arm64"}
+    declaration = {"daemons": {"api": {"instances": instances}}, "commands": {"migrate": {"before-deploy": True}}}
+    play.runtime["site"]["v2"] = {"daemons": {"api": process}, "commands": {"migrate": process}, "role": declaration}
+    answer_to(play, role="site", action="start_update", version="v2")
+    job_hosts = {host for _ in play.rounds(2) for host, machine in play.machines.items() if machine.jobs}
+    assert settle(play).ready == {"site/api": ready}
+    assert job_hosts == {host for host, _ in running(play)} == {"n2"}
+
+
 def test_a_rollback_restores_daemons_and_counts(play):
     settle(play)
     deploy(play, "v2", {"daemons": {"web": {"instances": 1}}}, db=None, cache="cache.1")

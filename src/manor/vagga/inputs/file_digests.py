@@ -146,7 +146,7 @@ class ProjectFiles:
         """Resolve symlinks in a path's parents, and with `follow` in its last component."""
         last = "" if follow else os.path.basename(path)
         try:
-            descriptor = rooted_paths.open_beneath(self.root, path[: len(path) - len(last)] or ".", os.O_PATH)
+            directory = rooted_paths.resolve_beneath(self.root, path[: len(path) - len(last)] or ".")
         except FileNotFoundError as error:
             self.watched[str(self.root / path)] = None
             raise UnknownVersion(path) from error
@@ -159,10 +159,6 @@ class ProjectFiles:
                     " or name them in `external-volumes` of your settings"
                 ) from None
             raise
-        try:
-            directory = os.readlink(f"/proc/self/fd/{descriptor}")
-        finally:
-            os.close(descriptor)
         return os.path.normpath(os.path.join(os.path.relpath(directory, self.root), last))
 
     def _watched_stat(self, place: str) -> os.stat_result:

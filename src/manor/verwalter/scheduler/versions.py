@@ -61,6 +61,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
 
     image: str
     config: str = ""  # in the image; `read_versions` fills in /config/NAME.yaml
+    architecture: str = ""  # of the image; empty if it may be placed on any node
     resources: Needs = Needs()
     named_volumes: tuple[str, ...] = ()  # that its container config mounts
     shipped_volumes: tuple[str, ...] = ()  # likewise, but they have no node until they are written to
@@ -86,6 +87,7 @@ class Versions:
 
     usable: dict[str, Version] = field(default_factory=dict)
     bad: dict[str, str] = field(default_factory=dict)  # version -> why not
+    architectures: dict[str, str] = field(default_factory=dict)  # by image, where a release records it
 
     @property
     def newest_first(self) -> list[str]:
@@ -101,6 +103,10 @@ def read_versions(metadata: object) -> Versions:
                 found.usable[name] = _complete(msgspec.convert(value or {}, Version))
             else:
                 found.bad[name] = problem
+    for version in found.usable.values():
+        for process in (*version.daemons.values(), *version.commands.values()):
+            if process.architecture:
+                found.architectures[process.image] = process.architecture
     return found
 
 

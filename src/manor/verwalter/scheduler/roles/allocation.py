@@ -59,6 +59,7 @@ class Allocator:
                 count = 0 if stopped else count if override.count is None else override.count
                 busy = self.busy_hosts() if any(node.mode == "drain" for node in self.nodes.values()) else set()
                 hosts = [node.host for node in self.nodes.values() if self._belongs_to(daemon, node, busy)]
+                hosts = [host for host in hosts if this.can_run_daemon(self.nodes[host], key)]
                 this.hosts[key] = dict.fromkeys(hosts, count)
                 this.why[key] = by if override.count is not None else f"{count} on each node"
             case Scaled(autoscale=rules):
@@ -178,6 +179,7 @@ class Allocator:
             outgoing=this.state.update.shrinking if this.from_release and this.state.update is not None else None,
             in_place=pacing.stops_first(this, key),
             container_formats={slot: this.container_format(slot) for slot in wanted},
+            architectures=this.versions.architectures,
         )
 
     def _avoided(self, role: str, key: str) -> dict[str, str]:

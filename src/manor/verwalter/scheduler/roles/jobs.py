@@ -210,7 +210,8 @@ def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
 
 
 def _is_able(node: Node, this: RoleRound, image: str) -> bool:
-    return node.state == "alive" and node.mode == "active" and node.reported and node.has_image(this.sandbox, image)
+    is_usable = node.state == "alive" and node.mode == "active" and node.reported
+    return is_usable and this.can_run(node, image) and node.has_image(this.sandbox, image)
 
 
 def _is_failing(node: Node, this: RoleRound) -> bool:

@@ -11,6 +11,7 @@ from manor.verwalter.scheduler.reports import CONTAINER_FORMAT, STATE_FORMAT
 from manor.verwalter.scheduler.roles.declaration import Declaration, PortRange, holds
 from manor.verwalter.scheduler.roles.state import Mode
 
+ARCHITECTURE_FACT = "cpu_architecture"  # in a report's `machine`, as images name it; older nodes lack it
 READY = "ready"
 COMPLETED = "completed"  # it has exited with 0 and stays stopped
 
@@ -36,6 +37,7 @@ class Node:
     id: str = ""  # of the machine
     former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
+    architecture: str = ""  # empty if it reports none
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -48,6 +50,10 @@ class Node:
             if not holds(one, self.host, self.labels):
                 return one
         return None
+
+    def can_run(self, architecture: str | None) -> bool:
+        """Whether it can run an image of this architecture. True if either is unknown."""
+        return not (architecture and self.architecture) or architecture == self.architecture
 
     def has_image(self, sandbox: str | None, image: str) -> bool:
         """Without lithos, or in a role that does without it, always."""
@@ -93,6 +99,7 @@ def read_nodes(
             id=value.get("id", ""),
             former_ids=tuple(value.get("former_ids", ())),
             container_format=report.get("container_format", CONTAINER_FORMAT),
+            architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
         )
     return result
 

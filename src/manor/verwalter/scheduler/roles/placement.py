@@ -95,6 +95,7 @@ class Request:
     outgoing: str | None = None  # a slot that `rules` do not evict from: they belong to the release that replaces it
     in_place: bool = False  # stop-first: new instances go where old ones have stopped
     container_formats: Mapping[str, int] = field(default_factory=dict)  # by slot
+    architectures: Mapping[str, str] = field(default_factory=dict)  # by image
 
 
 @dataclass(slots=True)
@@ -127,6 +128,8 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
         return "no report yet"
     if node.container_format < request.container_formats.get(slot, 1):  # it was down during an upgrade
         return "its manor is too old; run `manor setup`"
+    if not node.can_run(architecture := request.architectures.get(request.images[slot])):
+        return f"it is {node.architecture}, and the image is for {architecture}"
     if unmet := node.unmet(request.rules.require):
         return f"require {unmet}"
     if node.host in request.avoid:

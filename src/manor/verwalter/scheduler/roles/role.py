@@ -132,6 +132,15 @@ class RoleRound:
         release = self.versions.usable.get(self.state.slots[slot].version)
         return 1 if release is None else release.container_format
 
+    def can_run(self, node: Node, image: str) -> bool:
+        """Whether the image is for the node's architecture."""
+        return node.can_run(self.versions.architectures.get(image))
+
+    def can_run_daemon(self, node: Node, daemon: str) -> bool:
+        """Whether that is so for the daemon's image in every slot."""
+        setups = (slot.daemons.get(daemon) for slot in self.state.slots.values())
+        return all(self.can_run(node, setup.image) for setup in setups if setup is not None)
+
     def changed_daemons(self, slot: str) -> list[str]:
         return [daemon for daemon in sorted(self.state.slots[slot].daemons) if not self.is_unchanged(daemon)]
 

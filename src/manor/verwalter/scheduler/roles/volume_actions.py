@@ -112,6 +112,8 @@ class VolumeActions:
                     continue
                 if user in this.role.daemons and (rule := node.unmet(this.role.daemons[user].placement.require)):
                     raise ActionRefused(f"{this.name}/{user} requires `{rule}`, which {host} does not satisfy")
+                if not this.can_run(node, setup.image):
+                    raise ActionRefused(f"{host} is {node.architecture}, and cannot run the image {setup.image}")
                 if not node.has_image(sandbox, setup.image):
                     raise ActionRefused(f"{host} does not have the image {setup.image} yet")
         for one in sorted(together):

@@ -149,6 +149,7 @@ def _choose(
         for node in this.nodes.values()
         if (node.state, node.mode) == ("alive", "active")
         and node.unmet(require) is None
+        and all(this.can_run(node, setup.image) for setup in users.values())
         and (node.host in running or room.lacks(node.host, need) is None)
     ]
     # A running daemon may have data in an anonymous volume, which it takes along only on that node.
