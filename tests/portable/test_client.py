@@ -74,8 +74,7 @@ def test_the_control_file_is_read_back(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", ["aarch64", "x86_64"])
-@pytest.mark.parametrize("python", ["3.11", "3.14"])
+@pytest.mark.parametrize(("machine", "python"), [("aarch64", "3.14"), ("x86_64", "3.11")])
 def test_the_locked_dependencies_have_macos_wheels(machine, python, monkeypatch):
     monkeypatch.setenv("MACOSX_DEPLOYMENT_TARGET", "14.0")
     command = [

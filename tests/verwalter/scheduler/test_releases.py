@@ -149,11 +149,12 @@ def test_instances_and_jobs_go_only_to_nodes_that_can_run_their_image(play, inst
 
     edit_input(play, report_architectures)
     settle(play)
+    earlier = {job for machine in play.machines.values() for job in machine.jobs}
     process = {"image": "web.2", "architecture": "arm64"}
     declaration = {"daemons": {"api": {"instances": instances}}, "commands": {"migrate": {"before-deploy": True}}}
     play.runtime["site"]["v2"] = {"daemons": {"api": process}, "commands": {"migrate": process}, "role": declaration}
     answer_to(play, role="site", action="start_update", version="v2")
-    job_hosts = {host for _ in play.rounds(2) for host, machine in play.machines.items() if machine.jobs}
+    job_hosts = {host for _ in play.rounds(2) for host, node in play.machines.items() if set(node.jobs) - earlier}
     assert settle(play).ready == {"site/api": ready}
     assert job_hosts == {host for host, _ in running(play)} == {"n2"}
 

@@ -65,7 +65,7 @@ def takeover_problem(name: str, nodes: Iterable[Node]) -> str | None:
 
 def declaring_versions(versions: Versions) -> Versions:
     """The same versions, with those that lack a valid `role:` section marked as bad."""
-    found = Versions(bad=dict(versions.bad))
+    found = Versions(bad=dict(versions.bad), architectures=versions.architectures)
     for name, release in versions.usable.items():
         if problem := _problem(release):
             found.bad[name] = problem
