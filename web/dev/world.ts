@@ -267,6 +267,7 @@ export class World {
         },
         error: null,
         restart_error: null,
+        maintenance_services: [],
         waits_for: null,
         bad_versions: {},
         failed: {},

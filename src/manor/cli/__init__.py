@@ -30,6 +30,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "restart": ("manor.cli.restart:main", "replace the instances of services, in a rolling update"),
         "stop": ("manor.cli.scale:stop", "stop services"),
         "start": ("manor.cli.scale:start", "start stopped services"),
+        "maintenance": ("manor.cli.maintenance:main", "show a maintenance page instead of the site"),
         "kill": ("manor.cli.kill:main", "stop services at once, or send them a signal"),
         "down": ("manor.cli.down:down", "stop this whole project; -v also deletes its volumes"),
         "remove": ("manor.cli.down:remove", "stop a project by its name, without asking"),

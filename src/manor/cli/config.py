@@ -13,7 +13,7 @@ import yaml
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import load_project
-from manor.compose.parser.model import Diagnostics
+from manor.compose.parser.model import Diagnostics, Project
 
 
 def _arguments(parser: Parser) -> None:
@@ -22,7 +22,27 @@ def _arguments(parser: Parser) -> None:
     add("-q", "--quiet", action="store_true", help="only check the files")
     for listing in ("services", "volumes", "networks", "profiles", "images"):
         add(f"--{listing}", dest="listing", action="store_const", const=listing, help=f"print only the {listing}")
+    add("--routes", action="store_true", help="print only the domains and paths, also those of Traefik's labels")
     parser.add_argument("-o", "--output", metavar="FILE", type=Path, help="write to this file instead")
+
+
+def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
+    from manor.compose import ports
+    from manor.compose.service import Service, Target
+    from manor.compose.traefik.translation import translate_traefik
+    from manor.verwalter.ingress.routes import long_route, parse_domain
+
+    project, lines = translate_traefik(project, Target(), diagnostics), []
+    services = [Service(name, project, diagnostics) for name in project.spec.services]
+    ports.check_routes(services, Target())
+    for service in services:
+        routes = [long_route(service.name, declared) for declared in ports.routes(service).values()]
+        try:
+            routes += map(parse_domain, ports.domains(service))
+        except ValueError as error:
+            service.error(("x-manor", "domains"), str(error))
+        lines += [f"{route.summary}  {service.name}:{route.target}" for route in routes]
+    return sorted(lines)
 
 
 def _run(context: Context) -> None:
@@ -31,6 +51,7 @@ def _run(context: Context) -> None:
     if options.listing == "profiles":
         selection = replace(selection, profiles=["*"])
     project = load_project(Path.cwd(), os.environ, selection, diagnostics)
+    routes = _list_routes(project, diagnostics) if options.routes and not diagnostics.errors else []
     for warning in sorted(diagnostics.warnings, key=lambda problem: problem.at):
         print(warning, file=sys.stderr)
     diagnostics.raise_errors()
@@ -38,7 +59,9 @@ def _run(context: Context) -> None:
         return
     text = format_config(project)
     document, as_json = json.loads(text), options.json or options.format == "json"
-    if options.listing:
+    if options.routes:
+        text = json.dumps(routes) if as_json else "\n".join(routes)
+    elif options.listing:
         services = document["services"].values()
         names = {
             "profiles": {name for service in services for name in service.get("profiles", ())},

@@ -71,6 +71,7 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
     if service.state == "job":
         return "job", "-", "-", "-", "-", _describe_job(service.job or JobInfo())
     notes = [service.error] if service.error else []
+    notes += ["in maintenance"] * service.maintenance
     if service.manual_count is not None:
         what = f"scaled to {service.manual_count}" if service.manual_count else "stopped"
         notes.append(f"{what} by {service.scaled_by or 'hand'}, overrides the file")

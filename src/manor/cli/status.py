@@ -127,6 +127,8 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
         if update is not None:
             is_forward = update.direction == "forward"
             text = f"{update.step or ''} to {update.to}" if is_forward else f"rolling back to {update.from_}"
+        if role.maintenance_services:
+            text = "; ".join(filter(None, [text, f"in maintenance: {', '.join(role.maintenance_services)}"]))
         rows.append((name, role.version or "-", f"{'?' if from_follower else role.ready}/{role.wanted}", text))
     is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())  # all in roles.yaml
     yield from plain(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()

@@ -6,12 +6,16 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
+import msgspec
+
 from manor.compose.network_mode import is_on_host_network
 from manor.compose.networks import is_internal
 from manor.compose.parser.short_syntax import parse_port_range
+from manor.compose.routes import long_routes
 from manor.compose.service import KeyPath, Service, Target
 from manor.verwalter.allowances import Allowances
-from manor.verwalter.ingress.routes import Route, grant, parse_domain, parse_published
+from manor.verwalter.ingress.route_options import DeclaredRoute
+from manor.verwalter.ingress.routes import Route, grant, long_route, parse_domain, parse_published
 
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
 HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)
@@ -20,7 +24,31 @@ PORTS_MAX: Final = 256
 
 def listening_ports(service: Service) -> list[str]:
     """Return the container ports that the file names, as `80/tcp`, those of domains first."""
-    return list(dict.fromkeys([*(f"{one.rpartition(':')[2]}/tcp" for one in domains(service)), *_declared(service)]))
+    served = [domain.rpartition(":")[2] for domain in domains(service)]
+    served += map(str, sorted(route.port for route in routes(service).values() if route.port and not route.redirect))
+    return list(dict.fromkeys([*(f"{port}/tcp" for port in served), *_declared(service)]))
+
+
+def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
+    """Return `x-manor.routes`. The port defaults to the only one that the other routes, or else the file, name."""
+    found = long_routes(service)
+    named = {route.port for route in found.values() if route.port}
+    named.update(int(domain.rpartition(":")[2]) for domain in domains(service))
+    candidates = sorted(named) or _http_ports(service)
+    for path, route in found.items():
+        if route.port is None and candidates:
+            if len(candidates) > 1 and not route.redirect:
+                service.error(path, f"cannot tell which port serves `{route.domain}`; add `port`")
+            found[path] = route = msgspec.structs.replace(route, port=candidates[0])
+        for index, port in enumerate(service.spec.ports if route.is_protected else ()):
+            if port.target == route.port and port.host_ip not in ("127.0.0.1", "::1") and port.published != "80":
+                service.warn(("ports", index), f"this port bypasses the protection of `{route.domain}`; remove it")
+    return found
+
+
+def _http_ports(service: Service) -> list[int]:
+    tcp = [int(port.removesuffix("/tcp")) for port in _declared(service) if port.endswith("/tcp")]
+    return [port for port in tcp if port in HTTP_PORTS] or tcp
 
 
 def _declared(service: Service) -> list[str]:
@@ -43,8 +71,7 @@ def domains(service: Service) -> list[str]:
 
 def _domains(service: Service) -> dict[KeyPath, str]:
     written = service.extension.get("domains") or []
-    tcp = [int(port.removesuffix("/tcp")) for port in _declared(service) if port.endswith("/tcp")]
-    candidates = [port for port in tcp if port in HTTP_PORTS] or tcp
+    candidates = _http_ports(service)
     found: dict[KeyPath, str] = {}
     for index, domain in enumerate(written if isinstance(written, list) else [written]):
         host, _, port = str(domain).lower().partition(":")
@@ -80,7 +107,7 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
         if target in DATABASE_PORTS and not prefix:
             remedy = f"remove it, since services reach `{service.name}:{target}` without"
             service.warn(path, f"port {published} is open to everyone who can reach your machines; {remedy}")
-        if published in ("80", "443") and service.extension.get("domains"):
+        if published in ("80", "443") and service.has_domains:
             service.warn(path, f"port {published} serves this service under its `domains` only; remove this line")
             continue
         found[path] = f"{prefix}{published}:{target}/{port.protocol}".removesuffix("/tcp")
@@ -96,8 +123,13 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
                 with contextlib.suppress(ValueError):  # the role's schema reports it
                     route = parse(text, f"{service.project.name}/{service.name}")
                     sources.setdefault((service.name, str(route)), (route, service, path))
-    routes = [route for route, _, _ in sources.values()]
-    problems = target.check_routes(routes) if target.check_routes else grant(routes, ())[1]
+        for path, declared in routes(service).items():
+            route = long_route(f"{service.project.name}/{service.name}", declared)
+            if (service.name, str(route)) in sources:
+                service.error(path, f"`{route.address}` is also in `domains` or an earlier route; remove one of them")
+            sources[service.name, str(route)] = route, service, path
+    wanted = [route for route, _, _ in sources.values()]
+    problems = target.check_routes(wanted) if target.check_routes else grant(wanted, ())[1]
     for route, service, path in sources.values():
         if route in problems:
             service.error(path, problems[route])

@@ -131,7 +131,7 @@ def start_rules(service: Service, ports: Sequence[str]) -> Data:
     rules = {
         "patient": has_volume or _policy_on_cluster(service).condition == "no",
         "port-wait": None if _takes_outside_traffic(service) else port_wait,
-        "other-ports": None if service.extension.get("domains") else tcp_ports[1 : 1 + OTHER_PORTS_MAX],
+        "other-ports": None if service.has_domains else tcp_ports[1 : 1 + OTHER_PORTS_MAX],
         "interval-max": None if "service_healthy" in service.awaited_as else UNAWAITED_INTERVAL_MAX_S,
     }
     return given(rules)
@@ -144,7 +144,7 @@ def _policy_on_cluster(service: Service) -> RestartPolicy:
 
 
 def _takes_outside_traffic(service: Service) -> bool:
-    return bool(service.spec.ports or service.extension.get("domains"))
+    return bool(service.spec.ports or service.has_domains)
 
 
 def _may_be_worker(service: Service) -> bool:

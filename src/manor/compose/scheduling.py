@@ -12,6 +12,7 @@ from manor.compose.mounts import volume_name
 from manor.compose.network_mode import is_on_host_network, network_owner, shares_network
 from manor.compose.networks import network_names
 from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.routes import as_written
 from manor.compose.service import Service, Target
 from manor.compose.yaml_output import given
 
@@ -32,6 +33,7 @@ def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
         "networks": network_names(service),
         "publish": ports.published_ports(service),
         "domains": ports.domains(service),
+        "routes": [as_written(route) for route in ports.routes(service).values()],
     }
     return given(options)
 
@@ -40,7 +42,7 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
     for key in ("ports", "scale", "deploy.replicas", "deploy.placement"):
         if service.get(key):
             service.warn(tuple(key.split(".")), f"`{key}` is ignored for `{service.name}`, which runs to completion")
-    for key in service.extension.keys() & {"domains", "autoscale"}:
+    for key in service.extension.keys() & {"domains", "routes", "autoscale"}:
         service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
     options = {
         "schedule": service.extension.get("schedule"),

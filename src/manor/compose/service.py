@@ -60,6 +60,10 @@ class Service:
         found = self.data.get("x-manor")
         return found if isinstance(found, dict) else {}
 
+    @property
+    def has_domains(self) -> bool:
+        return bool(self.extension.get("domains") or self.extension.get("routes"))
+
     @cached_property
     def awaited_as(self) -> set[Condition]:
         """The conditions under which other services depend on this one."""

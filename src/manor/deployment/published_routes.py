@@ -6,11 +6,15 @@ import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.release import DeployFailed, Release, fetch_default_sandbox
 from manor.http.client import Client, ClientError
 from manor.verwalter.ingress.routes import Route, declared_routes, grant, sandbox_problem, scheduled_routes
-from manor.verwalter.models import CertificateInfo
+from manor.verwalter.models import CertificateInfo, NodeInfo
+from manor.verwalter.scheduler.reports import INGRESS_FORMAT
+from manor.verwalter.scheduler.roles.releases import declared_role
 
 
 def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles: Mapping[str, Any]) -> list[str]:
@@ -19,7 +23,7 @@ def check_routes(agent: Client | CachedReads, releases: Sequence[Release], roles
     wanted = [route for release in declaring for route in _routes(release)]
     if problems := route_problems(agent, {one.name for one in declaring}, wanted):
         raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
-    return [route.domain for route in wanted if route.domain and "*" not in route.domain]
+    return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
 
 
 def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
@@ -34,7 +38,16 @@ def route_problems(agent: Client | CachedReads, names: Collection[str], wanted: 
     for route in wanted:
         if (allowed := allowances[route.role]) and (problem := sandbox_problem(route, allowed)):
             problems[route] = problem
+    if (extended := next((route for route in wanted if route.options), None)) and (old := old_ingress_nodes(agent)):
+        problems[extended] = f"manor on {', '.join(old[:5])} is too old for `routes`; upgrade with `manor setup`"
     return problems
+
+
+def old_ingress_nodes(agent: Client | CachedReads) -> list[str]:
+    """The live nodes that know neither long routes nor maintenance pages."""
+    nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
+    return sorted(name for name, report in reports.items() if report.ingress_format < INGRESS_FORMAT)
 
 
 def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
@@ -47,12 +60,13 @@ def site_urls(agent: Client, domains: Sequence[str]) -> list[str]:
 
 
 def describe_ports(release: Release) -> list[str]:
-    """A line for each service that publishes ports."""
+    """A line for each service that publishes ports, and for each route in the long form."""
     ports: dict[str, list[str]] = {}
     for route in _routes(release):
         if route.domain is None:
             ports.setdefault(route.service, []).append(f"{route}{' (loopback only)' * route.loopback}")
-    return [f"{service} is published on {', '.join(texts)}" for service, texts in ports.items()]
+    served = [f"{route.service} serves {route.summary}" for route in _routes(release) if route.options]
+    return [*(f"{service} is published on {', '.join(texts)}" for service, texts in ports.items()), *served]
 
 
 def is_in_roles_file(role: Mapping[str, Any]) -> bool:
@@ -62,6 +76,9 @@ def is_in_roles_file(role: Mapping[str, Any]) -> bool:
 def _routes(release: Release) -> list[Route]:
     role = release.metadata.get("role")
     daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
+    if any(isinstance(daemon, dict) and daemon.get("routes") for daemon in daemons.values()):
+        parsed = declared_role(role, (), ()).daemons  # sizes and durations are still text
+        daemons = {name: daemons[name] | {"routes": msgspec.to_builtins(parsed[name].routes)} for name in parsed}
     try:
         return [route for name, one in daemons.items() for route in declared_routes(f"{release.name}/{name}", one)]
     except ValueError as error:

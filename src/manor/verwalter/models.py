@@ -253,6 +253,7 @@ class RoleInfo(Struct, kw_only=True):
     update: Update | None = None
     jobs: dict[str, JobInfo] = {}
     restart_error: str | None = None  # why the last restart was rolled back
+    maintenance_services: list[str] = []  # their routes show the maintenance page
     declared_by: str | None = None
     with_: list[str] = field(name="with", default_factory=list)
     volumes: dict[str, str] = {}

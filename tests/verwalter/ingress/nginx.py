@@ -9,11 +9,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-import msgspec
-
 from manor.kernel import namespaces, netlink
 from manor.kernel.files import write_whole
 from manor.verwalter.ingress.nginx import IngressPlan
+from manor.verwalter.ingress.stored_plan import encode_plan
 from tests.lithos.machine import PATIENCE_S
 from tests.lithos.network.lan import Namespace
 
@@ -38,7 +37,7 @@ class Ingress(contextlib.ExitStack):
 
     def serve(self, routes, **options):
         plan = IngressPlan(routes=routes, addresses={one.service: "127.0.0.2" for one in routes}, **options)
-        write_whole(self.directory / "plan.json", msgspec.json.encode(plan))
+        write_whole(self.directory / "plan.json", encode_plan(plan))
         if self.process is None:
             self.process = self.start_runner()
 

@@ -187,6 +187,7 @@ export type Endpoint = {
   port?: number | null
   udp?: boolean
   loopback?: boolean
+  summary?: string | null
 }
 
 export type Envelope = {
@@ -337,6 +338,7 @@ export type NodeReport = {
   state_format?: number
   container_format?: number
   routes_generation?: number
+  ingress_format?: number
 }
 
 export type Ok = {
@@ -460,6 +462,7 @@ export type RoleInfo = {
   update: Update | null
   jobs: Record<string, JobInfo>
   restart_error: string | null
+  maintenance_services: Array<string>
   declared_by: string | null
   with: Array<string>
   volumes: Record<string, string>
@@ -523,6 +526,7 @@ export type ServiceStatus = {
   scaled_by?: string | null
   error?: string | null
   published?: Array<string>
+  maintenance?: boolean
   instances?: Array<InstanceInfo>
   job?: JobInfo | null
 }

@@ -95,6 +95,7 @@ function Row({ status, image, isOpen }: { status: ServiceStatus; image: ImageSou
           </div>
         )}
         <ManualCount status={status} />
+        {status.maintenance && <div class="note small warning">in maintenance</div>}
         {job && <Job job={job} />}
       </td>
       <td class="nowrap">{isJob ? "–" : `${ready} of ${wanted}`}</td>

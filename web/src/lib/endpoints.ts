@@ -17,6 +17,6 @@ export function urlOf({ url, port, udp, loopback }: Endpoint, host: string | und
   return port === 443 ? `https://${host}` : port === 80 ? `http://${host}` : `http://${host}:${port}`
 }
 
-export function describeEndpoint({ domain, port, udp, loopback }: Endpoint): string {
-  return domain ?? `port ${port}${udp ? "/udp" : ""} of every node${loopback ? ", loopback only" : ""}`
+export function describeEndpoint({ summary, domain, port, udp, loopback }: Endpoint): string {
+  return summary ?? domain ?? `port ${port}${udp ? "/udp" : ""} of every node${loopback ? ", loopback only" : ""}`
 }

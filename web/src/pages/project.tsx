@@ -135,6 +135,7 @@ function Endpoints({ endpoints }: { endpoints: Endpoint[] }) {
             <span>{url === null ? describeEndpoint(endpoint) : <SiteLink url={url} />}</span>
             <span class="soft">
               → {endpoint.service}:{endpoint.target}
+              {url !== null && endpoint.summary && !url.endsWith(endpoint.summary) && ` · ${endpoint.summary}`}
             </span>
           </li>
         ))}

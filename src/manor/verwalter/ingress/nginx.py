@@ -148,7 +148,8 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
             secure = server(443, domain, f"{tls} {challenge} {body}")
         elif secure:
             body = f"location / {{ {_TO_HTTPS} }}"
-        yield secure
+        # Without a certificate, a wildcard's server must not get the domain's requests.
+        yield secure or server(443, domain, "ssl_reject_handshake on; return 404;")
         yield server(80, domain, f"{challenge} {body}")
     yield server(80, None, bodies.get(None, "return 404;"))
     yield server(443, None, "ssl_reject_handshake on; return 404;")

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import msgspec
 
+from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.proxies import TrustedProxies
 from manor.verwalter.ingress.routes import Route
 
@@ -16,6 +17,7 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     routes: list[Route] = []
     addresses: dict[str, Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]] = {}
     certificates: dict[str, str] = {}
+    maintenance: dict[str, Maintenance] = {}  # by role
     versions: dict[str, str] = {}  # service -> the `version` label of its metrics
     proxies: TrustedProxies = TrustedProxies()
     thumbprint: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]+\Z")] | None = None

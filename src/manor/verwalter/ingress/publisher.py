@@ -17,9 +17,11 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.lithos import process_config as lithos
 from manor.verwalter.errors import Errors
+from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.proxies import PROXIES_FILE, TrustedProxies
 from manor.verwalter.ingress.routes import sandbox_problem, scheduled_routes
+from manor.verwalter.ingress.stored_plan import encode_plan
 from manor.verwalter.schedule import Envelope, found_at
 from manor.verwalter.settings import Settings
 
@@ -77,9 +79,7 @@ class IngressPublisher:
         """Until cancelled. The stored plan stays in force until there is a schedule."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(
-                    CHECK_INTERVAL_S if found_at(self._schedule, "network", "ingress") else None
-                ):
+                async with asyncio.timeout(CHECK_INTERVAL_S if scheduled_routes(self._schedule) else None):
                     await self._changed.wait()
             self._changed.clear()
             if self._schedule is None:
@@ -107,6 +107,9 @@ class IngressPublisher:
                 problem = str(error).splitlines()[0]
             if problem is None:
                 plan.routes.append(route)
+                if found_at(schedule, "roles", route.role, "maintenance_services"):
+                    kept = found_at(schedule, "state", route.role, "maintenance") or {}
+                    plan.maintenance[route.role] = msgspec.convert(kept, Maintenance)
                 plan.addresses[route.service] = str(ipaddress.IPv4Network(config.service_addresses)[service.number])
                 if route.is_http and route.service not in plan.versions:
                     plan.versions[route.service] = version_label(schedule, route.role, service)
@@ -122,7 +125,7 @@ class IngressPublisher:
 
     def _publish(self, plan: IngressPlan) -> list[str]:
         """Write the plan if it has changed, and return the problems that the ingress reports."""
-        path, text = self._path, msgspec.json.encode(plan)
+        path, text = self._path, encode_plan(plan)
         missing_since, self._missing_since = self._missing_since, None
         if not plan.routes:
             path.unlink(missing_ok=True)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -13,10 +14,11 @@ from manor.config.units import Check
 from manor.lithos import process_config as lithos
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.verwalter.allowances import Allowances
+from manor.verwalter.ingress.route_options import DOMAIN_PATTERN as DOMAIN_PATTERN
+from manor.verwalter.ingress.route_options import DeclaredRoute, RouteOptions
 from manor.verwalter.schedule import found_at
 
 HTTP_PORTS: Final = (80, 443)
-DOMAIN_PATTERN: Final = r"(?=.{1,253}\Z)(\*\.)?([a-z0-9][a-z0-9-]{0,62}\.)*[a-z0-9][a-z0-9-]{0,62}"
 ROUTES_PER_DAEMON_MAX: Final = 256
 _RESERVED_PORTS: Final = (CANTAL_PORT, VERWALTER_PORT, VERWALTER_PORT - 1)  # the last is for image transfers
 
@@ -32,9 +34,34 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     port: Port = 80
     udp: bool = False
     loopback: bool = False
+    options: RouteOptions | None = None  # of the long form
+
+    def __post_init__(self) -> None:
+        for _, problem in self.options.__problems__() if self.options else ():
+            raise ValueError(problem)
 
     def __str__(self) -> str:
-        return f"domain {self.domain}" if self.domain else f"port {self.port}{'/udp' * self.udp}"
+        return f"domain {self.address}" if self.domain else f"port {self.port}{'/udp' * self.udp}"
+
+    @property
+    def address(self) -> str:
+        """The domain with its path; empty for a published port."""
+        return (self.domain or "") + (self.options.shown_path if self.options else "")
+
+    @property
+    def summary(self) -> str:
+        """For listings: `shop.example/admin (password)`, or `8080->80`."""
+        if self.domain is None:
+            return f"{self.port}->{self.target}{'/udp' * self.udp}"
+        options = self.options or RouteOptions()
+        if options.redirect:
+            return f"{self.address}->{options.redirect}"
+        guards = ["password"] * bool(options.basic_auth) + ["allow list"] * bool(options.allow)
+        return f"{self.address} ({' and '.join(guards)})" if guards else self.address
+
+    @property
+    def is_protected(self) -> bool:
+        return self.options is not None and self.options.is_protected
 
     @property
     def role(self) -> str:
@@ -84,24 +111,62 @@ Domain = Annotated[str, _check(parse_domain)]
 PublishedPort = Annotated[str, _check(parse_published)]
 
 
+def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] = ()) -> Route:
+    """`listen` has the daemon's ports. Raises ValueError."""
+    for _, problem in declared.__problems__():
+        raise ValueError(problem)
+    ports = (lithos.parse_service_port(str(port)) for port in listen)
+    target = declared.port or min((port for port, protocol in ports if protocol == "tcp"), default=80)
+    return Route(service=service, domain=declared.domain.lower(), target=target, options=declared.options)
+
+
 def declared_routes(service: str, options: object) -> list[Route]:
-    """The routes in a mapping with `domains` and `publish`; the first of each domain or port. Raises ValueError."""
+    """The routes in a mapping with `domains`, `publish` and `routes`. Raises ValueError.
+
+    Of two for the same address or port, a protected one counts, or else the first.
+    """
+    routes = [
+        parse(text, service)
+        for key, parse in (("domains", parse_domain), ("publish", parse_published), ("fallback", parse_published))
+        for text in msgspec.convert(found_at(options, key) or (), tuple[str, ...])
+    ]
+    listen = msgspec.convert(found_at(options, "listen") or (), tuple[Any, ...])
+    for declared in msgspec.convert(found_at(options, "routes") or (), tuple[DeclaredRoute, ...]):
+        routes.append(long_route(service, declared, listen))
     found: dict[str, Route] = {}
-    for key, parse in (("domains", parse_domain), ("publish", parse_published)):
-        for text in msgspec.convert(found_at(options, key) or (), tuple[str, ...]):
-            route = parse(text, service)
-            found.setdefault(str(route), route)
-            if len(found) > ROUTES_PER_DAEMON_MAX:
-                raise ValueError(f"a daemon can have at most {ROUTES_PER_DAEMON_MAX} domains and published ports")
+    for route in sorted(routes, key=lambda route: not route.is_protected):
+        found.setdefault(str(route), route)
+    if len(found) > ROUTES_PER_DAEMON_MAX:
+        raise ValueError(f"a daemon can have at most {ROUTES_PER_DAEMON_MAX} domains and published ports")
     return list(found.values())
+
+
+def hide_from_old_leaders(service: dict[str, list[Any]]) -> None:
+    """Move a service's short HTTP routes to keys that an old leader ignores, for a role that has long ones."""
+    for route in map(parse_domain, reversed(service.pop("domains", []))):
+        service.setdefault("routes", []).insert(0, {"domain": route.domain, "port": route.target})
+    if fallback := [text for text in service.get("publish", ()) if parse_published(text).is_http]:
+        service["fallback"] = fallback
+        service["publish"] = [text for text in service["publish"] if text not in fallback]
+
+
+def split_routes(routes: Sequence[Route]) -> tuple[list[Route], list[Route]]:
+    """Return the routes that old nodes may serve, and the others, which are stored where those do not look.
+
+    Old nodes ignore options. They get no HTTP route of a role with any, since a wildcard could take its place.
+    """
+    roles = {route.role for route in routes if route.options}
+    plain = [route for route in routes if not route.is_http or route.role not in roles]
+    return plain, [route for route in routes if route.is_http and route.role in roles]
 
 
 def scheduled_routes(data: object) -> list[Route]:
     """The routes that a schedule has granted."""
-    try:
-        return msgspec.convert(found_at(data, "network", "ingress") or [], list[Route])
-    except msgspec.ValidationError:  # a custom scheduler's own `network`
-        return []
+    routes: list[Route] = []
+    for key in ("ingress", "extended_ingress"):
+        with contextlib.suppress(msgspec.ValidationError):  # a custom scheduler's own `network`
+            routes += msgspec.convert(found_at(data, "network", key) or [], list[Route])
+    return routes
 
 
 def served_domains(data: Mapping[str, Any]) -> dict[str, str]:
@@ -111,14 +176,19 @@ def served_domains(data: Mapping[str, Any]) -> dict[str, str]:
 
 def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], dict[Route, str]]:
     """Return the granted routes, and the reason for each refused one. A role keeps what it already holds."""
-    incumbents = {(route.role, str(route)) for route in held}
+    incumbents = {(route.role, route.domain or str(route)) for route in held}
+    owners: dict[str, Route] = {}  # by domain: all of its paths belong to one role
     granted: dict[str, Route] = {}
     below: dict[str, dict[str, Route]] = defaultdict(dict)  # wildcard -> role -> a domain that it would cover
     any_domain, refused = None, {}
-    for route in sorted(wanted, key=lambda one: (one.role, str(one)) not in incumbents):
+
+    def rank(route: Route) -> tuple[bool, bool]:
+        return (route.role, route.domain or str(route)) not in incumbents, not route.is_protected
+
+    for route in sorted(wanted, key=rank):
         labels = (route.domain or "").split(".")
-        wildcards = [".".join(["domain *", *labels[start:]]) for start in range(1, len(labels))]
-        overlapping = [*map(granted.get, wildcards), *below[str(route)].values()]
+        wildcards = [".".join(["*", *labels[start:]]) for start in range(1, len(labels))]
+        overlapping = [*map(owners.get, [route.domain or "", *wildcards]), *below[route.domain or ""].values()]
         rivals = [granted.get(str(route)), *(one for one in overlapping if one and one.role != route.role)]
         if route.domain:
             rivals += [one for port in HTTP_PORTS if (one := granted.get(f"port {port}")) and not one.is_http]
@@ -128,7 +198,8 @@ def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], 
             refused[route] = f"{route} is taken: {rival.service} has {rival}; remove one of the two"
             continue
         granted[str(route)] = route
-        any_domain = route if route.domain else any_domain
+        if route.domain:
+            any_domain = owners[route.domain] = route
         for wildcard in wildcards:
             below[wildcard][route.role] = route
     return sorted(granted.values(), key=str), refused

@@ -13,6 +13,7 @@ import errno
 import hashlib
 import os
 import re
+import shutil
 import signal
 import socket
 import ssl
@@ -30,6 +31,8 @@ from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
 from manor.lithos.process_config import INGRESS_PORTS_FILE, IngressPort
 from manor.verwalter.ingress.access_log import AccessLog
+from manor.verwalter.ingress.isolation import rejected_roles, without_roles
+from manor.verwalter.ingress.locations import FILE_PREFIX, location_files
 from manor.verwalter.ingress.metrics import count_requests
 from manor.verwalter.ingress.nginx import (
     PLAN_FILE,
@@ -41,6 +44,7 @@ from manor.verwalter.ingress.nginx import (
     public_ports,
     render,
 )
+from manor.verwalter.ingress.stored_plan import decode_plan
 
 NGINX: Final = Path("/usr/sbin/nginx")
 POLL_INTERVAL_S: Final = 0.25
@@ -91,7 +95,7 @@ def main() -> int:
 
 
 def _read_plan(file: Path) -> IngressPlan:
-    return msgspec.json.decode(file.read_bytes(), type=IngressPlan)
+    return decode_plan(file.read_bytes())
 
 
 def _replace_runner(pid: int, directory: Path) -> bool:
@@ -161,16 +165,22 @@ class Nginx:
             return ["nginx or libnginx-mod-stream is not installed; run `manor setup`"]
         problems: list[str] = []
         available, files = self._available_listeners(plan, problems), self._write_certificates(plan, problems)
+        for name, text in location_files(plan).items():
+            write_whole(self._directory / name, text.encode(), mode=0o600)
+            if os.geteuid() == 0:  # nginx then runs its workers as nobody
+                shutil.chown(self._directory / name, "nobody")
         config = render(plan, available, files)
+        if config != self._config and (rejection := self._rejection(config)):
+            roles = rejected_roles(plan, lambda trial: not self._rejection(render(trial, available, files)))
+            config = render(without_roles(plan, roles), available, files)
+            if not roles or self._rejection(config):
+                return [f"nginx rejects its configuration: {rejection}"]
+            problems.append(f"nginx rejects the routes of {', '.join(roles)}, which are not served: {rejection}")
         if config != self._config:
-            (self._directory / "next.conf").write_text(config)
-            checked = subprocess.run([*self._command("next.conf"), "-tq"], capture_output=True, text=True)
-            if checked.returncode != 0:
-                return [f"nginx rejects its configuration: {' '.join(checked.stderr.split())[:300]}"]
             with locked_directory(self._directory):  # a successor takes nginx.conf for what nginx runs
                 (self._directory / "next.conf").rename(self._directory / "nginx.conf")
                 self._start_or_reload()
-            for path in self._directory.glob("*.pem"):
+            for path in [*self._directory.glob("*.pem"), *self._directory.glob(f"{FILE_PREFIX}*")]:
                 if path.name not in config and path.name not in self._config:
                     path.unlink()
             self._config, self._bound = config, available
@@ -178,6 +188,12 @@ class Nginx:
             write_whole(self._directory / INGRESS_PORTS_FILE, msgspec.json.encode(ports))
             self._ports = ports
         return list(dict.fromkeys(problems))
+
+    def _rejection(self, config: str) -> str | None:
+        """Write next.conf, and return nginx's objection to it."""
+        (self._directory / "next.conf").write_text(config)
+        checked = subprocess.run([*self._command("next.conf"), "-tq"], capture_output=True, text=True)
+        return " ".join(checked.stderr.split())[:300] or "no reason given" if checked.returncode else None
 
     def close(self) -> None:
         if self._master is not None and not self.has_exited:

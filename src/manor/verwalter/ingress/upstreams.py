@@ -67,13 +67,14 @@ class Upstreams:
         name = self._log_formats.setdefault(service, f"service{len(self._log_formats)}")
         return f"access_log requests {name} buffer=4k flush=1s;"  # a pipe keeps writes of this size whole
 
-    def forward(self, service: str, port: int, headers: Mapping[str, str] | None = None) -> str:
+    def forward(self, service: str, port: int, headers: Mapping[str, str] | None = None, uri: str = "") -> str:
         """Log and proxy the requests of a `location` block. It must come before any `rewrite ... break`.
 
-        `headers` are set in addition to the usual ones. Their values are nginx's syntax.
+        `headers` are set in addition to the usual ones. Their values, and a `uri` that replaces the request's, are
+        nginx's syntax.
         """
         name = self._upstreams.setdefault((service, port), f"upstream{len(self._upstreams)}")
-        passes = f"if ($is_grpc) {{ grpc_pass grpc://{name}-grpc; }} proxy_pass http://{name};"
+        passes = f"if ($is_grpc) {{ grpc_pass grpc://{name}-grpc; }} proxy_pass http://{name}{uri};"
         return f"{self.log(service)} {_set_headers(headers) if headers else ''} {passes}"
 
     def definitions(self) -> Iterator[str]:

@@ -27,6 +27,7 @@ class Endpoint(msgspec.Struct, kw_only=True):
     port: int | None = None  # published, if there is no domain
     udp: bool = False
     loopback: bool = False
+    summary: str | None = None  # of a route in the long form: its domain, path, redirect and protection
 
 
 class ProjectSummary(msgspec.Struct, kw_only=True):
@@ -59,10 +60,12 @@ def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo
         if route.role not in projects:
             continue
         endpoint = Endpoint(service=route.service.partition("/")[2], target=route.target, domain=route.domain)
+        endpoint.summary = route.summary if route.options else None
         if route.domain is None:
             endpoint.port, endpoint.udp, endpoint.loopback = route.port, route.udp, route.loopback
         elif "*" not in route.domain:
             endpoint.url = f"{'http' if route.domain in plain else 'https'}://{route.domain}"
+            endpoint.url += route.options.path.rstrip("/") if route.options else ""
         projects[route.role].endpoints.append(endpoint)
     return projects
 

@@ -38,6 +38,7 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
     scaled_by: str | None = None
     error: str | None = None
     published: list[str] = []  # domains and ports
+    maintenance: bool = False
     instances: list[InstanceInfo] = []
     job: JobInfo | None = None
 
@@ -127,7 +128,8 @@ class ClusterServices:
             manual_count=manual.count if manual else None,
             scaled_by=(manual.by or None) if manual else None,
             error=error,
-            published=[route.domain or f"{route.port}->{route.target}{'/udp' * route.udp}" for route in routes],
+            published=[route.summary for route in routes],
+            maintenance=name in role.maintenance_services,
             instances=instances,
         )
 

@@ -29,6 +29,7 @@ from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler.reports import (
     CONTAINER_FORMAT,
+    INGRESS_FORMAT,
     REPORT_BYTES_MAX,
     STATE_FORMAT,
     Instance,
@@ -257,6 +258,7 @@ class Reporter:
             version=VERSION,
             state_format=STATE_FORMAT,
             container_format=CONTAINER_FORMAT,
+            ingress_format=INGRESS_FORMAT,
             at=node.outside.wall_ms(),
             schedule=None if stable is None else self._stored,
             roles={

@@ -11,6 +11,7 @@ from manor.config.errors import ManorError
 
 REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 2  # of container configs; 2 has the options that give Compose services Docker's behaviour
+INGRESS_FORMAT: Final = 2  # 2 has routes in the long form
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 
 Label = str | int | float | bool | None
@@ -84,6 +85,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     state_format: int = 1  # the newest STATE_FORMAT that the node would understand as leader
     container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
     routes_generation: int = 0  # of the service map that its lithos has applied
+    ingress_format: int = 1  # the newest INGRESS_FORMAT that it serves
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

@@ -21,7 +21,7 @@ import msgspec
 
 from manor.config.units import Check, Pattern
 from manor.lithos import process_config as lithos
-from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes
+from manor.verwalter.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.verwalter.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
 
@@ -138,7 +138,8 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     routes, refused = grant((route for name in services for route in declared[name].routes), held)
     errors |= {route.service: reason for route, reason in refused.items()}
-    extra = {"ingress": msgspec.to_builtins(routes), "errors": errors}
+    plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
+    extra = {"ingress": plain, "extended_ingress": extended, "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: one for key, one in extra.items() if one}}
 
 

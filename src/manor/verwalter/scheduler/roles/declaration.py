@@ -14,11 +14,13 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load
 from manor.config.units import Check, Duration, Parse, Pattern, Range, Size, parse_duration, parse_int
-from manor.verwalter.ingress.routes import Domain, PublishedPort
+from manor.verwalter.ingress.route_options import DeclaredRoute
+from manor.verwalter.ingress.routes import Domain, PublishedPort, parse_published
 from manor.verwalter.schedule import ADDRESS_OF, COUNT_MAX, LITHOS
 from manor.verwalter.scheduler.roles.cron import schedule_problem
 from manor.verwalter.scheduler.services import HostName, ListenPort
 
+ROUTES_BYTES_MAX: Final = 128 * 1024  # of a role; every node gets them in each schedule
 DAY_S: Final = 86_400.0
 OF_THE_ROLE: Final = ""  # a name that was left out
 
@@ -178,6 +180,13 @@ class Daemon(_Options, frozen=True, kw_only=True):
     domains: tuple[Domain, ...] = ()
     publish: tuple[PublishedPort, ...] = ()
     after: tuple[Name, ...] = ()  # daemons of the role that must be ready before its first start
+    routes: tuple[DeclaredRoute, ...] = ()
+
+    def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        protected = {route.port for route in self.routes if route.is_protected}
+        for published in map(parse_published, self.publish):
+            if published.is_http and protected & {published.target, None}:
+                yield ("publish",), "port 80 would serve a protected route under any other name; do not publish it"
 
 
 def _parse_hold(text: str) -> float:
@@ -300,6 +309,8 @@ class Role(_Options, frozen=True, kw_only=True):
         return (*(Step(run=name) for name in first), *self.update.steps)
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
+        if len(msgspec.json.encode([daemon.routes for daemon in self.daemons.values()])) > ROUTES_BYTES_MAX:
+            yield ("daemons",), f"the routes exceed {ROUTES_BYTES_MAX // 1024} KiB; remove some, or their headers"
         references = {
             **{("commands", name, "after"): one.after for name, one in self.commands.items()},
             **{("daemons", name, "after"): one.after for name, one in self.daemons.items()},

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from manor.config.units import parse_duration
+from manor.verwalter.ingress.maintenance import EVERY_SERVICE, PAGE_BYTES_MAX, Maintenance
 from manor.verwalter.schedule import COUNT_MAX
 from manor.verwalter.scheduler.roles import backups, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.nodes import Node
@@ -164,6 +165,25 @@ def _scale(this: RoleRound, action: Action) -> str:
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
 
 
+def _maintenance(this: RoleRound, action: Action) -> str:
+    """Without `daemons` it concerns all, also those of later versions."""
+    on, names, page = action.get("on"), action.get("daemons") or [], action.get("page")
+    if not isinstance(on, bool):
+        raise ActionRefused("`on` has to be true or false")
+    if not isinstance(names, list) or not all(isinstance(name, str) and name in this.role.daemons for name in names):
+        raise ActionRefused(f"`daemons` has to be a list of these: {', '.join(this.role.daemons) or 'none'}")
+    if page is not None and (not isinstance(page, str) or len(page.encode()) > PAGE_BYTES_MAX):
+        raise ActionRefused(f"`page` has to be a text of at most {PAGE_BYTES_MAX} bytes")
+    before = this.state.maintenance
+    if on:
+        services = {*before.services, *names} if names else {EVERY_SERVICE}
+    else:
+        services = set(filter(before.covers, this.role.daemons)) - set(names or this.role.daemons)
+    page = (page or before.page) if services else None
+    this.state.maintenance = Maintenance(ts=this.now, services=tuple(sorted(services)), page=page)
+    return f"maintenance {'on' if on else 'off'} for {', '.join(names) or 'all daemons'}"
+
+
 def _restart(this: RoleRound, action: Action) -> str:
     state, daemon = this.state, action.get("daemon")
     if daemon is not None and daemon not in this.role.daemons:
@@ -217,6 +237,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "proceed": _proceed,
     "auto_update": _auto_update,
     "scale": _scale,
+    "maintenance": _maintenance,
     "restart": _restart,
     "remove": _remove,
     "run": _run,

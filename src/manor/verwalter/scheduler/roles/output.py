@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.verwalter.ingress.routes import hide_from_old_leaders
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.role_errors import RoleError
 from manor.verwalter.scheduler.roles import backups, pacing, rollout, volumes
@@ -125,6 +126,7 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             if one.command and (found := backups.backup_instance(this, volume, one))
         },
         "restart_error": state.restart_error,
+        "maintenance_services": sorted(filter(state.maintenance.covers, role.daemons)),
         "declared_by": "release" if this.from_release else None,
         "with": list(role.with_),
         "volumes": volumes.pinned_hosts(this),
@@ -146,14 +148,14 @@ def _why_unplaced(placed: Placed) -> str:
     )
 
 
-def _services(this: RoleRound) -> dict[str, dict[str, list[str]]]:
+def _services(this: RoleRound) -> dict[str, dict[str, list[Any]]]:
     """Ports, aliases and networks for service discovery; during an update those of both versions."""
-    found: dict[str, dict[str, list[str]]] = {}
+    found: dict[str, dict[str, list[Any]]] = {}
     for _, slot in sorted(this.state.slots.items(), key=lambda item: item[0] != this.state.slot):
         for key, daemon in this.role_of(slot).daemons.items():
             exposed = slot.daemons[key].exposed_ports if key in slot.daemons else ()
             ports = exposed if daemon.listen is None else daemon.listen
-            if ports or daemon.domains or daemon.publish or daemon.networks:
+            if ports or daemon.domains or daemon.publish or daemon.networks or daemon.routes:
                 known = found.get(key, {"listen": [], "aliases": []})
                 found[key] = {
                     "listen": sorted({*known["listen"], *(port if "/" in port else f"{port}/tcp" for port in ports)}),
@@ -163,6 +165,12 @@ def _services(this: RoleRound) -> dict[str, dict[str, list[str]]]:
                 for option, texts in lists.items():
                     if merged := list(dict.fromkeys([*known.get(option, ()), *texts])):  # the serving version's first
                         found[key][option] = merged
+                routes = [*known.get("routes", ()), *msgspec.json.decode(msgspec.json.encode(daemon.routes))]
+                if routes:
+                    found[key]["routes"] = routes
+    if any("routes" in service for service in found.values()):
+        for service in found.values():
+            hide_from_old_leaders(service)
     return found
 
 

@@ -13,6 +13,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.versions import version_key
 
@@ -152,6 +153,7 @@ class RoleState(_State, kw_only=True):
     failed: dict[str, Failure] = {}  # by version
     auto_update: tuple[bool, int] | None = None  # None: as declared
     overrides: dict[str, Override] = {}
+    maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}
     place: Places = {}
     ports: Ports = {}
@@ -306,6 +308,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
             default=None,
         ),
         overrides=_best((state.overrides for state in every), lambda one: (one.ts, -(one.count or 0), one.by)),
+        maintenance=max((state.maintenance for state in every), key=lambda mode: (mode.ts, mode.services)),
         scaling=_best((state.scaling for state in every), lambda one: (one.count, one.changed_ts)),
         cron=_best((state.cron for state in every), lambda one: (one.last_ts, one.run or "")),
         backups=_best((state.backups for state in every), lambda one: (one.last_ts, one.run or "")),

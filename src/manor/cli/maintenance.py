@@ -1,0 +1,54 @@
+"""`manor maintenance`: respond to a project's HTTP requests with a maintenance page."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import ManorError
+from manor.deployment.published_routes import old_ingress_nodes
+from manor.deployment.services import ClusterView, long_running
+from manor.deployment.updates import send_action
+from manor.verwalter.ingress.maintenance import PAGE_BYTES_MAX
+
+DEFAULT_PAGE: Final = Path("maintenance.html")
+
+
+def _arguments(parser: Parser) -> None:
+    add = parser.add_argument
+    add("mode", choices=("on", "off"), help="show the page, or forward requests again")
+    add("names", metavar="SERVICE", nargs="*", help="services of this project (default: all)")
+    add("--page", metavar="FILE", type=Path, help=f"the HTML to show (default: ./{DEFAULT_PAGE} if it exists)")
+
+
+def _read_page(file: Path) -> str:
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(PAGE_BYTES_MAX + 1)
+        if len(content) > PAGE_BYTES_MAX:
+            raise ManorError(f"{file} exceeds {PAGE_BYTES_MAX // 1024} KiB; load its images from another site")
+        return content.decode("utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise ManorError(f"cannot read {file}: {error}; name an HTML file in UTF-8 with --page") from error
+
+
+def _run(context: Context) -> None:
+    options, is_on = context.options, context.options.mode == "on"
+    project, names = context.project.services(options.names)
+    file = options.page or (DEFAULT_PAGE if DEFAULT_PAGE.is_file() else None)
+    page = _read_page(file) if is_on and file else None
+    long_running(ClusterView.fetch(context.agent), project, names)
+    if is_on and (old := old_ingress_nodes(context.agent)):
+        raise ManorError(f"manor on {', '.join(old[:5])} is too old for this; upgrade with `manor setup`")
+    send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
+    print(f"{project}: maintenance is {options.mode} for {', '.join(names) or 'all services'}")
+
+
+main = Command(
+    "maintenance",
+    "Respond to HTTP requests with a maintenance page and status 503. The services keep running.",
+    _run,
+    _arguments,
+    project=True,
+)

@@ -1,0 +1,76 @@
+"""Rewrite a project that uses Traefik: routes instead of labels, and neither Traefik nor its network."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.service import Target
+from manor.compose.traefik.routers import Routers, labels_of
+from manor.compose.traefik.rules import Untranslatable
+from manor.compose.traefik.static_config import StaticConfig, find_traefik, read_static_config
+
+
+def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics) -> Project:
+    """Return the project to compile. One that has its own domains or proxy, and no Traefik to leave out, stays."""
+    services, traefik = project.data["services"], find_traefik(project)
+    has_routers = any(key.lower().startswith("traefik.http.") for data in services.values() for key in labels_of(data))
+    if not has_routers or (traefik is None and _routes_by_itself(project)):
+        return project
+    config = StaticConfig()
+    if traefik is not None:
+        at = project.at("services", traefik)
+        try:
+            config = read_static_config(traefik, project.spec.services[traefik])
+        except Untranslatable as error:
+            diagnostics.error(at, str(error))
+            diagnostics.raise_errors()
+        diagnostics.warn(at, f"`{traefik}` is left out: manor's ingress serves the routes of Traefik's labels")
+        if any(key.startswith("providers.file") for key in config.options):
+            diagnostics.warn(at, "the routers of Traefik's file provider are not read; write them in `x-manor.routes`")
+    routes: dict[str, list[Data]] = {}
+    for translated in Routers(project, config, diagnostics).translate():
+        if translated.route not in routes.setdefault(translated.service, []):
+            routes[translated.service].append(translated.route)
+    kept = {name: _rewrite(data, routes.get(name, []), traefik) for name, data in services.items() if name != traefik}
+    networks = dict(project.data["networks"])
+    for key in _traefik_networks(project, config, list(routes)):
+        if target.allowances is None or networks[key]["name"] not in target.allowances.networks:
+            diagnostics.warn(project.at("networks", key), f"`{key}` is Traefik's network, so it is not shared")
+            networks[key] = {"name": f"{project.name}_{key}"}
+    return replace(project, data=project.data | {"services": kept, "networks": networks})
+
+
+def _routes_by_itself(project: Project) -> bool:
+    extensions = (service.get("x-manor") for service in project.data["services"].values())
+    return any(isinstance(extension, dict) and extension.get("domains") for extension in extensions) or any(
+        port.published in ("80", "443") and not labels_of(project.data["services"][name])
+        for name, spec in project.spec.services.items()
+        for port in spec.ports
+    )
+
+
+def _rewrite(service: Data, routes: list[Data], traefik: str | None) -> Data:
+    rewritten, translated = dict(service), labels_of(service)
+    if "deploy" in service:
+        rewritten["deploy"] = dict(service["deploy"] or {})
+    for section in (rewritten, rewritten.get("deploy", {})):
+        if section.get("labels"):
+            section["labels"] = {key: value for key, value in section["labels"].items() if key not in translated}
+    if "depends_on" in service:
+        rewritten["depends_on"] = {name: how for name, how in service["depends_on"].items() if name != traefik}
+    extension = service.get("x-manor") or {}
+    if routes and isinstance(extension, dict) and isinstance(own := extension.get("routes") or [], list):
+        rewritten["x-manor"] = extension | {"routes": [*own, *routes]}
+    return rewritten
+
+
+def _traefik_networks(project: Project, config: StaticConfig, routed: list[str]) -> list[str]:
+    """The external networks that Traefik is in or is told to use; else the only one of all routed services."""
+    services = project.spec.services
+    external = {key: network.name for key, network in project.spec.networks.items() if network.external}
+    named = {config.provider_option("network"), *(services[config.service].networks if config.service else ())}
+    for service in project.data["services"].values():
+        named.update(value for key, (_, value) in labels_of(service).items() if key.lower().endswith(".network"))
+    common = [key for key in external if routed and all(key in services[name].networks for name in routed)]
+    return [key for key, name in external.items() if named & {key, name}] or (common if len(common) == 1 else [])

@@ -1,0 +1,24 @@
+"""Encode and decode plan.json, so that an older ingress finds only the routes that it can serve as declared."""
+
+from __future__ import annotations
+
+import msgspec
+
+from manor.verwalter.ingress.plan import IngressPlan
+from manor.verwalter.ingress.routes import Route, split_routes
+
+
+class _Extension(msgspec.Struct):
+    extended_routes: list[Route] = []
+
+
+def encode_plan(plan: IngressPlan) -> bytes:
+    plain, extended = split_routes(plan.routes)
+    document = msgspec.to_builtins(msgspec.structs.replace(plan, routes=plain))
+    return msgspec.json.encode(document | ({"extended_routes": extended} if extended else {}))
+
+
+def decode_plan(text: bytes) -> IngressPlan:
+    """Raises MsgspecError."""
+    plan, extension = msgspec.json.decode(text, type=IngressPlan), msgspec.json.decode(text, type=_Extension)
+    return msgspec.structs.replace(plan, routes=[*plan.routes, *extension.extended_routes])

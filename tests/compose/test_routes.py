@@ -1,0 +1,136 @@
+"""`x-manor.routes` and Traefik's labels compile to the routes of a native role."""
+
+import json
+import subprocess
+
+import pytest
+
+from manor.compose.passwords import hash_password
+from manor.compose.service import NOT_ENCRYPTED_YET
+from manor.compose.traefik.rules import Match, parse_rule
+from manor.config.errors import ConfigError
+from tests.compose.test_compiler import Compiled
+
+HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"
+WEB = "services:\n  web:\n    image: web\n    expose: [8000]\n"
+RULE = "routers.a.rule=Host(`a.test`)"
+
+
+def labelled(*labels):
+    return f"{WEB}    labels: {json.dumps([f'traefik.http.{label}' for label in labels])}\n"
+
+
+@pytest.mark.parametrize("password", ["a", "pä$$ word", "x" * 150])
+def test_password_hashes_are_those_of_openssl(password):
+    hashed = hash_password("admin", password.encode(), "key")
+    command = ["openssl", "passwd", "-6", "-salt", hashed[3:].rpartition("$")[0], password]
+    assert subprocess.check_output(command, text=True).strip() == hashed
+
+
+def test_routes_hide_the_password_and_change_no_image(tmp_path):
+    text = WEB + "    x-manor: {routes: [{domain: a.test, basic-auth: {admin: $KEY}, timeout: 2m, max-body-size: 1M}]}"
+    first, again = Compiled(tmp_path, text), Compiled(tmp_path, text)
+    users = {"admin": hash_password("admin", b"hunter2", NOT_ENCRYPTED_YET)}
+    route = {"domain": "a.test", "port": 8000, "basic-auth": users, "timeout": "120s", "max-body-size": 10**6}
+    assert first.role["daemons"]["web"]["routes"] == [route]
+    assert first.files == again.files
+    assert "hunter2" not in str(first.files)
+    assert first.containers == Compiled(tmp_path, WEB + "    x-manor: {domains: [b.test]}").containers
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("path: api", "invalid path"),
+        ("allow: null", "has 0 entries"),
+        ("basic-auth: null", "not a mapping of users"),
+        ("basic-auth: {admin: '${UNSET:-}'}", "set its variable"),
+        (f"basic-auth: {{admin: '$$2y$$12$${'a' * 53}'}}", "too slow"),
+        ("alow: []", "allow"),
+    ],
+)
+def test_a_bad_route_is_reported_at_its_key(tmp_path, option, message):
+    with pytest.raises(ConfigError, match=f"compose.yaml:8:.*{message}"):
+        Compiled(tmp_path, f"{WEB}    x-manor:\n      routes:\n        - domain: a.test\n          {option}\n")
+
+
+def test_rules():
+    both = [Match("a.test", "/x"), Match("b.test", "/x")]
+    assert parse_rule("Host(`a.test`, `B.test`) && PathPrefix(`/x`)") == both
+    assert parse_rule('PathPrefix("/x") && (Host(`a.test`) || Host(`b.test`))') == both
+    assert parse_rule("Host(`a.test`) || Host(`b.test`) && Path(`/x`)") == [
+        Match("a.test"),
+        Match("b.test", "/x", True),
+    ]
+
+
+def test_traefik_is_replaced_by_routes(tmp_path):
+    compiled = Compiled(tmp_path, f"""
+networks: {{edge: {{external: true}}}}
+services:
+  proxy:
+    image: traefik:v3
+    command: [--providers.docker.exposedByDefault=false, --entrypoints.a.address=:80, --entrypoints.b.address=:443]
+    ports: ["80:80", "443:443"]
+    volumes: [/var/run/docker.sock:/var/run/docker.sock]
+    networks: [edge]
+    labels:
+      traefik.enable: true
+      traefik.http.middlewares.staff.chain.middlewares: login,office@docker
+      traefik.http.middlewares.login.basicauth.users: ann:{HASH.replace("$", "$$")}
+      traefik.http.middlewares.office.ipWhiteList.sourceRange: 192.0.2.0/24, ::1
+  hidden:
+    image: web
+    labels: [traefik.http.routers.hidden.rule=Host(`hidden.test`)]
+  web:
+    image: web
+    networks: [edge]
+    depends_on: [proxy]
+    labels:
+      - traefik.enable=true
+      - traefik.http.services.web.loadbalancer.server.port=8000
+      - traefik.http.routers.plain.rule=Host(`${{KEY}}.test`)
+      - traefik.http.routers.plain.entrypoints=a
+      - traefik.http.routers.plain.middlewares=defined-elsewhere
+      - traefik.http.routers.site.rule=Host(`${{KEY}}.test`) || Host(`www.${{KEY}}.test`)
+      - traefik.http.routers.site.middlewares=www
+      - traefik.http.middlewares.www.redirectregex.regex=^https?://www\\.(.+)
+      - traefik.http.middlewares.www.redirectregex.replacement=https://$${{1}}
+      - traefik.http.routers.api.rule=Host(`${{KEY}}.test`) && PathPrefix(`/administration`)
+      - traefik.http.routers.api.middlewares=staff,strip,sts
+      - traefik.http.middlewares.strip.stripprefix.prefixes=/administration
+      - traefik.http.middlewares.sts.headers.stsSeconds=60
+""")  # fmt: skip
+    daemons, site = compiled.role["daemons"], {"domain": "hunter2.test", "port": 8000}
+    assert (sorted(daemons), "routes" in daemons["hidden"]) == (["hidden", "web"], False)
+    assert daemons["web"]["routes"] == [
+        site,
+        site | {"domain": "www.hunter2.test", "redirect": "https://hunter2.test", "redirect-status": 307},
+        site | {
+            "path": "/administration", "match": "prefix", "strip-path": True, "allow": ["192.0.2.0/24", "::1"],
+            "basic-auth": {"ann": HASH}, "forward-credentials": True,
+            "headers": {"Strict-Transport-Security": "max-age=60"},
+        },
+    ]  # fmt: skip
+    assert "networks" not in compiled.role
+    assert "`proxy` is left out" in compiled.warnings
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        [RULE, "routers.a.middlewares=sso@file"],
+        [RULE, "routers.a.middlewares=m", "middlewares.m.forwardauth.address=http://sso"],
+        [RULE, "routers.a.middlewares=m", "middlewares.m.ipallowlist.ipstrategy.depth=1"],
+        [RULE, "routers.a.middlewares=m", "middlewares.m.chain.middlewares=m"],
+        [RULE, "routers.a.tls.options=clients@file"],
+        [RULE, "routers.a.entrypoints=vpn"],
+        [f"{RULE} && ClientIP(`10.0.0.0/8`)"],
+        [f"{RULE} && !PathPrefix(`/admin`)"],
+    ],
+)
+def test_a_restriction_that_cannot_be_translated_is_an_error(tmp_path, labels):
+    with pytest.raises(ConfigError, match=r"compose\.yaml:5:"):
+        Compiled(tmp_path, labelled(*labels))
+    deployed = Compiled(tmp_path, labelled(*labels) + "    x-manor: {domains: [b.test]}")
+    assert deployed.role["daemons"]["web"].keys() & {"domains", "routes"} == {"domains"}

@@ -1,0 +1,159 @@
+"""Routes in the long form, served by the real nginx."""
+
+import base64
+import contextlib
+import http.client
+import random
+import sys
+
+import msgspec
+import pytest
+
+from manor.compose.passwords import hash_password
+from manor.verwalter.ingress.isolation import rejected_roles
+from manor.verwalter.ingress.maintenance import Maintenance
+from manor.verwalter.ingress.plan import IngressPlan
+from manor.verwalter.ingress.routes import declared_routes, grant, hide_from_old_leaders
+from manor.verwalter.ingress.stored_plan import decode_plan, encode_plan
+from manor.verwalter.scheduler.services import service_map
+from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.verwalter.ingress.nginx import Ingress
+
+APPLICATION = """
+import http.server
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(502 if self.path == "/fail" else 200)
+        self.send_header("X-Own", "application")
+        self.end_headers()
+        self.wfile.write(f"{self.path} {self.headers['Authorization']} {self.headers['X-Forwarded-Prefix']}".encode())
+    def log_message(self, *_): pass
+http.server.ThreadingHTTPServer(("127.0.0.2", 8000), Handler).serve_forever()
+"""
+USERS = {"admin": hash_password("admin", "pä$$".encode(), "key")}
+LOGIN = {"Authorization": "Basic " + base64.b64encode("admin:pä$$".encode()).decode()}
+PIECES = ['"', "'", "\\", "$host", "${uri}", ";", "{", "}", "#", " ", "\n", "return 418;", "a", "/", ".", "+", "%0a"]
+
+
+def routes(service, *entries):
+    return declared_routes(service, {"routes": [{"domain": "shop.test", "port": 8000} | entry for entry in entries]})
+
+
+def random_routes():
+    """Random text in every option; what passes validation is served."""
+    generator = random.Random(1)
+    for number in range(400):
+        text = "".join(generator.choices(PIECES, k=generator.randint(1, 4)))
+        options = generator.choice([
+            {"headers": {"X-Text": f"<{text}>"}}, {"headers": {text: "a"}}, {"path": f"/{text}", "strip-path": True},
+            {"redirect": f"a.test/{text}"}, {"basic-auth": {text: USERS["admin"]}}, {"allow": [f"::1%{text}"]},
+        ])  # fmt: skip
+        with contextlib.suppress(ValueError):
+            yield from routes("random/web", {"domain": f"r{number}.test"} | options)
+
+
+SHOP = routes(
+    "shop/web",
+    {"hsts": True, "headers": {"X-Own": "route", "X" * 64: '"' * 1884 + "$" * 16}, "max-body-size": 10},
+    {"path": "/api", "strip-path": True, "timeout": 5},
+    {"path": "/admin", "basic-auth": USERS},
+    {"path": "/admin/open"},
+    {"path": "/office", "allow": ["192.0.2.0/24"]},
+    {"path": "/local", "allow": ["127.0.0.1"]},
+    {"path": "/down", "port": 8001},
+    {"domain": "*.shop.test"},
+    {"domain": "www.shop.test", "redirect": "shop.test"},
+    {"domain": "staff.shop.test", "path": "/tools", "basic-auth": USERS},
+)
+
+
+@pytest.fixture(scope="module")
+def ingress():
+    closed = routes("blog/web", {"domain": "blog.test"}, {"domain": "blog.test", "path": "/a", "basic-auth": USERS})
+    with Ingress() as ingress:
+        ingress.spawn(sys.executable, "-c", APPLICATION)
+        maintenance = {"blog": Maintenance(services=("*",), page="back soon $host")}
+        ingress.serve([*SHOP, *closed, *random_routes()], thumbprint="print", maintenance=maintenance)
+        wait_until(lambda: ingress.problems() is not None)
+        assert ingress.problems() == []
+        wait_until(lambda: ingress.request("shop.test")[0] == 200)
+        yield ingress
+
+
+def response_headers(ingress, host):
+    with contextlib.closing(http.client.HTTPConnection(host, timeout=PATIENCE_S)) as connection:
+        connection.sock = ingress.network.socket()
+        connection.sock.connect(("127.0.0.1", 80))
+        connection.request("GET", "/")
+        return connection.getresponse().headers
+
+
+def test_paths_redirects_headers_and_limits(ingress):
+    assert ingress.request("shop.test", "/api/a%2Fb?c=%20") == (200, "/a%2Fb?c=%20 None /api")
+    assert ingress.request("shop.test", "/api?c") == (200, "/?c None /api")
+    assert ingress.request("shop.test", "/apiary") == (200, "/apiary None None")
+    assert ingress.request("www.shop.test", "/a?b") == (308, "http://shop.test/a?b")
+    assert ingress.request("shop.test", body=b"x" * 11)[0] == 413
+    headers = response_headers(ingress, "shop.test")
+    assert (headers.get_all("X-Own"), headers["Strict-Transport-Security"]) == (["route"], "max-age=31536000")
+
+
+def test_a_protected_route_has_no_way_around(ingress):
+    assert ingress.request("shop.test", "/admin/a", headers=LOGIN) == (200, "/admin/a None None")
+    statuses = {
+        401: ["/admin", "/admin/", "//admin", "/%61dmin", "/ADMIN", "/admin;a", "/;a/admin", "/\\admin", "/admin%2fa"],
+        400: ["/admin/../a", "/admin/%2e%2e/a", "/a/..;/admin", "/admin/%6fpen", "/admin/..%2fa"],
+        403: ["/office"],
+        200: ["/admin/open/a", "/local", "/administrator"],
+    }
+    for status, paths in statuses.items():
+        assert {path: ingress.request("shop.test", path)[0] for path in paths} == dict.fromkeys(paths, status)
+    assert ingress.request("staff.shop.test", "/other")[0] == 404
+    assert ingress.request("a.shop.test", "http://a.shop.test/tools", headers={"Host": "staff.shop.test"})[0] == 400
+    assert ingress.request("staff.shop.test", "/.well-known/acme-challenge/a") == (200, "a.print")
+
+
+def test_maintenance_and_a_service_without_instances_get_503(ingress):
+    assert ingress.request("blog.test", "/any", body=b"a") == (503, "back soon $host")
+    assert response_headers(ingress, "blog.test")["Retry-After"] == "60"
+    assert ingress.request("blog.test", "/a")[0] == 401
+    status, text = ingress.request("shop.test", "/down", body=b"a")
+    assert (status, "Temporarily unavailable" in text) == (503, True)
+    assert ingress.request("shop.test", "/fail") == (502, "/fail None None")
+
+
+def test_users_text_stays_text(ingress):
+    served = list(random_routes())
+    assert len(served) > 50
+    for route in served:
+        options = route.options
+        status, text = ingress.request(route.domain, options.path)
+        if options.redirect:
+            assert (status, text) == (308, f"http://{options.redirect.rstrip('/')}/")
+        else:
+            assert status == (401 if options.basic_auth else 200)
+        for name, value in options.headers.items():
+            assert response_headers(ingress, route.domain)[name] == value
+
+
+def test_old_nodes_and_leaders_find_no_route_of_a_role_with_long_ones():
+    plain = declared_routes("blog/web", {"domains": ["blog.test:80"]})
+    plan = IngressPlan(routes=[*plain, *SHOP, *declared_routes("shop/a", {"publish": ["80:80"]})])
+    assert msgspec.json.decode(encode_plan(plan), type=IngressPlan).routes == plain
+    assert decode_plan(encode_plan(plan)) == plan
+    protected = {"domain": "a.test", "port": 80, "allow": ["::1"]}
+    service = {"listen": [], "domains": ["a.test:80"], "publish": ["80:81"], "routes": [protected]}
+    hide_from_old_leaders(service)
+    assert ("domains" in service, service["publish"]) == (False, [])
+    network = service_map({"roles": {"shop": {"services": {"web": service}}}}, {"now": 0})
+    assert "ingress" not in network
+    assert [route.get("options") for route in network["extended_ingress"]] == [{"allow": ["::1"]}, None]
+
+
+def test_a_project_cannot_affect_the_domain_of_another():
+    for domain in ("shop.test", "a.shop.test"):
+        other = routes("blog/web", {"domain": domain, "path": "/free", "allow": ["::1"]})
+        assert list(grant([*other, *SHOP], SHOP)[1]) == other
+    plan = IngressPlan(routes=[*SHOP, *other])
+    assert rejected_roles(plan, lambda trial: other[0] not in trial.routes) == ["blog"]
+    assert rejected_roles(plan, lambda _: False) == []
