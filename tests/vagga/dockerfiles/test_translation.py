@@ -34,7 +34,7 @@ def translate(tmp_path):
         ("RUN --network=none true", "3:1: `RUN --network=none` is not supported by buildah; remove it"),
         ("RUN --security=insecure true", "3:1: `RUN --security=insecure`"),
         ("RUN --device=gpu true", "3:1: `RUN --device`"),
-        ("RUN --mount=type=secret,id=a,env=A true", "3:1: a secret in `env=` needs buildah 1.38"),
+        ("RUN --mount=type=secret,id=a,env=A true", "3:1: a secret in `env=` needs buildah 1.44"),
         ("ADD --checksum=sha256:0 https://example.org/a /", "3:1: `ADD --checksum` needs buildah 1.33"),
         ("ADD https://example.org/a.git#main /a", "3:1: ADD of a git repository"),
         ("COPY --from=first --parents a /", "3:1: `--parents` with `--from`"),
@@ -54,7 +54,7 @@ def test_what_would_differ_from_docker_is_refused_with_its_line(translate, text,
 
 def test_a_newer_buildah_gets_what_it_supports(translate):
     line = "RUN --mount=type=secret,id=a,env=A true"
-    assert translate(line, (1, 39))[0] == line
+    assert translate(line, (1, 44))[0] == line
 
 
 @pytest.mark.parametrize(

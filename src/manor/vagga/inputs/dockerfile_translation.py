@@ -20,9 +20,9 @@ from manor.vagga.inputs.staged_context import CannotStage, StagedContext
 STAGED: Final = "vagga-staged"  # the name of the second context
 SCRIPTS: Final = "/dev/pipes"  # where RUN finds that context; it sees the sandbox's /dev
 CHECKSUM_SINCE: Final = (1, 33)
-SECRET_VARIABLES_SINCE: Final = (1, 38)
+SECRET_VARIABLES_SINCE: Final = (1, 44)
 PRIVATE_WRITES_SINCE: Final = (1, 39)  # before, writes to a bind mount change its source
-ELSEWHERE: Final = "or build the image with Docker and use it by name"
+ELSEWHERE: Final = "or use `--builder docker`"
 
 _FLAGS: Final = {
     "ADD": ("chown", "chmod", "link", "checksum"),
