@@ -72,7 +72,7 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
     min_age = max((max(update.delay or 0, update.monitor or 0) for update in updates), default=0) or None
     batches = [update.parallelism for update in updates]
     slowest = max((service.spec.healthcheck.start_period or 0 for service in services), default=0)
-    slowest += max((service.spec.stop_grace_period or 0 for service in services), default=0)
+    slowest += 2 * max((service.spec.stop_grace_period or 0 for service in services), default=0)  # to drain, then exit
     options = {
         "steps": [{"run": name} for name in commands],
         "batch": min(filter(None, batches), default="100%" if 0 in batches else None),
