@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from manor.backup import redis
 from manor.backup.model import BackupFailed, Capture, Restored, Target
-from manor.backup.paused_copy import copy_databases
+from manor.backup.paused_copy import copy_databases, copy_volume
 
 
 def is_excluded(target: Target) -> bool:
@@ -14,6 +15,11 @@ def is_excluded(target: Target) -> bool:
 
 def capture(target: Target, work: Path) -> Capture:
     """Choose the method. Consistent copies of single files go to `work / "copies"`."""
+    if (server := redis.find_server(target)) is not None:
+        if redis.has_append_only_file(server):
+            return copy_volume(target, work)
+        redis.save(target, server)
+        return copy_databases(target, work) or Capture("bgsave")
     return copy_databases(target, work) or Capture("live")
 
 

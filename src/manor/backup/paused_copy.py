@@ -25,6 +25,7 @@ from manor.lithos.formats.state import RecordStore
 from manor.lithos.process_config import Places, read_master
 
 PAUSE_MAX_S: Final = 10.0
+LOG_WRITTEN_WITHIN_S: Final = 1.1  # MongoDB, and InnoDB if so configured, acknowledge a write before they log it
 ATTEMPTS: Final = 3
 FREE_BYTES_MIN: Final = 256 << 20
 SERVER_FILES: Final = frozenset({"PG_VERSION", "ibdata1", "WiredTiger"})
@@ -40,14 +41,19 @@ def copy_databases(target: Target, work: Path) -> Capture | None:
     """Copy a server's whole volume, or the SQLite files in one. None if the volume has no database."""
     files = _list_files(target.path)
     if any(os.path.basename(path) in SERVER_FILES for path in files):
-        _copy(target, work, work / "whole", None)
-        return Capture("paused", source=work / "whole")
+        time.sleep(LOG_WRITTEN_WITHIN_S)
+        return copy_volume(target, work)
     databases = [path for path, (size, _) in files.items() if size % 512 == 0 and _is_sqlite(target.path, path)]
     if not databases:
         return None
     paths = [path + suffix for path in databases for suffix in ("", "-wal", "-journal")]
     _copy(target, work, work / "copies", paths)
     return Capture("paused", excludes=[*paths, *(f"{path}-shm" for path in databases)])
+
+
+def copy_volume(target: Target, work: Path) -> Capture:
+    _copy(target, work, work / "whole", None)
+    return Capture("paused", source=work / "whole")
 
 
 def _list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
@@ -88,7 +94,7 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
         recent_ns = time.time_ns() - 2_000_000_000  # file times are coarse
         if (done := rsync(None)).returncode not in (0, *_RSYNC_FILES_CHANGED):
             break
-        with contextlib.suppress(subprocess.TimeoutExpired), _paused(_cgroups_using(target)):
+        with contextlib.suppress(subprocess.TimeoutExpired), _paused(cgroups_using(target)):
             before = _list_files(target.path, paths)
             for path, (_, changed_ns) in before.items():
                 if changed_ns >= recent_ns or os.path.basename(path) in MAPPED_FILES:
@@ -109,7 +115,7 @@ def _mark_outdated(copy: Path, path: str) -> None:
             os.close(descriptor)
 
 
-def _cgroups_using(target: Target) -> list[str]:
+def cgroups_using(target: Target) -> list[str]:
     records, _ = RecordStore(Places.of(read_master(target.master).value, target.master).records).read_all()
     found = []
     for record in records:

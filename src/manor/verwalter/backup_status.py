@@ -19,6 +19,12 @@ class BackupFailure(msgspec.Struct, frozen=True, kw_only=True):
     text: str
 
 
+class Drill(msgspec.Struct, frozen=True, kw_only=True):
+    time: int
+    failed: bool = False
+    text: str  # what it proved, or why it failed
+
+
 class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     since: int  # when this node first saw the volume
     restored: bool = False  # its content came from a backup
@@ -29,6 +35,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: str | None = None
     method: str | None = None
     verified: str | None = None  # a snapshot that is known to restore; retention keeps it
+    drill: Drill | None = None  # the last one
 
 
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):

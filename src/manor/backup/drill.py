@@ -1,0 +1,85 @@
+"""Drills: restore a volume's newest backup into a scratch directory, and start its service on it with no network."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from pathlib import Path
+from typing import Final
+
+from manor.backup import isolated
+from manor.backup.model import Snapshot, Target
+from manor.backup.node import Node, now_ms
+from manor.backup.restore import fetch
+from manor.config.errors import ManorError
+from manor.kernel.files import remove_tree
+from manor.verwalter.backup_status import Drill, VolumeBackupStatus
+from manor.verwalter.volume_files import Volume
+
+EVERY_MS: Final = 7 * 86_400_000
+FIRST_AFTER_MS: Final = 3_600_000  # since the node first saw the volume, so that a first deployment is left alone
+RETRY_AFTER_MS: Final = 6 * 3_600_000
+FREE_BYTES_MIN: Final = 1 << 30
+
+
+def is_due(status: VolumeBackupStatus, now: int) -> bool:
+    if status.last_good is None:
+        return False
+    if status.drill is None:
+        return now - status.since >= FIRST_AFTER_MS
+    return now - status.drill.time >= (RETRY_AFTER_MS if status.drill.failed else EVERY_MS)
+
+
+def run_drill(node: Node, key: str) -> Drill:
+    """Record the result in the node's status, and return it. Raises ManorError, OSError."""
+    target, cluster = node.target(key), node.config().cluster
+    with node.locked(key) as directory:
+        _clean_up(target, directory)
+        try:
+            snapshots = [snapshot for snapshot in node.restic().snapshots(key) if snapshot.cluster == cluster]
+            if not snapshots:
+                raise ManorError("the repository has no backup of it; run `manor backup now`")
+            newest = max(snapshots, key=lambda snapshot: snapshot.time)
+            drill = Drill(time=now_ms(), text=_restore_and_start(node, target, newest, directory))
+            node.update_status(key, verified=newest.id)
+        except (ManorError, OSError) as error:
+            drill = Drill(time=now_ms(), failed=True, text=str(error))
+        finally:
+            _clean_up(target, directory)
+        node.update_status(key, drill=drill)
+    return drill
+
+
+def remove_leftovers(node: Node, key: str) -> None:
+    """Clean up after a drill that was killed. It stays due."""
+    with contextlib.suppress(BlockingIOError), node.locked(key, wait=False) as directory:
+        if (directory / "drill").exists():
+            _clean_up(node.target(key), directory)
+
+
+def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory: Path) -> str:
+    """Return what was proved. Raises ManorError, OSError."""
+    needed = Volume(target.path).size() + FREE_BYTES_MIN
+    if shutil.disk_usage(directory).free < needed:
+        raise ManorError(f"a drill needs {needed >> 20} MiB free in {directory}")
+    scratch, log = directory / "drill", directory / "drill.log"
+    (scratch / "restored").mkdir(parents=True)
+    fetch(node, snapshot, scratch / "snapshot").data.rename(scratch / "restored" / target.name)
+    restored = f"restored {snapshot.id[:8]}"
+    if (service := isolated.standalone_service(target)) is None:
+        return f"{restored}; no service can run on it alone"
+    name = service.name.process
+    log.unlink(missing_ok=True)
+    if (failure := isolated.try_service(target, service, scratch / "restored", log)) is None:
+        return f"{restored}; {name} {'became healthy' if service.readiness or service.health else 'stayed up'} on it"
+    # The backup is to blame only if the service can do without a network at all.
+    remove_tree(scratch / "restored")
+    if isolated.try_service(target, service, scratch / "empty", scratch / "control.log") is not None:
+        return f"{restored}; {name} cannot run alone, even on an empty volume"
+    raise ManorError(f"{name} runs on an empty volume, but on {snapshot.id[:8]} {failure}; see {log}")
+
+
+def _clean_up(target: Target, directory: Path) -> None:
+    if (directory / "drill").exists():
+        isolated.remove_containers(target)
+        remove_tree(directory / "drill")

@@ -1,0 +1,152 @@
+"""Start a copy of a service on scratch volumes, with no network but its own loopback, and wait until it is healthy."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.backup.model import Target
+from manor.config.errors import ManorError
+from manor.container.launch import LaunchFailed
+from manor.kernel import namespaces, netlink, process
+from manor.lithos.errors import StartRefused
+from manor.lithos.events import RunProbe
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
+from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName
+from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.instance.health_checks import Prober
+from manor.lithos.instance.host import Host, prepare
+from manor.lithos.instance.start import Request, is_alive, kill_leftovers, remove, start
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.validation.machine_config import read_configured
+from manor.lithos.validation.resolve import resolve_instance
+from manor.lithos.validation.results import Instance
+
+HEALTHY_WITHIN_S: Final = 300.0
+STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
+POLL_S: Final = 0.5
+
+
+def standalone_service(target: Target) -> Instance | None:
+    """A service that writes to the volume, and needs no other service or writable host directory."""
+    sandbox = read_configured(read_master_config(target.master)[1], only=target.sandbox).sandboxes.get(target.sandbox)
+    entries = sandbox.entries.values() if sandbox is not None else ()
+    found = []
+    for instance in (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances):
+        config = instance.container
+        volumes = config.volumes.values()
+        if config.depends_on or config.tcp_ports or any(isinstance(volume, Persistent) for volume in volumes):
+            continue
+        if any(isinstance(one, DataVolume) and one.name == target.name and not one.read_only for one in volumes):
+            found.append(instance)
+    return min(found, key=lambda instance: not (instance.readiness or instance.health), default=None)
+
+
+def try_service(target: Target, service: Instance, volumes: Path, log: Path) -> str | None:
+    """Run a copy whose named volumes are in the directory `volumes`. Returns why it did not become healthy."""
+    host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes)
+    now = process.boottime()
+    record = Record(
+        name=str(instance.name),
+        owner="cmd",
+        config=instance.config,
+        id=instance.name.container_id(now),
+        image=str(instance.image),
+        boot_id=process.boot_id(),
+        state="starting",
+        owner_pid=os.getpid(),
+        owner_start_time=process.start_time(os.getpid()),
+        job=_job(target),
+        started_at=now,
+        process_started_at=now,
+        cgroup=host.cgroup_path(instance.name.cgroup),
+        output=str(log),
+    )
+
+    def run() -> str | None:
+        netlink.route_to_loopback((), source="127.0.0.1")
+        Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
+        started = start(Request(instance=instance, record=record), host)
+        try:
+            RecordStore(host.places.records).write(replace(started.record, state="running"))
+            return asyncio.run(_wait_until_healthy(instance, started.record, host))
+        finally:
+            kill_leftovers(record, host)
+            os.waitpid(started.container.pid, 0)
+            os.close(started.container.pidfd)
+
+    process.set_child_subreaper()
+    network = namespaces.new_network_namespace()
+    try:
+        return namespaces.in_network_namespace(network, run)
+    except (StartRefused, LaunchFailed) as error:
+        return f"it cannot start: {error}"
+    finally:
+        os.close(network)
+        remove_containers(target)
+
+
+def remove_containers(target: Target) -> None:
+    """Kill and remove the volume's isolated containers, also those of a process that was killed."""
+    host = prepare(*read_master_config(target.master))
+    for record in RecordStore(host.places.records).read_all()[0]:
+        if record.job == _job(target):
+            kill_leftovers(record, host)
+            remove(record, host, retired=True)
+
+
+def _job(target: Target) -> str:
+    return f"drill/{target.sandbox}/{target.name}"
+
+
+def _isolate(service: Instance, volumes: Path) -> Instance:
+    """`network: host` is the namespace of the thread that starts the container."""
+    config = replace(
+        service.container,
+        kind="CommandOrDaemon",
+        volumes={path: _scratch_volume(volume) for path, volume in service.container.volumes.items()},
+        sysctls={name: value for name, value in service.container.sysctls.items() if not name.startswith("net.")},
+        host_network=False,
+        shared_network=None,
+        internal=False,
+        networks=(),
+    )
+    limits = replace(service.limits, network="host", volumes_dir=str(volumes))
+    name = InstanceName(service.name.sandbox, f"{COMMAND_PREFIX}drill", os.getpid())
+    instance, findings = resolve_instance(name, replace(service.entry, after=()), limits, config, service.image)
+    if instance is None:
+        raise ManorError("; ".join(finding.text for finding in findings if not finding.warning))
+    return instance
+
+
+def _scratch_volume(volume: Volume) -> Volume:
+    if not isinstance(volume, DataVolume):
+        return volume
+    if volume.ship:
+        return ImagePath(path=f"{volume.ship}/{volume.subpath}" if volume.subpath else volume.ship)
+    return replace(volume, adopts=False)
+
+
+async def _wait_until_healthy(instance: Instance, record: Record, host: Host) -> str | None:
+    async def call(function: Callable[[], str | None]) -> str | None:
+        return function()
+
+    probes = (probe for probe in (instance.readiness, instance.health) if probe and probe.probe.notify is None)
+    probe, prober, started_at = next(probes, None), Prober(host, call), time.monotonic()
+    while is_alive(record.init_pid, record.init_start_time):
+        age_s = time.monotonic() - started_at
+        if probe is None:
+            if age_s >= STAYS_UP_S:
+                return None
+        elif (done := await prober.run(RunProbe(instance, record, probe, False))).failure is None and not done.waited:
+            return None
+        elif age_s >= max(HEALTHY_WITHIN_S, probe.probe.start_period):
+            return f"it is not healthy after {age_s:.0f} s"
+        await asyncio.sleep(POLL_S)
+    return "it has exited"

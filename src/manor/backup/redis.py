@@ -1,0 +1,156 @@
+"""Redis and Valkey hold their data in memory, so they are recognised by their process, and told to save it first."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from manor.backup.model import BackupFailed, Target
+from manor.backup.paused_copy import cgroups_using
+from manor.config.errors import ManorError
+from manor.kernel import cgroups, namespaces
+from manor.kernel.rooted_paths import read_inside
+from manor.lithos.formats.state import RecordStore
+from manor.lithos.instance.secret_arguments import reveal_arguments
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.validation.machine_config import read_configured
+from manor.lithos.validation.resolve import has_secrets
+from manor.lithos.validation.secrets import sandbox_keys, secret_variables
+
+PROGRAMS: Final = ("redis-server", "valkey-server")
+SAVE_WITHIN_S: Final = 3600.0
+REPLY_WITHIN_S: Final = 30.0
+BYTES_MAX: Final = 1 << 20  # of a reply or a config file
+TCP_LISTEN: Final = "0A"
+_REQUIREPASS: Final = re.compile(r"""(?m)^[^#\n]*?requirepass[ \t]+(?:"([^"\n]*)"|'([^'\n]*)'|(\S+))""")
+
+
+def find_server(target: Target) -> int | None:
+    """The PID of a server whose data directory is in the volume."""
+    pids = sorted(pid for group in cgroups_using(target) for pid in cgroups.processes(group, recursive=True))
+    if not (servers := [pid for pid in pids if _is_server(pid)]):
+        return None
+    directories = [os.fstat(directory) for _, _, _, directory in os.fwalk(target.path)]
+    for pid in servers:
+        with contextlib.suppress(OSError):  # it has exited
+            if any(os.path.samestat(os.stat(f"/proc/{pid}/cwd"), directory) for directory in directories):
+                return pid
+    return None
+
+
+def _is_server(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip() in PROGRAMS
+    except OSError:
+        return False
+
+
+def has_append_only_file(pid: int) -> bool:
+    return any(path.endswith(".aof") for path in _open_files(pid))
+
+
+def save(target: Target, pid: int) -> None:
+    """Have the server write its RDB file, which it replaces atomically. Raises BackupFailed."""
+    deadline = time.monotonic() + SAVE_WITHIN_S
+    try:
+        with namespaces.in_network_namespace(f"/proc/{pid}/ns/net", lambda: _connect(pid)) as server:
+            passwords = _passwords(target, pid)
+            while _call(server, "PING") != "+PONG":
+                if (password := next(passwords, None)) is None:
+                    raise ManorError("it is loading, or its password is not known")
+                _call(server, "AUTH", password)
+            _wait_for_save(server, deadline)  # one that is running lacks the latest writes
+            if not (reply := _call(server, "BGSAVE")).startswith("+") and not _is_saving(server):
+                raise ManorError(reply[:200])
+            _wait_for_save(server, deadline)
+            if "rdb_last_bgsave_status:ok" not in _call(server, "INFO", "persistence"):
+                raise ManorError("BGSAVE has failed")
+    except (ManorError, OSError, ValueError) as error:
+        remedy = "see its log, or start it with `--appendonly yes`"
+        raise BackupFailed("method", f"cannot make Redis save its data: {error}; {remedy}") from error
+
+
+def _open_files(pid: int) -> Iterator[str]:
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(OSError):  # closed meanwhile
+            yield os.readlink(link)
+
+
+def _connect(pid: int) -> socket.socket:
+    """Connect to the lowest IPv4 port on which this very process listens; a cluster's bus has a higher one."""
+    own = set(_open_files(pid))
+    rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
+    addresses = [row[1].split(":") for row in rows if row[3] == TCP_LISTEN and f"socket:[{row[9]}]" in own]
+    if not addresses:
+        raise ManorError("it has no IPv4 port")
+    host, port = min(addresses, key=lambda address: address[1])
+    address = socket.inet_ntoa(bytes.fromhex(host)[::-1]) if int(host, 16) else "127.0.0.1"
+    return socket.create_connection((address, int(port, 16)), timeout=REPLY_WITHIN_S)
+
+
+def _call(server: socket.socket, *words: str) -> str:
+    """Return the content of a bulk reply, or else the reply's line with its type character."""
+    arguments = (b"$%d\r\n%s\r\n" % (len(word), word) for word in map(os.fsencode, words))
+    server.sendall(b"*%d\r\n%s" % (len(words), b"".join(arguments)))
+    with server.makefile("rb") as replies:
+        if not (reply := replies.readline(BYTES_MAX)):
+            raise ManorError("it has closed the connection")
+        if reply.startswith(b"$"):
+            reply = replies.read(min(max(int(reply[1:]), 0), BYTES_MAX) + 2)
+    return reply.decode(errors="replace").strip()
+
+
+def _is_saving(server: socket.socket) -> bool:
+    return "rdb_bgsave_in_progress:1" in _call(server, "INFO", "persistence")
+
+
+def _wait_for_save(server: socket.socket, deadline: float) -> None:
+    while _is_saving(server):
+        if time.monotonic() > deadline:
+            raise ManorError(f"BGSAVE takes over {SAVE_WITHIN_S:.0f} s")
+        time.sleep(0.1)
+
+
+def _passwords(target: Target, pid: int) -> Iterator[str]:
+    """What the server's own container was given: in its command, config file, environment or a secret file."""
+    words, variables = _command_and_environment(target, pid)
+    for index, word in enumerate(words[:-1]):
+        if word == "--requirepass":
+            yield words[index + 1]
+    texts = [*words, *variables.values()]
+    configs = [_read(pid, path) for text in texts for path in re.findall(r"/\S+\.conf\b", text)]
+    for text in (*texts, *configs):
+        yield from ("".join(groups) for groups in _REQUIREPASS.findall(text))
+    for name, value in variables.items():
+        if re.search("PASS|AUTH", name):
+            yield _read(pid, value).strip() if name.endswith("_FILE") else value
+    yield from (_read(pid, path).strip() for word in words for path in re.findall(r"/run/secrets/[\w.-]+", word))
+
+
+def _command_and_environment(target: Target, pid: int) -> tuple[list[str], dict[str, str]]:
+    """The server has overwritten both in /proc with its title."""
+    places = read_master_config(target.master)[1]
+    groups = cgroups.groups_of(pid).values()
+    records = RecordStore(places.records).read_all()[0]
+    record = next((record for record in records if record.cgroup in groups and record.state == "running"), None)
+    entries = read_configured(places, only=target.sandbox).sandboxes[target.sandbox].entries.values()
+    for instance in (instance for entry in entries for instance in entry.instances):
+        if record is not None and str(instance.name) == record.name:
+            variables = dict(instance.environ)
+            if has_secrets(instance.container):
+                variables |= secret_variables(instance.container, sandbox_keys(instance.limits, target.sandbox))
+            return list(reveal_arguments(places.files_of(record.id), instance.arguments)), variables
+    return [], {}
+
+
+def _read(pid: int, path: str) -> str:
+    try:
+        return os.fsdecode(read_inside(f"/proc/{pid}/root", path, BYTES_MAX))
+    except OSError:
+        return ""
