@@ -62,6 +62,9 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
                 print(f"{time.monotonic() - started_at:5.1f} s  manor {' '.join(words[:3])}", flush=True)
             return output
 
+        def doctor():
+            return user.manor(project, "doctor", "--cluster=default", status=None)
+
         def shell(service, script):
             return manor("exec", service, "sh", "-ec", script)
 
@@ -73,6 +76,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
         repository = s3_repository(cluster, new, monkeypatch) if is_s3 else sftp_repository(cluster, new, tmp_path)
         manor("setup", old)
         manor("deploy")
+        assert "none of shop/mariadb, shop/postgres, shop/sqlite, shop/uploads" in doctor()
         key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository))[1]
         for name, client in CLIENTS.items():
             shell(name, f"{client} 'create table t (n integer)'")
@@ -84,6 +88,10 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
         methods = dict(re.findall(r"shop/(\w+): saved as \w+ \((\w+)\)", manor("backup", "now")))
         assert methods == dict.fromkeys(("postgres", "mariadb", "sqlite"), "paused") | {"uploads": "live"}
         assert all(count > before[name] for name, count in counts().items())
+        drills = manor("backup", "drill")
+        assert [bool(re.search(rf"{name}-[ab] became healthy", drills)) for name in CLIENTS] == [True, True, False]
+        assert drills.count("stayed up") == 2
+        assert "backups" not in doctor()
         cluster.kill_node(old)
 
         user = Deployer(cluster, tmp_path / "new", None)

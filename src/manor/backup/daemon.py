@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from manor.backup import methods
+from manor.backup import drill, methods
 from manor.backup.node import Node, now_ms
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
@@ -58,6 +58,16 @@ def publish_due_times(node: Node) -> None:
     )
 
 
+def run_due_drill(node: Node) -> None:
+    """One at a time, so that backups that come due meanwhile go first."""
+    for key in live_volumes(node):
+        with _logging_errors(key):
+            drill.remove_leftovers(node, key)
+            if drill.is_due(node.status(key), now_ms()):
+                print(f"{key}: drill: {drill.run_drill(node, key).text}", flush=True)
+                return
+
+
 def _notice_killed_backup(node: Node, key: str) -> None:
     with contextlib.suppress(BlockingIOError), node.locked(key, wait=False):
         if node.status(key).running_since is not None:
@@ -73,7 +83,7 @@ def _logging_errors(subject: str) -> Iterator[None]:
         print(f"<3>{subject}: {error}", file=sys.stderr, flush=True)  # priority `err` in the journal
 
 
-TASKS: Final[tuple[Callable[[Node], None], ...]] = (publish_due_times, take_due_backups)
+TASKS: Final[tuple[Callable[[Node], None], ...]] = (publish_due_times, take_due_backups, run_due_drill)
 
 
 def main() -> None:

@@ -6,7 +6,7 @@ import sys
 
 import msgspec
 
-from manor.backup import methods, restore, take
+from manor.backup import drill, methods, restore, take
 from manor.backup.model import BackupFailed
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
@@ -31,6 +31,9 @@ def perform(node: Node, request: Request) -> Response:
             return Response(snapshots=[take.back_up(node, request.volume)])
         case "stage" if request.snapshot is not None:
             restore.stage(node, request.snapshot, request.volume, request.transfer)
+        case "drill":
+            drill.run_drill(node, request.volume)
+            return Response(status=read_backup_status(node.status_file))
         case "mark-restored":
             node.update_status(request.volume, restored=True)
     return Response()

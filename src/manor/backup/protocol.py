@@ -12,7 +12,7 @@ from manor.verwalter.backup_status import BackupFailure, NodeBackups
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    operation: Literal["init", "check", "list", "status", "back-up", "stage", "mark-restored"]
+    operation: Literal["init", "check", "list", "status", "back-up", "stage", "mark-restored", "drill"]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""
     snapshot: Snapshot | None = None

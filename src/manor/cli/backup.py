@@ -53,6 +53,25 @@ def _list(context: Context) -> None:
                 context.warn(f"the last backup of {volume.name} failed: {status.failure.text}")
 
 
+def _drill(context: Context) -> int:
+    nodes, status = _nodes(context), 0
+    name = context.options.name or context.options.project_name
+    pins = {key: pin for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name)}
+    if not pins:
+        raise ManorError("there is no such volume; see `manor volumes`")
+    for key, pin in pins.items():
+        try:
+            drill = nodes.call(pin.host, Request(operation="drill", volume=key)).status.volumes[key].drill
+            assert drill is not None
+            if drill.failed:
+                raise ManorError(drill.text)
+            print(f"{key}: {drill.text}", flush=True)
+        except ManorError as error:
+            context.warn(f"{key}: {error}")
+            status = FAILED
+    return status
+
+
 def _restore(context: Context) -> None:
     restore(_nodes(context), context.options.name, context.options)
 
@@ -85,6 +104,7 @@ main = Command(
         ),
         Command("now", "take a backup at once", _now, _name_argument),
         Command("list", "list the backups", _list, _name_argument, json="print the list as JSON"),
+        Command("drill", "check that the newest backups restore, and their services start", _drill, _name_argument),
         Command("restore", "restore a project or a volume; with -p, into that project", _restore, _restore_arguments),
     ],
 )

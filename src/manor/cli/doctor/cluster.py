@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from manor.cli.clusters import Cluster, Remote
+from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.problems import check_problems
 from manor.cli.remote import connect_all
@@ -110,4 +111,5 @@ CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Findi
     check_hosts,
     check_size,
     check_problems,
+    check_backups,
 )

@@ -1,0 +1,33 @@
+"""Name the volumes that have no backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from manor.backup.protocol import Request
+from manor.cli.backup_nodes import BackupNodes
+from manor.cli.clusters import Cluster, Remote
+from manor.cli.doctor.finding import Finding, Verdict
+from manor.cli.volume_transfer import Transfer
+from manor.config.errors import ManorError
+
+
+def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+    if {host.login for host in cluster.file.hosts}.isdisjoint(remote.login for remote in remotes):
+        return  # machines that are not nodes yet
+    try:
+        nodes = BackupNodes(Transfer(cluster, cluster.any_agent(), lambda _: None))
+        inventory = nodes.inventory()
+    except ManorError:
+        return  # `check_problems` reports it
+    volumes = [volume for volume in inventory.volumes.values() if not volume.backups]
+    for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
+        try:
+            statuses = nodes.call(node, Request(operation="status")).status.volumes
+        except ManorError as error:
+            yield Finding(f"{node}: backups", Verdict.WARNING, f"unknown: {error}")
+            continue
+        saved = {key for key, status in statuses.items() if status.last_good is not None}
+        if lacking := sorted({volume.name for volume in volumes if volume.node == node} - saved):
+            remedy = "run `manor backup enable REPOSITORY` once, then `manor backup now`"
+            yield Finding(f"{node}: backups", Verdict.WARNING, f"none of {', '.join(lacking)}; {remedy}")
