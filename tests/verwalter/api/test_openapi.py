@@ -42,6 +42,7 @@ def test_responses_have_exactly_their_declared_fields(tmp_path):
                 typed = msgspec.json.decode(msgspec.json.encode(sent), type=OPERATIONS[pattern].response)
                 assert msgspec.json.decode(msgspec.json.encode(typed)) == sent, path
         variables = cluster.ask("alpha", "variables")[1]["site"]
+        assert variables["machine"]["cpu_architecture"] in ("amd64", "arm64")
         assert variables["machine"]["capacity"]["cpu"] >= 1 and variables["deployment_id"]
         cluster.write("alpha", "scheduler/v1/roles.yaml", SITE.replace("instances: 3", "instances: {per-node: 2}"))
         until(lambda: cluster.ask("alpha", "explain/site")[1].get("daemons", {}).get("web", {}).get("per_node") == 4)

@@ -40,6 +40,7 @@ from manor.verwalter.scheduler.reports import (
     Sandbox,
     machine_problem,
 )
+from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ REPORT_EVERY_S: Final = 30.0
 BETWEEN_S: Final = 0.2
 RETRY_MAX_S: Final = 3.0
 SEND_WITHIN_S: Final = 3.0
+IMAGE_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 IMAGES_MAX: Final = 1_000  # of one sandbox; lithos_clean keeps far fewer
 PATH: Final = "/v1/node_report"
 
@@ -183,7 +185,8 @@ class Reporter:
 
     def machine(self, values: Mapping[str, Any]) -> tuple[dict[str, Any], str | None]:
         """Combine `machine/` with measured facts. Invalid parts are omitted and reported."""
-        facts = {**values}
+        cpu = os.uname().machine
+        facts = {ARCHITECTURE_FACT: IMAGE_ARCHITECTURES.get(cpu, cpu), **values}
         problem = machine_problem(facts)
         if problem is not None:
             facts = {key: value for key, value in facts.items() if key not in ("labels", "capacity")}
