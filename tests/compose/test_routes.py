@@ -125,6 +125,7 @@ services:
         [RULE, "routers.a.middlewares=m", "middlewares.m.chain.middlewares=m"],
         [RULE, "routers.a.tls.options=clients@file"],
         [RULE, "routers.a.entrypoints=vpn"],
+        [f"{RULE} && PathPrefix(`/admin`)", "routers.a.service=noop@internal"],
         [f"{RULE} && ClientIP(`10.0.0.0/8`)"],
         [f"{RULE} && !PathPrefix(`/admin`)"],
     ],

@@ -78,7 +78,8 @@ def _routes(release: Release) -> list[Route]:
     daemons = (role.get("daemons") or {}) if isinstance(role, dict) else {}
     if any(isinstance(daemon, dict) and daemon.get("routes") for daemon in daemons.values()):
         parsed = declared_role(role, (), ()).daemons  # sizes and durations are still text
-        daemons = {name: daemons[name] | {"routes": msgspec.to_builtins(parsed[name].routes)} for name in parsed}
+        routes = {name: {"routes": msgspec.to_builtins(daemon.routes)} for name, daemon in parsed.items()}
+        daemons = {name: (daemons[name] or {}) | routes[name] for name in routes}
     try:
         return [route for name, one in daemons.items() for route in declared_routes(f"{release.name}/{name}", one)]
     except ValueError as error:

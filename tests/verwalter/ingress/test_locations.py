@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import http.client
+import os
 import random
 import sys
 
@@ -10,10 +11,10 @@ import msgspec
 import pytest
 
 from manor.compose.passwords import hash_password
-from manor.verwalter.ingress.isolation import rejected_roles
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.routes import declared_routes, grant, hide_from_old_leaders
+from manor.verwalter.ingress.runner import Nginx
 from manor.verwalter.ingress.stored_plan import decode_plan, encode_plan
 from manor.verwalter.scheduler.services import service_map
 from tests.lithos.machine import PATIENCE_S, wait_until
@@ -154,6 +155,15 @@ def test_a_project_cannot_affect_the_domain_of_another():
     for domain in ("shop.test", "a.shop.test"):
         other = routes("blog/web", {"domain": domain, "path": "/free", "allow": ["::1"]})
         assert list(grant([*other, *SHOP], SHOP)[1]) == other
-    plan = IngressPlan(routes=[*SHOP, *other])
-    assert rejected_roles(plan, lambda trial: other[0] not in trial.routes) == ["blog"]
-    assert rejected_roles(plan, lambda _: False) == []
+
+
+def test_a_route_that_nginx_rejects_leaves_other_projects_served():
+    bad = routes("blog/web", {"domain": "blog.test", "headers": {"X-Long": "a"}})
+    bad[0].options.headers["X-Long"] = "a" * 5000  # past the validation
+    plan = IngressPlan(routes=[*SHOP, *bad], addresses={"shop/web": "127.0.0.2", "blog/web": "127.0.0.2"})
+    with Ingress() as ingress, contextlib.closing(Nginx(ingress.directory)) as nginx:
+        os.mkfifo(ingress.directory / "requests")
+        ingress.callback(os.close, os.open(ingress.directory / "requests", os.O_RDWR))
+        (problem,) = ingress.network.call(nginx.apply, plan)
+        assert problem.startswith("nginx rejects the routes of blog,")
+        assert [ingress.request(host)[0] for host in ("www.shop.test", "blog.test")] == [308, 404]

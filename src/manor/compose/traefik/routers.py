@@ -90,11 +90,17 @@ class Routers:
     def _is_plain(self, router: Section) -> bool:
         return all(self._config.public_ports.get(name) != 443 for name in self._entry_points(router))
 
+    def _ends_in_traefik(self, router: Section) -> bool:
+        named = router.options.get("service", "")
+        owner = self._sections["services"].get(named.partition("@")[0].lower(), router).owner
+        return named.endswith("@internal") or owner == self._config.service
+
     def _translate(self, router: Section, secure: list[Match]) -> Iterator[Translated]:
         options, static = router.options, self._config.options
-        if options.get("service", "").endswith("@internal") or router.owner == self._config.service:
-            if options.get("service", "api@internal") != "api@internal":
-                self._diagnostics.warn(router.at, "this router is left out with Traefik; write it in `x-manor.routes`")
+        if self._ends_in_traefik(router):
+            if "path" in options.get("rule", "").lower() and options.get("service") != "api@internal":
+                raise Untranslatable("this router may hide a path of a service; write it in `x-manor.routes`")
+            self._diagnostics.warn(router.at, "this router leads to Traefik itself, and is left out")
             return
         entry_points = [name for name in self._entry_points(router) if name in self._config.public_ports]
         if not entry_points:
