@@ -29,7 +29,7 @@ on_demand = pytest.mark.skipif(SERVERS is None, reason="set MANOR_TEST_SERVERS")
 CONFIG = """
 executable: /bin/sh
 arguments: [-ec, {start}]
-environ: {{ PATH: "/usr/sbin:/usr/bin:/bin:/opt/mysql/bin:/opt/mongo/bin", SECRET: s3cret }}
+environ: {{ PATH: "/opt/mysql/bin:/opt/mongo/bin:/usr/sbin:/usr/bin:/bin", SECRET: s3cret }}
 writable-root: true
 workdir: /data
 fileno-limit: 65536

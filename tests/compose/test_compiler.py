@@ -61,10 +61,12 @@ services:
       placement: {constraints: [node.labels.disk == ssd, node.hostname != old]}
     x-manor: {domains: [Shop.example], before-deploy: migrate && warm}
   seed: {build: ., depends_on: [db]}
-  nightly: {build: ., profiles: [manual], environment: {TZ: Asia/Tokyo}, x-manor: {schedule: "1 2 * * *"}}
+  nightly: {build: ., profiles: [manual], volumes: ["cache:/cache"],
+            environment: {TZ: Asia/Tokyo}, x-manor: {schedule: "1 2 * * *"}}
   db: {image: "postgres:17@sha256:abc", container_name: pg, volumes: ["data:/data"]}
 volumes:
   data: {x-manor: {backup: {schedule: "3 4 * * *", service: db, command: pg_dumpall -U shop}}}
+  cache: {x-manor: {backup: false}}
 """)  # fmt: skip
     assert compiled.role["daemons"] == {
         "db": {"aliases": ["pg"], "networks": ["shop_default"]},
@@ -79,6 +81,7 @@ volumes:
     }
     assert compiled.role["commands"]["nightly"] == {"schedule": "1 2 * * *", "timezone": "Asia/Tokyo"}
     assert compiled.role["update"]["steps"] == [{"run": "seed"}, {"run": "web-before-deploy"}]
+    assert compiled.role["no-backup"] == ["cache"]
     assert compiled.role["backups"]["data"]["command"] == ["pg_dumpall", "-U", "shop"]
     assert [name for name in compiled.containers if name.endswith("-base")] == ["shop-db-base", "shop-nightly-base"]
     assert compiled.containers["shop-db-base"].setup[0].reference == "docker://postgres@sha256:abc"

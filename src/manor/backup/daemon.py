@@ -10,7 +10,8 @@ from typing import Final
 
 import msgspec
 
-from manor.backup import drill, methods
+from manor.backup import drill
+from manor.backup.model import excluded_volumes
 from manor.backup.node import Node, now_ms
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
@@ -25,8 +26,11 @@ RETRY_AFTER_MS: Final = 3_600_000
 
 def live_volumes(node: Node) -> list[str]:
     """A stale copy is never backed up, nor a volume during a move or a restore."""
-    pins = msgspec.convert(found_at(node.schedule(), "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
-    return [key for key, pin in pins.items() if pin.host == node.name and pin.exists and pin.lock is None]
+    schedule = node.schedule()
+    pins = msgspec.convert(found_at(schedule, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+    here = (key for key, pin in pins.items() if pin.host == node.name and pin.exists and pin.lock is None)
+    excluded = excluded_volumes(schedule)
+    return [key for key in here if key not in excluded]
 
 
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
@@ -41,7 +45,7 @@ def take_due_backups(node: Node) -> None:
     for key in live_volumes(node):
         with _logging_errors(key):
             _notice_killed_backup(node, key)
-            if is_due(node.status(key), schedule, now_ms()) and not methods.is_excluded(node.target(key)):
+            if is_due(node.status(key), schedule, now_ms()):
                 print(f"{key}: saved as {back_up(node, key).id[:8]}", flush=True)
                 taken.append(key)
     with _logging_errors("retention"):

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from manor.backup import redis
-from manor.backup.model import BackupFailed, Capture, Restored, Target
+from manor.backup.model import BackupFailed, Capture, Restored, Target, excluded_volumes
 from manor.backup.paused_copy import copy_databases, copy_volume
 
 
 def is_excluded(target: Target) -> bool:
-    return False
+    return f"{target.sandbox}/{target.name}" in excluded_volumes(target.schedule)
 
 
 def capture(target: Target, work: Path) -> Capture:

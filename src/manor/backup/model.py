@@ -72,6 +72,12 @@ class Restored:
     service: str
 
 
+def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:
+    """The volumes that roles list in `no-backup`, as `SANDBOX/NAME`."""
+    roles = (schedule.get("roles") or {}).values()
+    return {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}
+
+
 def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:
     """The snapshot of one volume to restore: the newest at or before `at`, preferably of this cluster.
 

@@ -6,6 +6,7 @@ import sys
 
 import msgspec
 
+from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
 from manor.cli.backup_enable import disable, enable, enable_arguments
 from manor.cli.backup_nodes import BackupNodes
@@ -59,7 +60,11 @@ def _drill(context: Context) -> int:
     pins = {key: pin for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name)}
     if not pins:
         raise ManorError("there is no such volume; see `manor volumes`")
+    excluded = excluded_volumes(nodes.transfer.schedule())
     for key, pin in pins.items():
+        if key in excluded:
+            print(f"{key}: excluded")
+            continue
         try:
             drill = nodes.call(pin.host, Request(operation="drill", volume=key)).status.volumes[key].drill
             assert drill is not None

@@ -105,7 +105,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
             daemon["min_age_once"] = True
     networks = sorted({network for service in services.values() for network in shared_networks(service)})
     backups = hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics))
-    role |= given({"networks": networks, "backups": backups})
+    role |= given({"networks": networks, "backups": backups, "no-backup": scheduling.volumes_without_backup(project)})
     for problem in _schema_problems(role, Role):
         diagnostics.error(role_position(project, problem.path), problem.text)
     diagnostics.raise_errors()

@@ -104,6 +104,8 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
             match volume.extension:
                 case None:
                     pass
+                case {"backup": False, **others} if not others:
+                    pass
                 case {"backup": dict(backup), **others} if not others:
                     backups[name] = {"daemon" if option == "service" else option: backup[option] for option in backup}
                     if "command" in backup:
@@ -113,6 +115,11 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
         except ValueError as error:
             diagnostics.error(project.at("volumes", key, "x-manor"), str(error))
     return backups
+
+
+def volumes_without_backup(project: Project) -> list[str]:
+    volumes = project.spec.volumes
+    return sorted(volume_name(project, key) for key in volumes if volumes[key].extension == {"backup": False})
 
 
 def _instances(service: Service) -> Any:

@@ -17,6 +17,7 @@ from manor.delivery.progress import Display
 from manor.deployment import hazards
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.checkout import commits_apart, read_origin
+from manor.deployment.published_routes import old_ingress_nodes
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.updates import destination
 from manor.http.client import Client, Refused
@@ -81,11 +82,18 @@ class Safeguard:
         """Check the volumes that only the built images revealed, and record each release's origin."""
         found: list[str] = []
         for release in releases:
+            self._check_nodes_know_options(release)
             mounted, shipped = (volumes_of(release.metadata, key) for key in ("named_volumes", "shipped_volumes"))
             found += self._volume_hazards(release.name, mounted - shipped - release.adopted, shipped | release.adopted)
             if release.name in self._records_origin:
                 release.metadata.setdefault(ORIGIN, msgspec.to_builtins(self._origin))
         self._confirm(found)
+
+    def _check_nodes_know_options(self, release: Release) -> None:
+        declared = release.metadata.get("role")
+        if isinstance(declared, dict) and "no-backup" in declared and (old := old_ingress_nodes(self._reads)):
+            nodes = ", ".join(old[:5])  # both came in one release
+            raise DeployFailed(f"manor on {nodes} is too old to leave volumes out of backups; run `manor setup`")
 
     def _role(self, name: str) -> Mapping[str, Any]:
         return self._reads.get("/v1/roles").get(name) or {}

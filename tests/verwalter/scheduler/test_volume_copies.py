@@ -2,6 +2,7 @@
 
 import pytest
 
+from manor.backup.model import excluded_volumes
 from manor.verwalter.scheduler.roles.state import Parent, merge_cluster
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
@@ -30,6 +31,13 @@ def test_the_last_copy_is_neither_served_nor_backed_up_until_it_is_promoted(play
     assert volume_action(play, "promote_volume", node="n1")["ok"]
     settle(play)
     assert [host for host, _ in database(play)] == ["n1"]
+
+
+def test_the_schedule_names_the_volumes_that_off_site_backups_leave_out(play, disks):
+    assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == set()
+    deploy(play, "v2", DECLARATION | {"no-backup": ["data"]})
+    settle(play)
+    assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == {"site/data"}
 
 
 def test_a_copy_that_is_left_of_a_deleted_volume_is_not_used(play, disks):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
 from manor.cli.backup_nodes import BackupNodes
 from manor.cli.clusters import Cluster, Remote
@@ -17,10 +18,10 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
         return  # machines that are not nodes yet
     try:
         nodes = BackupNodes(Transfer(cluster, cluster.any_agent(), lambda _: None))
-        inventory = nodes.inventory()
+        inventory, excluded = nodes.inventory(), excluded_volumes(nodes.transfer.schedule())
     except ManorError:
         return  # `check_problems` reports it
-    volumes = [volume for volume in inventory.volumes.values() if not volume.backups]
+    volumes = [volume for volume in inventory.volumes.values() if not volume.backups and volume.name not in excluded]
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         try:
             statuses = nodes.call(node, Request(operation="status")).status.volumes

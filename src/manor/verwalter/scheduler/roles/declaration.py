@@ -293,6 +293,7 @@ class Role(_Options, frozen=True, kw_only=True):
     with_: tuple[Name, ...] = msgspec.field(name="with", default=())
     networks: tuple[Name, ...] = ()
     backups: dict[Name, Backup] = {}  # by volume
+    no_backup: tuple[Name, ...] = ()  # volumes that `manor backup` leaves out
 
     def with_dependencies(self, daemons: Iterable[str]) -> list[str]:
         """The daemons and all that they start after, transitively."""
