@@ -33,7 +33,7 @@ from manor.deployment.start_times import limit_patience
 from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
-from manor.vagga.builder_choice import add_builder_option
+from manor.vagga.builder_choice import add_builder_option, builds_on_node, requested_builder
 
 
 def _arguments(parser: Parser) -> None:
@@ -128,6 +128,16 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
     assert compose.native is not None
     safeguard = _safeguard(options, reads, compose.project.directory, display)
     safeguard.check_project(compose.native, is_named=bool(options.project_name))
+    steps = {container["setup"][0].tag for container in compose.native.containers.values()}
+    programs = ("buildah", "skopeo") if "Dockerfile" in steps else ("skopeo",) if "Image" in steps else ()
+    if not options.no_build and builds_on_node(requested_builder(vars(options).get("builder")), programs):
+        from manor.deployment.node_build import open_node_build
+
+        with open_node_build(agent, compose, display) as on_node:
+            release = compose.release(on_node.build(role, refresh=options.pull), display)
+            release.deliver_images = on_node.deliver
+            safeguard.check_releases([release])
+            return _roll_out(options, cluster, reads, [release], display)
     build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
     releases = [compose.release(role, display)]
     safeguard.check_releases(releases)

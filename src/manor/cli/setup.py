@@ -37,6 +37,10 @@ def _arguments(parser: Parser) -> None:
         "--default-sandbox", action=argparse.BooleanOptionalAction,
         help="let deployers add projects, which run in a default sandbox (remembered; default: on for new clusters)",
     )  # fmt: skip
+    add(
+        "--node-builds", action=argparse.BooleanOptionalAction,
+        help="let deployers build images on the nodes, confined (default: on for new clusters)",
+    )  # fmt: skip
     add("--encrypt", action="store_true", help="send all traffic between nodes through WireGuard (remembered)")
     add(
         "--encrypt-network", metavar="CIDR", type=wireguard.parse_network,

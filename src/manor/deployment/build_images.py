@@ -74,7 +74,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
                 if "vagga: warning: " in line:  # it may be why the release will not start
                     display.say(line)
                 elif not is_built.is_set():
-                    _show_progress(display, line)
+                    show_progress(display, line)
         running.wait(BUILD_TIMEOUT_S)
 
     (relaying := threading.Thread(target=relay)).start()  # Python waits for it at exit
@@ -89,7 +89,7 @@ def build(directory: Path, images: Sequence[str], display: Display, command: Seq
         show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
 
 
-def _show_progress(display: Display, line: str) -> None:
+def show_progress(display: Display, line: str) -> None:
     if sys.stdout.isatty():
         show_row(display, "build", line[:100])
     else:

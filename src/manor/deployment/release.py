@@ -54,6 +54,7 @@ class Release:
     explain: Callable[[str, Finding], str] | None = None  # words a process's finding, if its config is generated
     mounted: dict[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
     adopted: set[str] = field(default_factory=set)  # new volumes that take over the data of anonymous ones
+    deliver_images: Callable[[Release], None] | None = None  # set if they were built on a node
 
     @property
     def sandbox(self) -> str:

@@ -82,6 +82,9 @@ def deliver_all(
 
 def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bool = True) -> None:
     """Send the images, then the release: no scheduler sees a version before its images have arrived."""
+    if release.deliver_images is not None:
+        assert not publish, "`deliver_all` publishes it"
+        return release.deliver_images(release)
     agent, way = retrying(lambda: open_upload_channel(cluster))
     missing = undelivered_images(agent, release) if release.other_images else {}
     others = [(name, path, None) for name, path in missing.items() if name != release.image_name]

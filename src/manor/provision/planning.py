@@ -31,6 +31,7 @@ class SetupOptions:
     listen: str | None = None
     package: Sequence[Path] = ()
     default_sandbox: bool | None = None
+    node_builds: bool | None = None
     encrypt: bool = False
     encrypt_network: str | None = None
     allow_downgrade: bool = False

@@ -113,6 +113,8 @@ class _Setup:
         self.record = self.survey.record or planning.new_record(
             self.cluster.name, file, generate_key(), default_sandbox=is_fresh
         )
+        is_new = is_fresh and self.survey.record is None and options.default_sandbox is not False
+        self.node_builds = True if is_new and options.node_builds is None else options.node_builds
         self._say_what_was_found()
         self._warn_about_downgrade()
         settings = self.record.settings
@@ -258,7 +260,10 @@ class _Setup:
         node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
 
         settings = self._settings()
-        record = {"record": with_proxies(with_settings(self.record, settings), self.options.trusted_proxies)}
+        record = {
+            "record": with_proxies(with_settings(self.record, settings), self.options.trusted_proxies),
+            "node_builds": self.node_builds,
+        }
         changed = in_parallel(
             lambda host: node_config.configure(cluster, host, requests[host.login] | record, self.display), hosts
         )

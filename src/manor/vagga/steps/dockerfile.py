@@ -392,6 +392,8 @@ def _run_sandboxed(
     words += ["--proc", "/proc", "--dev", "/dev", "--dir", "/run", "--dir", "/tmp"]
     words += ["--bind", str(job), "/job", "--bind", str(cache), "/cache", "--bind", str(job / "etc"), "/etc"]
     words += ["--symlink", "/cache/tmp", "/var/tmp"]
+    if any(word.startswith("--secret=") for command in commands for word in command):
+        words += ["--tmpfs", "/cache/storage/overlay-containers"]  # where buildah copies a secret during its RUN
     words += [word for path in SYSTEM for word in ("--ro-bind-try", path, path)]
     words += [word for path, host in mounts.items() for word in ("--ro-bind", host, path)]
     environ = SANDBOX_ENVIRON | ({"SSL_CERT_FILE": CA_BUNDLE} if CA_BUNDLE in mounts else {})

@@ -32,6 +32,7 @@ from manor.verwalter.api.actions import require_role_allowed
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
+from manor.verwalter.images.builds import BuildApi
 from manor.verwalter.images.downloads import DownloadSlots, read_objects
 from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.peer_client import PATH, PeerClient
@@ -60,6 +61,7 @@ class DeliveryApi:
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
         here, leader = forwarding.anywhere, forwarding.by_leader_if_any
         return (
+            *BuildApi(self._store, self._require_sandbox_allowed).routes(forwarding),
             Route("GET", f"{PATH}/formats", here(lambda _request: {"manifest": list(HEADERS)})),
             Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=BEGIN_BYTES_MAX),
             Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False),

@@ -1,0 +1,1 @@
+"""Builds on a node. Start with `supervisor.py`, which runs as root and confines `worker.py`."""

@@ -1,0 +1,98 @@
+"""manor-build@.service: confine one build. Standard input is verwalter's connection, which only names the project.
+
+When it closes, this process exits and systemd kills the rest. All mounts are private, so nothing is left to clean up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import shutil
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Final
+
+from manor.builder import disk, sandbox
+from manor.builder.config import BuildConfig
+from manor.builder.network import create_network
+from manor.config.dialect import LITHOS
+from manor.config.errors import ManorError
+from manor.config.loader import load_file
+from manor.container.launch import create_user_namespace
+from manor.delivery.build_protocol import CACHES, CONFIG, Reply, receive, send_reply
+from manor.delivery.names import check_sandbox_name
+from manor.kernel import mounts, namespaces
+
+PROGRAMS: Final = {
+    "buildah": "buildah", "skopeo": "skopeo", "slirp4netns": "slirp4netns", "mkfs.ext4": "e2fsprogs",
+    "update-ca-certificates": "ca-certificates",
+}  # fmt: skip
+INSTALL: Final = 'apt-get update -q; apt-get install -qy --no-install-recommends -o DPkg::Lock::Timeout=600 "$@"'
+FREE_BYTES_MIN: Final = 1 << 30  # a cache is sparse, so its own limit does not protect the node
+POLL_S: Final = 0.5
+
+
+def main() -> None:
+    connection = socket.socket(fileno=os.dup(0))
+    with contextlib.suppress(EOFError, ConnectionError):
+        try:
+            _supervise(connection, receive(connection).decode(errors="replace"))
+        except (ManorError, OSError, subprocess.CalledProcessError) as error:
+            send_reply(connection, Reply(error=str(error)))
+            receive(connection)  # the request that reads it
+
+
+def _supervise(connection: socket.socket, project: str) -> None:
+    check_sandbox_name(project)
+    config = load_file(CONFIG, BuildConfig, LITHOS).value
+    _install_programs(connection)
+    limits = [f"CPUQuota={config.cpu_percent * (os.cpu_count() or 1)}%", f"MemoryMax={config.memory_percent}%"]
+    subprocess.run(["systemctl", "set-property", "--runtime", "manorbuild.slice", *limits], check=True)
+    while (cache := disk.try_lock(CACHES / f"{project}.img")) is None:
+        _keep_waiting(connection, f"waiting for another build of {project}")
+    disk.evict_caches(config)
+    namespaces.enter_private_mounts()
+    if not os.path.exists("/dev/net/tun"):  # the node is itself a container
+        sandbox.make_device(Path("/dev/net/tun"), 10, 200)
+    network = create_network(config.allow_networks)
+    users = create_user_namespace((sandbox.ID_MAP, sandbox.ID_MAP))
+    root = CACHES / ".root"
+    root.mkdir(exist_ok=True)
+    mounts.mount("root", root, "tmpfs", mounts.MS_NOSUID, "mode=755")
+    (root / "disk").mkdir()
+    disk.mount_cache(cache, config.disk, root / "disk", sandbox.FIRST_ID)
+    namespaces.unshare(namespaces.NEWPID)
+    if (worker := os.fork()) == 0:
+        sandbox.become_worker(root, network, users)
+    closed = select.poll()
+    closed.register(connection, select.POLLRDHUP)
+    while not closed.poll(POLL_S * 1000):
+        if os.waitpid(worker, os.WNOHANG)[0]:
+            raise ManorError(f"the build was killed; if it lacked memory, raise `memory-percent` in {CONFIG}")
+        if shutil.disk_usage(CACHES).free < FREE_BYTES_MIN:
+            os.kill(worker, 9)
+            raise ManorError(f"less than 1 GiB is free in {CACHES}; free some space")
+
+
+def _install_programs(connection: socket.socket) -> None:
+    """Only a node that builds needs them. apt has a unit of its own, so that Ctrl-C does not interrupt dpkg."""
+    if missing := [package for program, package in PROGRAMS.items() if not shutil.which(program)]:
+        unit = ["systemd-run", "--quiet", "--wait", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive"]
+        apt = subprocess.Popen([*unit, "sh", "-c", INSTALL, "sh", *missing], stdin=subprocess.DEVNULL)
+        while apt.poll() is None:
+            _keep_waiting(connection, f"installing {', '.join(missing)}")
+        if apt.returncode:
+            raise ManorError(f"apt cannot install {' '.join(missing)}; install them on this node")
+
+
+def _keep_waiting(connection: socket.socket, reason: str) -> None:
+    receive(connection)
+    time.sleep(POLL_S)
+    send_reply(connection, Reply(waiting=reason))
+
+
+if __name__ == "__main__":
+    main()

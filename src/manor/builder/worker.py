@@ -1,0 +1,169 @@
+"""The confined side of a build: keep a copy of the project, run vagga on it, and hand out the images."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import pyrage
+
+from manor.config.errors import ManorError
+from manor.delivery import build_protocol as protocol
+from manor.delivery.batches import decode_batch, read_batch
+from manor.delivery.build_protocol import File, Reply
+from manor.delivery.manifest import Manifest, build, hash_file
+from manor.delivery.names import check_id, is_relative_path
+from manor.delivery.upload import object_opener
+from manor.deployment.build_context import IMAGE_FILES, describe_file
+from manor.kernel.files import remove_tree
+from manor.vagga.inputs.build_credentials import VARIABLE
+
+DISK: Final = Path("/disk")
+VAGGA: Final = str(Path(sys.executable).with_name("vagga"))
+LINES_MAX: Final = 1000  # in a reply
+
+
+class ProjectCopy:
+    """The project's files as the client last listed them, with normalised modes."""
+
+    def __init__(self, root: Path, incoming: Path) -> None:
+        self.root, self._incoming = root, incoming
+        self._pending: dict[str, File] = {}
+
+    def sync(self, files: dict[str, File]) -> list[str]:
+        """Delete what differs, and return the hashes of the contents that are needed."""
+        if not all(is_relative_path(os.fsencode(path)) for path in files):
+            raise ManorError("the listing has a path outside of the project")
+        self._pending = dict(files)
+        self._prune("")
+        return sorted({file.content for file in self._pending.values() if file.kind in "fx"})
+
+    def _prune(self, prefix: str) -> None:
+        for path in {prefix + name for name in os.listdir(self.root / prefix)} - {".vagga"}:
+            if path not in self._pending or describe_file(self.root / path) != self._pending[path]:
+                remove_tree(self.root / path)
+            elif self._pending.pop(path).kind == "d":
+                self._prune(f"{path}/")
+
+    def store(self, batch: bytes) -> None:
+        for piece in decode_batch(batch):
+            check_id(piece.name)
+            with open(os.open(self._incoming / piece.name, os.O_WRONLY | os.O_CREAT), "wb") as file:
+                file.seek(piece.offset)
+                file.write(piece.content)
+
+    def complete(self) -> None:
+        for path, file in sorted(self._pending.items()):
+            target = self.root / path
+            if file.kind == "d":
+                target.mkdir()
+            elif file.kind == "l":
+                target.symlink_to(file.content)
+            elif hash_file(os.open(self._incoming / file.content, os.O_RDONLY)) != file.content:
+                raise ManorError(f"{path} changed during the upload; deploy again")
+            else:
+                shutil.copyfile(self._incoming / file.content, target)
+                target.chmod(0o755 if file.kind == "x" else 0o644)
+        self._pending = {}
+        for upload in self._incoming.iterdir():
+            upload.unlink()
+
+
+class Worker:
+    def __init__(self) -> None:
+        self._copy = ProjectCopy(DISK / "project", DISK / "tmp")
+        self._identity = pyrage.x25519.Identity.generate()
+        self._output: queue.Queue[str | Reply] = queue.Queue(10 * LINES_MAX)
+        self._manifests: dict[str, Manifest] = {}
+
+    def handle(self, message: protocol.Message) -> Reply:
+        match message:
+            case protocol.Sync(files):
+                return Reply(wanted=self._copy.sync(files), public_key=str(self._identity.to_public()))
+            case protocol.Upload(batch):
+                self._copy.store(batch)
+            case protocol.Build():
+                self._start(message)
+            case protocol.Poll():
+                return self._progress()
+            case protocol.Describe(image):
+                paths = {name: self._image(image) / name for name in IMAGE_FILES}
+                return Reply(files={name: path.read_bytes() for name, path in paths.items() if path.is_file()})
+            case protocol.Export(image, ranges):
+                root = self._image(image) / "root"
+                manifest = self._manifests[image] = self._manifests.get(image) or build(root)[0]
+                return Reply(
+                    content=read_batch(ranges, object_opener(root, manifest, None)) if ranges else manifest.text
+                )
+        return Reply()
+
+    def _image(self, name: str) -> Path:
+        return (self._copy.root / ".vagga" / name.rpartition(".")[0]).resolve().parent
+
+    def _start(self, request: protocol.Build) -> None:
+        self._copy.complete()
+        plain = pyrage.decrypt(request.credentials, [self._identity])
+        credentials = msgspec.msgpack.decode(plain, type=protocol.Credentials)
+        Path("/run/auth.json").write_bytes(credentials.logins)
+        (self._copy.root / ".vagga/generated.yaml").write_text(request.vagga_file)
+        settings = f"layers-max-size: {shutil.disk_usage(DISK).total // 4}"
+        environ = os.environ | {"REGISTRY_AUTH_FILE": "/run/auth.json", "VAGGA_SETTINGS": settings}
+        options = ["--builder=buildah", *["--refresh"] * request.refresh]
+        vagga = subprocess.Popen(
+            [VAGGA, "--file", ".vagga/generated.yaml", "_build", *options, *request.containers], cwd=self._copy.root,
+            env=environ | ({VARIABLE: credentials.secrets} if credentials.secrets else {}), stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, errors="replace",
+        )  # fmt: skip
+        threading.Thread(target=self._follow, args=(vagga,), daemon=True).start()
+
+    def _follow(self, vagga: subprocess.Popen[str]) -> None:
+        assert vagga.stdout is not None and vagga.stderr is not None
+        for line in filter(None, map(str.strip, vagga.stderr)):
+            self._output.put(line[:2000])
+        names = vagga.stdout.read().split()
+        self._output.put(Reply(error="the build failed") if vagga.wait() else Reply(images=names))
+
+    def _progress(self) -> Reply:
+        lines: list[str] = []
+        with contextlib.suppress(queue.Empty):
+            while len(lines) < LINES_MAX:
+                if isinstance(item := self._output.get(block=not lines, timeout=1), Reply):
+                    return msgspec.structs.replace(item, lines=lines)
+                lines.append(item)
+        return Reply(lines=lines)
+
+
+def _prepare_disk() -> None:
+    """On a crowded disk, drop downloads and buildah's layers first: finished images stay valid without them."""
+    for name in ("tmp", "home", "project"):
+        usage = shutil.disk_usage(DISK)
+        if (DISK / name).exists() and (name == "tmp" or usage.free < usage.total // 4):
+            remove_tree(DISK / name)
+        (DISK / name).mkdir(exist_ok=True)
+    (DISK / "project/.vagga").mkdir(exist_ok=True)
+
+
+def main() -> None:
+    connection, worker = socket.socket(fileno=0), Worker()
+    _prepare_disk()
+    with contextlib.suppress(EOFError, ConnectionError):
+        while True:
+            body = protocol.receive(connection)
+            try:
+                reply = worker.handle(msgspec.msgpack.decode(body, type=protocol.Message))
+            except (ManorError, OSError, msgspec.MsgspecError, pyrage.DecryptError) as error:
+                reply = Reply(error=str(error))
+            protocol.send_reply(connection, reply)
+
+
+if __name__ == "__main__":
+    main()

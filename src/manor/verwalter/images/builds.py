@@ -1,0 +1,151 @@
+"""`/v1/builds`: relay a deployer's messages to a confined build, and take its images into this node's store."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import shutil
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.delivery import build_protocol as protocol
+from manor.delivery.batches import BatchQueue
+from manor.delivery.manifest import parse
+from manor.delivery.names import ROLE
+from manor.delivery.times import format_times
+from manor.delivery.upload import wanted_ranges
+from manor.http.errors import HttpProblem
+from manor.http.message import Request, Response
+from manor.http.routes import Route
+from manor.verwalter.api.actions import require_role_allowed
+from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.images.store import ImageStore, in_delivery_thread
+
+PATH: Final = "/v1/builds/{project}"
+SESSIONS_MAX: Final = 16
+
+
+class _Session:
+    """A connection to manor-build@.service. Closing it ends the build."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self.writer, self._lock = reader, writer, asyncio.Lock()
+        self._expiry: asyncio.TimerHandle | None = None
+        self.imports: dict[str, asyncio.Task[str]] = {}
+
+    def renew(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry = asyncio.get_running_loop().call_later(protocol.LEASE_S, self.writer.transport.abort)
+
+    async def exchange(self, body: bytes) -> bytes:
+        async with self._lock:
+            self.writer.write(protocol.frame(body))
+            with contextlib.suppress(OSError, EOFError):
+                if (size := int.from_bytes(await self._reader.readexactly(4))) <= protocol.MESSAGE_BYTES_MAX:
+                    return await self._reader.readexactly(size)
+            self.writer.transport.abort()
+            raise HttpProblem(410, "the build has ended; deploy again")
+
+    async def export(self, message: protocol.Export) -> bytes:
+        reply = msgspec.msgpack.decode(await self.exchange(msgspec.msgpack.encode(message)), type=protocol.Reply)
+        if reply.error:
+            raise HttpProblem(422, reply.error)
+        return reply.content
+
+
+class BuildApi:
+    def __init__(self, store: ImageStore, require_sandbox_allowed: Callable[[str, Request], None]) -> None:
+        self._store, self._require_sandbox_allowed = store, require_sandbox_allowed
+        self._sessions: dict[tuple[str, str], _Session] = {}
+
+    def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
+        """Messages hold source files and credentials, so only the start of a build is in the audit log."""
+        here, limit = forwarding.anywhere, protocol.MESSAGE_BYTES_MAX
+        return (
+            Route("GET", PATH, here(self._describe), "dc"),
+            Route("POST", PATH, here(self._open), "dc"),
+            Route("POST", f"{PATH}/{{id}}", here(self._relay), "dc", limit, json_body=False, changes=False),
+            Route("POST", f"{PATH}/{{id}}/close", here(self._close), "dc", changes=False),
+            Route("POST", f"{PATH}/{{id}}/import", here(self._import), "dc", limit, json_body=False, changes=False),
+        )
+
+    def _describe(self, request: Request) -> Any:
+        cache = protocol.CACHES / f"{_project(request)}.img"
+        last_used = cache.stat().st_mtime if os.path.exists(cache) else 0.0
+        host = protocol.BuildHost(
+            protocol.CONFIG.exists(), os.uname().machine, bool(shutil.which("buildah")), last_used
+        )
+        return msgspec.to_builtins(host)
+
+    async def _open(self, request: Request) -> Any:
+        project, id = _project(request), secrets.token_hex(16)
+        self._sessions = {key: session for key, session in self._sessions.items() if not session.writer.is_closing()}
+        if len(self._sessions) >= SESSIONS_MAX:
+            raise HttpProblem(429, f"this node has {SESSIONS_MAX} builds already; try again later")
+        try:
+            session = self._sessions[project, id] = _Session(*await asyncio.open_unix_connection(protocol.SOCKET))
+        except OSError as error:
+            raise HttpProblem(500, f"{protocol.SOCKET}: {error.strerror}; start manor-build.socket") from error
+        session.renew()
+        session.writer.write(protocol.frame(project.encode()))
+        return {"id": id}
+
+    def _session(self, request: Request) -> _Session:
+        if (session := self._sessions.get((_project(request), request.parameters["id"]))) is None:
+            raise HttpProblem(410, "the build has ended; deploy again")
+        session.renew()
+        return session
+
+    async def _relay(self, request: Request) -> Response:
+        """An empty message only renews the lease."""
+        session = self._session(request)
+        reply = await asyncio.shield(session.exchange(request.body)) if request.body else b""
+        return Response(body=reply, content_type="application/octet-stream")
+
+    def _close(self, request: Request) -> Any:
+        self._session(request).writer.transport.abort()
+        return {"ok": True}
+
+    async def _import(self, request: Request) -> Any:
+        """Start or follow the import of an image. The body has its name and file times. Its id marks the end."""
+        session, sandbox = self._session(request), _project(request)
+        self._require_sandbox_allowed(sandbox, request)
+        try:
+            name, times = msgspec.msgpack.decode(request.body, type=tuple[str, dict[bytes, int]])
+            if name not in session.imports:
+                session.imports[name] = asyncio.create_task(self._copy_image(session, sandbox, name, times))
+            done, _ = await asyncio.wait([session.imports[name]], timeout=10)
+            return {"id": session.imports[name].result() if done else None}
+        except HttpProblem:
+            raise
+        except (ManorError, OSError, msgspec.MsgspecError) as error:
+            raise HttpProblem(422, str(error)) from error
+
+    async def _copy_image(self, session: _Session, sandbox: str, name: str, times: dict[bytes, int]) -> str:
+        """The build is trusted no more than a client: the receiver verifies all of it."""
+        receiver, text = self._store.receiver, await session.export(protocol.Export(name))
+        manifest = await in_delivery_thread(parse, text)
+        begun = await in_delivery_thread(receiver.begin, sandbox, name, text)
+        if begun["state"] != "have":
+            image, batches = (sandbox, name, manifest.id), BatchQueue(wanted_ranges(manifest, begun))
+            while batch := batches.take():
+                await in_delivery_thread(receiver.write, *image, await session.export(protocol.Export(name, batch)))
+                batches.record(batch, 0.0)
+            listed = format_times(times.get(entry.path, 0) for entry in manifest.entries)
+            await in_delivery_thread(receiver.set_times, *image, listed)
+            await in_delivery_thread(receiver.commit, *image)
+            self._store.report_change()
+        return manifest.id
+
+
+def _project(request: Request) -> str:
+    if not ROLE.fullmatch(project := request.parameters["project"]):
+        raise HttpProblem(400, "not a valid project name")
+    require_role_allowed(project, request)
+    return project

@@ -1,0 +1,104 @@
+"""The real sandbox and worker, without a node: the context's transfer, a build, and what a build can see."""
+
+import contextlib
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pyrage
+import pytest
+
+import manor
+from manor.compose.yaml_output import Tagged, dump
+from manor.delivery import build_protocol as protocol
+from manor.delivery.manifest import parse
+from manor.deployment.build_context import BuildContext
+from tests.vagga.oci_images import busybox_layer, write_layout
+
+CONTAINERS = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})]}}
+LAUNCH = """
+import os, sys
+from pathlib import Path
+from manor.builder import disk, sandbox
+from manor.container.launch import create_user_namespace
+from manor.kernel import mounts, namespaces
+place, *shared = map(Path, sys.argv[1:])
+sandbox.SHARED += tuple(str(path)[1:] for path in shared if not path.is_relative_to("/usr"))
+namespaces.enter_private_mounts()
+network, users = namespaces.new_network_namespace(), create_user_namespace((sandbox.ID_MAP, sandbox.ID_MAP))
+(root := place / "root").mkdir(exist_ok=True)
+mounts.mount("root", root, "tmpfs", 0, "mode=755")
+(root / "disk").mkdir()
+while (cache := disk.try_lock(place / "cache.img")) is None:
+    pass
+disk.mount_cache(cache, 256 << 20, root / "disk", sandbox.FIRST_ID)
+namespaces.unshare(namespaces.NEWPID)
+if os.fork() == 0:
+    sandbox.become_worker(root, network, users)
+os.wait()
+"""
+
+
+@contextlib.contextmanager
+def worker(place):
+    ours, theirs = socket.socketpair()
+    shared = {sys.prefix, sys.base_prefix, str(Path(manor.__file__).parents[1])}
+    with subprocess.Popen([sys.executable, "-c", LAUNCH, place, *shared], stdin=theirs), ours:
+        theirs.close()
+
+        def ask(message):
+            ours.sendall(protocol.frame(msgspec.msgpack.encode(message)))
+            return msgspec.msgpack.decode(protocol.receive(ours), type=protocol.Reply)
+
+        yield ask
+
+
+def build(ask, project):
+    """Return the paths that were sent, the last reply and the output."""
+    files = BuildContext(project, CONTAINERS).files
+    synced = ask(protocol.Sync(files))
+    sent = {path: file.content for path, file in files.items() if file.content in synced.wanted}
+    ask(
+        protocol.Upload(
+            msgspec.msgpack.encode([(name, 0, (project / path).read_bytes()) for path, name in sent.items()])
+        )
+    )
+    recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
+    credentials = pyrage.encrypt(msgspec.msgpack.encode(protocol.Credentials(b"{}", "")), [recipient])
+    reply, lines = ask(protocol.Build(dump({"containers": CONTAINERS}), ["app"], False, credentials)), []
+    while not reply.error and reply.images is None:
+        lines += (reply := ask(protocol.Poll())).lines
+    return set(sent), reply, "\n".join(lines)
+
+
+def test_context_follows_dockerignore_and_leaves_out_private_files(tmp_path):
+    for name, text in {"Dockerfile": "FROM r.test/a\n", ".dockerignore": "*.log\n", "a.log": "", ".env": ""}.items():
+        (tmp_path / name).write_text(text)
+    context = BuildContext(tmp_path, CONTAINERS, frozenset({tmp_path / ".env"}))
+    assert (set(context.files), context.registries) == ({"Dockerfile", ".dockerignore"}, {"r.test"})
+
+
+@pytest.mark.slow
+@pytest.mark.system
+def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
+    first, second = tmp_path / "first", tmp_path / "second"
+    write_layout(first / "base", [busybox_layer()])
+    (first / "Dockerfile").write_text("FROM oci:base\nRUN cat /proc/sys/kernel/random/uuid > /random\n")
+    with worker(tmp_path) as ask:
+        sent, built, output = build(ask, first)
+        assert built.images and "base/index.json" in sent, (built, output)
+        assert b"random" in {entry.path for entry in parse(ask(protocol.Export(built.images[0])).content).entries}
+    shutil.copytree(first, second)
+    (second / "Dockerfile").chmod(0o600)
+    os.utime(second / "Dockerfile", (1, 1))
+    with worker(tmp_path) as ask:
+        sent, again, _ = build(ask, second)
+        assert (sent, again.images) == (set(), built.images)
+        (second / "Dockerfile").write_text("FROM oci:base\nRUN busybox head -c 300000000 /dev/urandom > /large\n")
+        sent, failed, output = build(ask, second)
+        assert sent == {"Dockerfile"} and failed.error
+        assert "No space left" in output or "I/O error" in output, output
