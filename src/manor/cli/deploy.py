@@ -45,6 +45,7 @@ def _arguments(parser: Parser) -> None:
     add("--rollback", action="store_true", help="as `manor rollback`, to --version or the one that served before")
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add_builder_option(parser)
+    add("--backup", action="store_true", help="back up the volumes first, and stop if that fails; needs root on nodes")
     add("--dry-run", action="store_true", help="build, and list what would change on the cluster")
     add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
     add = parser.add_mutually_exclusive_group().add_argument
@@ -184,6 +185,11 @@ def _roll_out(
             for line in describe_changes(agent, one, destination(present.get(one.name) or {}), counts):
                 display.say(f"{one.name}: {line}")
         return 0
+    if vars(options).get("backup"):
+        from manor.cli.backup_first import back_up_roles
+        from manor.cli.volume_transfer import Transfer
+
+        back_up_roles(Transfer(cluster, agent, display.say), [release.name for release in changed])
     version = options.version or next_version(present, datetime.now(UTC))
     for one in changed:
         check_role_version(one.name, version)

@@ -1,0 +1,49 @@
+"""The client's side of drills, `doctor` and `deploy --backup`. SSH is replaced by a call of the node's real side."""
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from manor.backup import on_node
+from manor.cli import backup
+from manor.cli.backup_first import back_up_roles
+from manor.cli.backup_nodes import BackupNodes
+from manor.cli.doctor.backups import check_backups
+from manor.cli.volume_transfer import Transfer
+from manor.config.errors import ManorError
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from tests.backup.test_node import KEY, configure, node  # noqa: F401
+
+pytestmark = [pytest.mark.system, pytest.mark.slow]
+
+
+def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(node, monkeypatch):  # noqa: F811
+    keys = (KEY, "shop/cache", "blog/data")
+    schedule = {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}, "blog": {"sandbox": "blog"}}}
+    node.schedule_file.write_bytes(msgspec.json.encode({"data": schedule}))
+    inventory = Inventory({key: VolumeInfo(key, "a") for key in keys}, {"a"})
+    monkeypatch.setattr(Transfer, "schedule", lambda _: schedule)
+    monkeypatch.setattr(Transfer, "pins", lambda _: dict.fromkeys(keys, SimpleNamespace(host="a", exists=True)))
+    monkeypatch.setattr(BackupNodes, "inventory", lambda _: inventory)
+    monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(node, request))
+    host, lines = SimpleNamespace(login="a"), []
+    cluster = SimpleNamespace(file=SimpleNamespace(hosts=[host]), any_agent=lambda: None)
+    transfer = Transfer(cluster, None, lines.append)
+    options = SimpleNamespace(name="shop", project_name=None)
+    context = SimpleNamespace(cluster=cluster, agent=None, options=options, warn=lines.append)
+
+    def lacking():
+        return [finding.text.partition(";")[0] for finding in check_backups(cluster, [host])]
+
+    assert lacking() == ["none of blog/data, shop/data"]
+    assert backup._drill(context) == 1
+    assert "has no backup" in lines.pop()
+
+    back_up_roles(transfer, ["shop"])
+    assert lines == [f"{KEY}: saved as {node.status(KEY).snapshot[:8]} (live)"]
+    assert lacking() == ["none of blog/data"]
+
+    configure(node, "old", key="wrong")
+    with pytest.raises(ManorError, match=f"nothing was deployed, because the backup of {KEY} failed"):
+        back_up_roles(transfer, ["shop"])
