@@ -13,10 +13,12 @@ import pyrage
 import pytest
 
 import manor
+from manor.builder.network import ruleset
 from manor.compose.yaml_output import Tagged, dump
 from manor.delivery import build_protocol as protocol
 from manor.delivery.manifest import parse
 from manor.deployment.build_context import BuildContext
+from manor.kernel import namespaces, netlink
 from tests.vagga.oci_images import busybox_layer, write_layout
 
 CONTAINERS = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})]}}
@@ -102,3 +104,36 @@ def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
         sent, failed, output = build(ask, second)
         assert sent == {"Dockerfile"} and failed.error
         assert "No space left" in output or "I/O error" in output, output
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("allowed", "reached"),
+    [
+        ([], {"203.0.113.1"}),
+        (["10.9.0.0/16", "169.254.0.0/16"], {"203.0.113.1", "10.9.0.1"}),
+        (["10.9.0.2"], {"203.0.113.1", "10.9.0.2"}),
+    ],
+)
+def test_rules_admit_public_and_allowed_addresses(allowed, reached):
+    """All addresses belong to a mock server in a network namespace without any link."""
+    nodes, addresses = ["10.9.0.2", "203.0.113.2"], ["203.0.113.1", "10.9.0.1", "169.254.77.7"]
+    rules = ruleset(nodes, allowed).replace("oif lo accept", "tcp sport 8099 accept\nicmp type destination-unreachable accept")
+
+    def probe():
+        netlink.set_up("lo")
+        for address in (*nodes, *addresses):
+            subprocess.run(["ip", "address", "add", f"{address}/32", "dev", "lo"], check=True)
+        subprocess.run(["/usr/sbin/nft", "-f", "-"], input=rules.encode(), check=True)
+        found = set()
+        with socket.create_server(("", 8099)):
+            for address in (*nodes, *addresses):
+                with contextlib.suppress(OSError), socket.create_connection((address, 8099), 5):
+                    found.add(address)
+        return found
+
+    namespace = namespaces.new_network_namespace()
+    try:
+        assert namespaces.in_network_namespace(namespace, probe) == reached
+    finally:
+        os.close(namespace)

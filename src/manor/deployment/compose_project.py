@@ -82,6 +82,11 @@ class ComposeDeployment:
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
             self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
 
+    @property
+    def restricted_to(self) -> str | None:
+        """The architecture that `prepare` chose, in a cluster that has several."""
+        return self._facts.restricted_to
+
     def show(self, what: str, cluster: str) -> str:
         if what == "compose":
             self._print_warnings()

@@ -76,7 +76,7 @@ class NodeBuild:
     def __init__(self, agent: Client, compose: ComposeDeployment, display: Display) -> None:
         self._agent, self._compose, self._display = agent, compose, display
         machine = agent.get(f"/v1/delivery/base/{compose.name}")["machine"]
-        self._architecture = ARCHITECTURES.get(machine, machine)
+        self._architecture = compose.restricted_to or ARCHITECTURES.get(machine, machine)
         self._node = choose_node(agent, compose.name, self._architecture)
         self._query, self._closed = f"?node={quote(self._node)}", threading.Event()
         path = f"/v1/builds/{compose.name}"
