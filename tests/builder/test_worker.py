@@ -118,7 +118,9 @@ def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
 def test_rules_admit_public_and_allowed_addresses(allowed, reached):
     """All addresses belong to a mock server in a network namespace without any link."""
     nodes, addresses = ["10.9.0.2", "203.0.113.2"], ["203.0.113.1", "10.9.0.1", "169.254.77.7"]
-    rules = ruleset(nodes, allowed).replace("oif lo accept", "tcp sport 8099 accept\nicmp type destination-unreachable accept")
+    rules = ruleset(nodes, allowed).replace(
+        "oif lo accept", "tcp sport 8099 accept\nicmp type destination-unreachable accept"
+    )
 
     def probe():
         netlink.set_up("lo")
