@@ -88,11 +88,14 @@ class Deployer:
     def __init__(self, cluster, directory, trust):
         self.cluster, self.directory, self._trust = cluster, directory, trust
 
+    @property
+    def environ(self):
+        return {"XDG_CONFIG_HOME": str(self.directory), "MANOR_SSH_COMMAND": " ".join(self.cluster.ssh)}
+
     def manor(self, project, *words, status=0):
         """Run a command and return its output, or its errors if it is meant to fail. `status=None` accepts any."""
-        own = {"XDG_CONFIG_HOME": str(self.directory), "MANOR_SSH_COMMAND": " ".join(self.cluster.ssh)}
-        command = [Path(sys.executable).with_name("manor"), *words]
-        done = subprocess.run(command, cwd=project, env=os.environ | own, input="", capture_output=True, text=True)
+        command, environ = [Path(sys.executable).with_name("manor"), *words], os.environ | self.environ
+        done = subprocess.run(command, cwd=project, env=environ, input="", capture_output=True, text=True)
         assert status in (None, done.returncode), done.stdout + done.stderr
         return done.stderr if status else done.stdout
 

@@ -14,6 +14,7 @@ from tests.lithos.stand_ins.images import CACHE, unpacked_packages
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 REQUIREMENTS = Path(__file__).parents[2] / "examples/django/requirements.txt"
+PYTHON = Path("/usr/bin/python3").resolve()
 PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin"
 UNUSED = re.compile(r"/(test|idlelib|lib2to3|ensurepip|config-3.*|gis|admin|man|locale/(?!en$|__)\w+)$")
 
@@ -80,21 +81,23 @@ def write_postgres(place, *more_layers):
 
 def write_python(place, *more_layers, requirements=REQUIREMENTS):
     """This machine's Python, with the requirements already installed: by default Django, gunicorn and psycopg."""
-    python = Path("/usr/bin/python3").resolve()
-    packages = CACHE / f"{python.name}-{hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]}"
+    packages = CACHE / f"{PYTHON.name}-{hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]}"
     CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked_directory(CACHE):
         if not packages.exists():
             remove_tree(partial := CACHE / "partial")
-            install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps"]
+            install = [sys.executable, "-m", "pip", "--python", PYTHON, "install", "--quiet", "--no-deps"]
             subprocess.run([*install, "--target", partial / "packages", "-r", requirements], check=True)
             partial.rename(packages)
-    library = f"usr/lib/{python.name}"
-    for_wheels = (f"usr/lib/*-linux-gnu/lib{name}.so.?" for name in ("pthread", "dl", "rt", "resolv"))
-    layers = [
+    layers = [*python_layers(), files_layer(packages, "packages", into="opt/"), *more_layers]
+    write_layout(place, layers, Env=[f"{PATH}:/opt/packages/bin", "PYTHONPATH=/opt/packages"])
+
+
+def python_layers():
+    name = PYTHON.name
+    for_wheels = (f"usr/lib/*-linux-gnu/lib{library}.so.?" for library in ("pthread", "dl", "rt", "resolv"))
+    return [
         busybox_layer(),
-        files_layer(Path("/"), f"usr/bin/{python.name}", library, f"{library}/lib-dynload/*", *for_wheels),
-        files_layer(packages, "packages", into="opt/"),
-        layer(f"usr/bin/python -> {python.name}", f"usr/bin/python3 -> {python.name}"),
+        files_layer(Path("/"), f"usr/bin/{name}", f"usr/lib/{name}", f"usr/lib/{name}/lib-dynload/*", *for_wheels),
+        layer(f"usr/bin/python -> {name}", f"usr/bin/python3 -> {name}"),
     ]
-    write_layout(place, [*layers, *more_layers], Env=[f"{PATH}:/opt/packages/bin", "PYTHONPATH=/opt/packages"])

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
+import string
 import subprocess
+import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -12,10 +15,14 @@ from pathlib import Path
 from manor.demo.base_image import base_tree
 from manor.demo.cluster import Cluster, clean
 from manor.demo.main import CACHE
+from manor.demo.state_file import NoCluster
+
+_LETTERS = itertools.cycle(string.ascii_lowercase)
 
 
 def label() -> str:
-    return f"t{os.getpid() % 1_000_000}"
+    """A name for a new cluster."""
+    return f"t{os.getpid() % 1_000_000}{next(_LETTERS)}"
 
 
 @contextlib.contextmanager
@@ -23,9 +30,10 @@ def machines(
     count: int, directory: Path | None = None, kept: Mapping[str, Path] = {}, base: Path | None = None
 ) -> Iterator[Cluster]:
     """Yield a cluster of `count` booted nodes. `kept`: as for `Cluster.create`."""
-    place = directory or Path(f"/var/lib/manor-test-cluster-{os.getpid()}")
+    own = label()
+    place = directory or Path(f"/var/lib/manor-test-cluster-{own}")
     base = base or base_tree(CACHE, lambda line: None)
-    cluster = Cluster.create(place, label=label(), count=count, kept=kept)
+    cluster = Cluster.create(place, label=own, count=count, kept=kept)
     try:
         for name in cluster.names:
             cluster.make_disk(name, base)
@@ -33,5 +41,14 @@ def machines(
             list(pool.map(cluster.start_node, cluster.names))
         yield cluster
     finally:
+        with contextlib.suppress(NoCluster):
+            stopped = Cluster.open(place)
+            for name in stopped.names:
+                stopped.kill_node(name)
+        with contextlib.suppress(FileNotFoundError):
+            (place / "nodes").rename(place / "deleted")
         clean(place)
-        subprocess.run(["rm", "-rf", place], check=True)
+        deleting = threading.Thread(target=subprocess.run, args=[["rm", "-rf", "--one-file-system", place]])
+        deleting.start()  # disks full of images take a minute, which the next test need not wait for
+        if directory is not None:
+            deleting.join()
