@@ -30,6 +30,7 @@ BENCHMARKS = (
     "verwalter_round",
     "cluster_scale",
     "volume_move",
+    "backup",
     "service_network",
     "ingress",
     "delivery",
