@@ -64,6 +64,12 @@ services:
 volumes:
   pages: {x-manor: {backup: {schedule: every 10s, service: store, command: busybox tar c -C /data .}}}
 """
+ROUTES = """
+services:
+  web:
+    x-manor:
+      routes: [{domain: shop.example.com, port: 8000, path: /health, hsts: true, basic-auth: {ann: "${DB_PASSWORD}"}}]
+"""
 
 
 def checkout(directory):
@@ -135,6 +141,30 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
     assert curl(user, "node2", f"https://{DOMAIN}/health", "--write-out", "%{http_version}") == "2"
     query = ("cantal", "query", f'manor_ingress_requests_total{{version="{release}"}}')
     wait_until("metrics", lambda: user.page("node2") and "node2" in user.cluster.run("node2", *query), within_s=90)
+    check_routes_and_maintenance(user, project)
+
+
+def check_routes_and_maintenance(user, project):
+    manor = partial(user.manor, project)
+
+    def every_node_responds(path, expected, *options):
+        summary = ("--no-fail", "-o/dev/null", "-w%{http_code} %header{strict-transport-security}", *options)
+        for node in user.cluster.names:
+            request = partial(curl, user, node, f"https://{DOMAIN}{path}", *summary)
+            wait_until(f"{expected} for {path} on {node}", lambda get=request: get() == expected, within_s=90)
+
+    (project / "routes.yaml").write_text(ROUTES)
+    manor("deploy", "-f", "compose.yaml", "-f", "routes.yaml")
+    every_node_responds("/health", "401 max-age=31536000")
+    every_node_responds("/health", "200 max-age=31536000", "-uann:nor-this")
+    every_node_responds("/", "200 ")
+
+    (project / "maintenance.html").write_text("Back soon")
+    manor("maintenance", "on")
+    every_node_responds("/", "503 ")
+    assert curl(user, "node1", f"https://{DOMAIN}/", "--no-fail") == "Back soon"
+    manor("maintenance", "off")
+    every_node_responds("/", "200 ")
 
 
 def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
