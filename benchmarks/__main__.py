@@ -36,6 +36,7 @@ BENCHMARKS = (
     "delivery",
     "delivery_scale",
     "compose_deploy",
+    "against_docker",
     "pages_frames",
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -17,6 +18,7 @@ NAMES = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py") if "def 
 
 
 MARKS = {
+    "against_docker": pytest.mark.skipif(not os.environ.get("MANOR_TARGETS"), reason="boots Docker: MANOR_TARGETS=1"),
     "compose_deploy": (pytest.mark.alone("cluster"), pytest.mark.timeout(1200)),
 }
 

@@ -1,0 +1,226 @@
+"""`manor deploy` beside `docker compose up --build`, with the same project and one node each.
+
+Docker builds on its node. manor builds on this machine and delivers the image. Both are reached over SSH.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from benchmarks.measure import Row, Size
+from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images
+from manor.demo.cluster import Cluster
+from tests.compose.deployment import Deployer
+from tests.demo import docker
+from tests.demo.machines import machines
+
+PEER = "Docker Compose"
+REQUEST_EVERY_S = 0.02
+ANSWER_WITHIN_S = 300.0
+SMALL = Shape("small", megabytes=198, files=6000)
+FULL = Shape("full", megabytes=500, files=30_000, built=4, pulled=4, is_stateful=True)
+TENTH = replace(FULL, name="tenth", megabytes=50, files=3000)
+SINGLE = replace(FULL, name="single", built=1, is_stateful=False)
+# $1 matches the daemons' units. Containers have other pid namespaces.
+PSS_KIB = """
+ps -eo pid=,pidns=,unit= | awk -v own=$(ps -o pidns= 1) -v units="$1" '$2 == own && $3 ~ units {print $1}' |
+while read pid; do cat /proc/$pid/smaps_rollup || true; done | awk '/^Pss:/ {sum += $2} END {print sum}'
+"""
+
+
+@dataclass(slots=True)
+class Update:
+    """What one command did. Times are seconds since its start."""
+
+    returned_s: float = 0.0
+    answered_s: float = 0.0
+    failed_requests: int = 0
+    stateful_downtime_s: float = 0.0
+    stages: dict[str, float] = field(default_factory=dict)  # when each one ended
+
+
+class Docker:
+    images, units = "", "^(docker|containerd)"
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+
+    def load(self, project: Path) -> None:
+        for name in ("base", "runtime"):
+            archive = project / f"images/{name}.tar"
+            copy = ["skopeo", "copy", "--quiet", f"oci:{project}/images/{name}", f"docker-archive:{archive}:{name}"]
+            subprocess.run(copy, check=True)
+            docker.run(self.cluster, "docker load", archive.read_bytes())
+            archive.unlink()
+
+    def directory(self, _project: Path) -> Path:
+        return self.cluster.file(self.cluster.names[0], "/root/app")
+
+    def deploy(self, _project: Path) -> dict[str, float]:
+        command = [*self.cluster.ssh, self.cluster.names[0], "cd app && docker compose up --detach --build"]
+        subprocess.run(command, check=True, capture_output=True)
+        return {}
+
+    def remove(self, _project: Path) -> None:
+        docker.run(self.cluster, "docker compose down")
+
+
+class Manor:
+    images, units = "oci:images/", "^(lithos|cantal|verwalter|manor)"
+
+    def __init__(self, cluster: Cluster, home: Path) -> None:
+        self.cluster, self._user = cluster, Deployer(cluster, home, trust=None)
+        self._user.manor(home, "setup", *cluster.names)
+
+    def directory(self, project: Path) -> Path:
+        return project
+
+    def deploy(self, project: Path) -> dict[str, float]:
+        """Return when each stage ended, going by the subjects of the progress events."""
+        seen: dict[str, list[float]] = {}
+        command = [Path(sys.executable).with_name("manor"), "deploy", "--json", "--builder=buildah"]
+        began, environ = time.monotonic(), os.environ | self._user.environ
+        with subprocess.Popen(command, cwd=project, env=environ, stdout=subprocess.PIPE) as running:
+            for line in running.stdout or ():
+                seen.setdefault(json.loads(line).get("node"), []).append(time.monotonic() - began)
+        if running.returncode:
+            raise subprocess.CalledProcessError(running.returncode, command)
+        build, transfer, rollout = (seen.get(name, [0.0]) for name in ("build", self.cluster.names[0], project.name))
+        return {"start-up": build[0], "build and import": build[-1], "transfer": transfer[-1], "scheduling": rollout[0]}
+
+    def remove(self, project: Path) -> None:
+        self._user.manor(project, "down", "--yes")
+
+
+def run(size: Size) -> Iterable[Row]:
+    with contextlib.ExitStack() as stack:
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="manor-bench-", dir="/var/tmp")))
+        sides = Manor(stack.enter_context(machines(1)), home), Docker(stack.enter_context(docker.docker_node()))
+        runs = 3 if size is Size.FULL else 1
+        with _deployed(sides, home, SMALL) as project:
+            yield from _small_rows(project, runs)
+        answered = {}
+        for shape in (TENTH, SINGLE, FULL) if size is Size.FULL else (TENTH,):
+            with _deployed(sides, home, shape) as project:
+                ours, peers = project.measure(runs, code=True)
+                answered[shape] = ours.answered_s
+                what = f"{shape.built} of {shape.built + shape.pulled} services, {shape.megabytes} MB"
+                yield Row(f"one line, {what}", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
+                if shape.is_stateful:
+                    figures = ours.stateful_downtime_s, "s", PEER, peers.stateful_downtime_s
+                    yield Row("  downtime of the service with a volume", *figures, at_most=1.2)
+                    ours, peers = project.measure(runs, setting=True)
+                    yield Row("  a setting alone", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
+        if size is Size.FULL:
+            yield Row("four services from one Dockerfile", answered[FULL], "s", "one", answered[SINGLE], at_most=1.2)
+            yield Row("ten times the image size", answered[FULL], "s", "a tenth", answered[TENTH], at_most=2)
+
+
+def _small_rows(project: Project, runs: int) -> Iterator[Row]:
+    ours, peers = project.measure(runs, code=True)
+    figures = ours.answered_s, "s", PEER, peers.answered_s
+    yield Row("one line, until the new code answers", *figures, at_most=1.5, note=_profile(ours))
+    note = f"{PEER}: {peers.failed_requests}"
+    yield Row("  failed meanwhile", ours.failed_requests, "requests", at_most=0, note=note)
+    yield Row("  until the command returns", ours.returned_s, "s", PEER, peers.returned_s)
+    ours, peers = project.measure(runs)
+    yield Row("no change", ours.returned_s, "s", PEER, peers.returned_s, at_most=1.5)
+    our_mib, peer_mib = map(_daemons_mib, project.sides)
+    yield Row("memory of the node's daemons (PSS)", our_mib, "MiB", PEER, peer_mib)
+
+
+@dataclass(slots=True)
+class Project:
+    sides: tuple[Manor, Docker]
+    directory: Path
+    shape: Shape
+    version: int = 0
+    setting: int = 0
+
+    def measure(self, runs: int, *, code: bool = False, setting: bool = False) -> list[Update]:
+        """Deploy a change on both sides in turn, and return each side's median run."""
+        rounds = []
+        for _ in range(runs):
+            self.version, self.setting = self.version + code, self.setting + setting
+            rounds.append([self._update(side) for side in self.sides])
+        return [_median(updates) for updates in zip(*rounds, strict=True)]
+
+    def _update(self, side: Manor | Docker) -> Update:
+        for name, text in project_files(self.shape, side.images, self.version, self.setting).items():
+            (side.directory(self.directory) / name).write_text(text)
+        address, wanted = side.cluster.address(side.cluster.names[0]), f"{self.version} {self.setting}"
+        ports, has_returned = [WEB_PORT, *[STATEFUL_PORT] * self.shape.is_stateful], threading.Event()
+        with ThreadPoolExecutor() as pool:
+            began = time.monotonic()
+            clients = [pool.submit(_request_until, address, port, wanted, has_returned) for port in ports]
+            try:
+                update = Update(stages=side.deploy(self.directory), returned_s=time.monotonic() - began)
+            finally:
+                has_returned.set()
+            web, *stateful = (client.result() for client in clients)
+        update.answered_s = next(at for at, body in web if body == wanted) - began
+        update.failed_requests = sum(body is None for _, body in web)
+        for responses in stateful:
+            served = [began, *(at for at, body in responses if body is not None)]
+            update.stateful_downtime_s = max(later - earlier for earlier, later in itertools.pairwise(served))
+        return update
+
+
+@contextlib.contextmanager
+def _deployed(sides: tuple[Manor, Docker], home: Path, shape: Shape) -> Iterator[Project]:
+    project = Project(sides, home / shape.name, shape)
+    write_images(project.directory / "images", shape)
+    sides[1].load(project.directory)
+    project.measure(1)
+    yield project
+    for side in sides:
+        side.remove(project.directory)
+
+
+def _request_until(address: str, port: int, wanted: str, may_end: threading.Event) -> list[tuple[float, str | None]]:
+    """Return the time and body of each response, or None for a failure."""
+    responses: list[tuple[float, str | None]] = []
+    deadline = time.monotonic() + ANSWER_WITHIN_S
+    while not (responses and responses[-1][1] == wanted and may_end.is_set()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"port {port} of {address} does not answer `{wanted}`")
+        body = None
+        connection = http.client.HTTPConnection(address, port, timeout=1)
+        with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(connection):
+            connection.request("GET", "/")
+            body = connection.getresponse().read().decode()
+        responses.append((time.monotonic(), body))
+        time.sleep(REQUEST_EVERY_S)
+    return responses
+
+
+def _median(updates: tuple[Update, ...]) -> Update:
+    """The median run by its duration, with the most failed requests of any."""
+    middle = statistics.median_low(update.returned_s for update in updates)
+    median = next(update for update in updates if update.returned_s == middle)
+    return replace(median, failed_requests=max(update.failed_requests for update in updates))
+
+
+def _profile(update: Update) -> str:
+    ends = update.stages | {"start": update.answered_s, "checks": update.returned_s}
+    spans = zip(ends, itertools.pairwise([0.0, *ends.values()]), strict=True)
+    return ", ".join(f"{stage} {end - start:.1f}" for stage, (start, end) in spans)
+
+
+def _daemons_mib(side: Manor | Docker) -> float:
+    command = [*side.cluster.ssh, side.cluster.names[0], f"sh -s '{side.units}'"]
+    return int(subprocess.run(command, input=PSS_KIB, capture_output=True, text=True, check=True).stdout) / 1024
