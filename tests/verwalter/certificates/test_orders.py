@@ -76,14 +76,7 @@ class World:
         return node.describe()[0]
 
 
-@pytest.fixture
-def world(tmp_path, monkeypatch, request):
-    class Ingress(BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.send_response(200 if made.answers else 404)
-            self.end_headers()
-            self.wfile.write(f"{self.path.rpartition('/')[2]}.{made.nodes['a'].thumbprint}".encode())
-
+def make_world(directory, monkeypatch, pebble):
     async def resolve(_domain):
         return made.addresses
 
@@ -97,11 +90,23 @@ def world(tmp_path, monkeypatch, request):
     monkeypatch.setattr(probe, "resolve", resolve)
     monkeypatch.setattr(probe, "TIMEOUT_S", 60.0)
     monkeypatch.setattr(replica, "RETRY_S", 0.0)
+    made = World(directory, pebble)
+    return made
+
+
+@pytest.fixture
+def world(tmp_path, monkeypatch, request):
+    class Ingress(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200 if made.answers else 404)
+            self.end_headers()
+            self.wfile.write(f"{self.path.rpartition('/')[2]}.{made.nodes['a'].thumbprint}".encode())
+
     with (
         Pebble(tmp_path, **getattr(request, "param", {})) as pebble,
         ThreadingHTTPServer(("127.0.0.1", pebble.http_port), Ingress) as ingress,
     ):
-        made = World(tmp_path, pebble)
+        made = make_world(tmp_path, monkeypatch, pebble)
         threading.Thread(target=ingress.serve_forever, daemon=True).start()
         yield made
         ingress.shutdown()

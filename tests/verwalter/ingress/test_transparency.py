@@ -3,9 +3,11 @@
 import hashlib
 import json
 import socket
+import ssl
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +16,8 @@ from manor.verwalter.ingress.proxies import parse_proxies
 from manor.verwalter.ingress.routes import declared_routes
 from manor.verwalter.ingress.runner import NGINX
 from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.verwalter.certificates.pebble import Pebble
+from tests.verwalter.certificates.test_orders import DAY, make_world
 from tests.verwalter.ingress.nginx import Ingress
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -22,6 +26,7 @@ ROUTES = declared_routes("shop/web", {"domains": ["shop.test:8000"], "publish": 
 CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout - -subj /CN=shop.test"
 COOKIES = [f"part{number}={'x' * 3800}" for number in range(6)]
 WAYS = [["http://127.0.0.2:8000"], ["--http1.1", "https://shop.test"], ["--http2", "https://shop.test"]]
+UPLOADS_BEGUN = threading.Semaphore(0)
 CDN = """daemon off; pid cdn.pid; events {} http { access_log off; server {
     listen 127.0.0.1:8443 ssl; ssl_certificate cdn.crt; ssl_certificate_key cdn.crt;
     location / {
@@ -30,6 +35,16 @@ CDN = """daemon off; pid cdn.pid; events {} http { access_log off; server {
         proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for; proxy_set_header X-Forwarded-Proto $scheme;
     }
 } }"""
+HTTPS_ONLY_CDN = """daemon off; pid cdn.pid; events {} http { access_log off;
+    server { listen 127.0.0.1:8080; return 301 https://$host:8443$request_uri; }
+    server {
+        listen 127.0.0.1:8443 ssl; ssl_certificate cdn.crt; ssl_certificate_key cdn.crt;
+        location / {
+            proxy_pass https://127.0.0.1; proxy_bind 127.0.0.9; proxy_ssl_server_name on; proxy_ssl_name $host;
+            proxy_set_header Host $host; proxy_set_header X-Forwarded-Proto $scheme;
+        }
+    }
+}"""
 
 
 class Application(BaseHTTPRequestHandler):
@@ -38,6 +53,8 @@ class Application(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n")
             self.rfile.read()  # until the client leaves
             return
+        if self.path == "/hints":
+            self.wfile.write(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
         body = self.rfile.read(int(self.headers["Content-Length"] or 0))
         seen = {name.lower(): value for name, value in self.headers.items()}
         self.send_response(200)
@@ -47,6 +64,15 @@ class Application(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(seen | {"path": self.path, "body": hashlib.sha256(body).hexdigest()}).encode())
 
     do_POST = do_GET
+
+    def do_PUT(self):
+        self.rfile.read(1000)
+        UPLOADS_BEGUN.release()
+        if b"end\n" in self.rfile:
+            while self.rfile.readline() not in (b"0\r\n", b""):  # the last chunk
+                pass
+            self.rfile.readline()
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\nreceived")
 
 
 class Site(Ingress):
@@ -111,21 +137,37 @@ def test_what_works_directly_works_through_the_ingress(site):
         assert client.recv(100) == b"REQUEST"
 
 
-def test_a_grpc_request_reaches_the_application_over_http2(site):
-    config = """daemon off; pid grpc.pid; events {} http { access_log off; server {
-        listen 127.0.0.2:8002 http2; add_trailer grpc-status 0;
-        sub_filter_types *; sub_filter none none;  # this removes Content-Length, after which curl would stop reading
-        return 200 "$server_protocol $host"; } }"""
-    (site.directory / "grpc.conf").write_text(config)
-    site.spawn(NGINX, "-e", "stderr", "-p", site.directory, "-c", "grpc.conf")
-    pem = subprocess.check_output(CERTIFICATE.split(), text=True)
+def test_early_hints_are_the_documented_exception(site):
+    site.start()
+
+    def arrives(*words):
+        done = site.network.call(subprocess.run, site.command("-w", "%{http_code}", *words), capture_output=True)
+        return done.stdout.endswith(b"200")
+
+    assert arrives("http://127.0.0.2:8000/hints") and not arrives("--http2", "https://shop.test/hints")
+
+
+def test_a_slow_upload_reaches_the_application_as_it_is_sent(site):
+    site.start()
+    for *options, url in WAYS:
+        command = site.command(*options, "-T", "-", "-H", "Expect:", f"{url}/slow")
+        client = site.spawn(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        client.stdin.write(b"x" * 100_000 + b"\n")  # more than curl's buffer
+        assert UPLOADS_BEGUN.acquire(timeout=PATIENCE_S)
+        client.stdin.write(b"\nend\n")
+        client.stdin.close()
+        assert client.stdout.read() == b"received"
+
+
+def test_grpc_streams_in_both_directions_and_keeps_its_status(site):
+    pem = subprocess.check_output([*CERTIFICATE.split(), "-addext", "subjectAltName=DNS:shop.test"], text=True)
+    (site.directory / "trusted.crt").write_text(pem)
     site.serve(declared_routes("shop/api", {"domains": ["shop.test:8002"]}), certificates={"shop.test": pem})
-    command = site.command("-i", "-H", "Content-Type: application/grpc", "-d", "", "https://shop.test/Shop/Order")
-
-    def call():
-        return site.network.call(subprocess.run, command, capture_output=True, text=True).stdout
-
-    assert "grpc-status: 0" in wait_until(lambda: "HTTP/2.0 shop.test" in (output := call()) and output)
+    wait_until(lambda: site.problems() is not None)
+    output = site.network.run(
+        "/usr/bin/python3", Path(__file__).with_name("grpc_echo.py"), site.directory / "trusted.crt"
+    )
+    assert output.splitlines() == ["ONE TWO THREE NOT_FOUND no more orders"] * 2
 
 
 def test_only_a_trusted_proxy_tells_the_address_and_scheme_and_the_log_has_no_credentials(site):
@@ -149,6 +191,34 @@ def test_only_a_trusted_proxy_tells_the_address_and_scheme_and_the_log_has_no_cr
     [line] = wait_until(lambda: logged() or None)
     assert ' 127.0.0.5 "GET https://shop.test/cart" 200 ' in line and line.endswith(r'"my \x22agent\x22"')
     assert "secret" not in line
+
+
+def test_a_certificate_is_issued_and_renewed_behind_a_proxy_that_forwards_only_https(site, tmp_path, monkeypatch):
+    def serve(world, **certificates):
+        thumbprint, proxies = world.nodes["a"].thumbprint, parse_proxies("127.0.0.9")
+        site.serve(ROUTES, thumbprint=thumbprint, proxies=proxies, certificates=certificates)
+        wait_until(lambda: site.problems() is not None)
+
+    def expiry_after_a_day(world):
+        """The node's own probe fails, which only delays an order."""
+        return world.lead(after_ms=DAY).not_after
+
+    def scenario():
+        world = make_world(tmp_path, monkeypatch, site.enter_context(Pebble(tmp_path, httpPort=8080)))
+        serve(world)
+        (site.directory / "cdn.conf").write_text(HTTPS_ONLY_CDN)
+        (site.directory / "cdn.crt").write_bytes(subprocess.check_output(CERTIFICATE.split()))
+        site.spawn(NGINX, "-e", "stderr", "-p", site.directory, "-c", "cdn.conf")
+        wait_until(lambda: site.request("shop.test", port=8080)[0] == 301)
+        wait_until(lambda: expiry_after_a_day(world))
+
+        serve(world, **{"shop.test": world.nodes["a"].pem_for("shop.test")})
+        browser = ssl.create_default_context(cadata=world.pebble.root())
+        wait_until(lambda: site.request("shop.test", "/.well-known/acme-challenge/token", tls=browser)[0] == 200)
+        world.nodes["a"].renew_now("shop.test")
+        wait_until(lambda: expiry_after_a_day(world) and world.pebble.issued() > 1)
+
+    site.network.call(scenario)
 
 
 def test_the_proxy_protocol_is_believed_only_from_a_trusted_address(site):

@@ -20,6 +20,7 @@ from manor.verwalter.ingress.upstreams import Upstreams, servers
 
 PLAN_FILE: Final = "plan.json"
 STATUS_FILE: Final = "status.json"
+PLACEHOLDER: Final = ""  # in place of a domain: the certificate for those that have none yet
 STREAM_MODULE: Final = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 
 
@@ -140,16 +141,15 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
     for domain, body in bodies.items():
         if domain is None:
             continue
-        file = certificate_files.get(domain)
-        tls = f"ssl_certificate {file}; ssl_certificate_key {file};"
-        secure = server(443, domain, f"{tls} {challenge} {body}") if file else ""
-        if secure and plan.proxies.sources:
+        has_https = domain in certificate_files and any(one.port == 443 for one in listeners)
+        if has_https and plan.proxies.sources:
             body = f"if ($needs_https) {{ {_TO_HTTPS} }} {body}"
-            secure = server(443, domain, f"{tls} {challenge} {body}")
-        elif secure:
+        if file := certificate_files.get(domain, certificate_files.get(PLACEHOLDER)):
+            yield server(443, domain, f"ssl_certificate {file}; ssl_certificate_key {file}; {challenge} {body}")
+        else:  # a wildcard's server must not get the domain's requests
+            yield server(443, domain, "ssl_reject_handshake on; return 404;")
+        if has_https and not plan.proxies.sources:
             body = f"location / {{ {_TO_HTTPS} }}"
-        # Without a certificate, a wildcard's server must not get the domain's requests.
-        yield secure or server(443, domain, "ssl_reject_handshake on; return 404;")
         yield server(80, domain, f"{challenge} {body}")
     yield server(80, None, bodies.get(None, "return 404;"))
     yield server(443, None, "ssl_reject_handshake on; return 404;")

@@ -35,6 +35,7 @@ from manor.verwalter.ingress.isolation import rejected_roles, without_roles
 from manor.verwalter.ingress.locations import FILE_PREFIX, location_files
 from manor.verwalter.ingress.metrics import count_requests
 from manor.verwalter.ingress.nginx import (
+    PLACEHOLDER,
     PLAN_FILE,
     STATUS_FILE,
     STREAM_MODULE,
@@ -51,6 +52,7 @@ POLL_INTERVAL_S: Final = 0.25
 RETRY_S: Final = 2.0
 UPGRADE_WITHIN_S: Final = 10.0
 RETIRED_VERSIONS_MAX: Final = 30  # a process cannot drop series, so it is replaced when it has this many old labels
+_MAKE_PLACEHOLDER: Final = "from manor.verwalter.certificates import pem; print(pem.self_signed_placeholder())"
 
 
 def main() -> int:
@@ -238,7 +240,19 @@ class Nginx:
                 files[domain] = path.name
             except ssl.SSLError as error:
                 problems.append(f"the certificate of {domain} is unusable: {error}; replace it")
+        if plan.proxies.sources and any(route.domain and route.domain not in files for route in plan.routes):
+            files[PLACEHOLDER] = self._write_placeholder()
         return files
+
+    def _write_placeholder(self) -> str:
+        """A proxy that forwards only to port 443 could not pass on the challenge for a first certificate without it."""
+        path = self._directory / "placeholder.pem"
+        if not path.exists():
+            made = subprocess.run([sys.executable, "-Ic", _MAKE_PLACEHOLDER], capture_output=True, check=False)
+            if made.returncode:
+                raise OSError(f"cannot make {path.name}: {made.stderr.decode(errors='replace')[-200:]}")
+            write_whole(path, made.stdout, mode=0o600)
+        return path.name
 
 
 def _try_to_bind(listener: Listener) -> None:
