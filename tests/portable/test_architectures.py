@@ -1,8 +1,13 @@
 """Which architecture a project is built for."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from manor.delivery.build_protocol import VERSION, BuildHost
 from manor.deployment.architectures import choose_architecture
+from manor.deployment.node_build import NodeBuild, choose_node
+from manor.deployment.release import DeployFailed
 
 MIXED = {"a": "amd64", "b": "arm64", "c": "arm64"}
 ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
@@ -21,3 +26,42 @@ ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
 )
 def test_a_project_stays_where_it_runs_or_takes_the_majority(nodes, running, used, expected):
     assert choose_architecture(nodes, running, used) == expected
+
+
+class Agent:
+    """An amd64 node's API, which records where builds are opened."""
+
+    def __init__(self, **hosts):
+        self.hosts, self.opened = hosts, []
+
+    def get(self, path, kind=None):
+        if path.startswith("/v1/nodes"):
+            return {name: {"state": "dead" if name == "dead" else "alive"} for name in self.hosts}
+        return self.hosts[path.partition("node=")[2]] if kind else {"machine": "x86_64"}
+
+    def send(self, method, path, body):
+        self.opened.append(path)
+        return {"id": "1"}
+
+
+def host(machine, last_used=0.0, *, version=VERSION, enabled=True):
+    return BuildHost(version, enabled, machine, has_tools=False, last_used=last_used)
+
+
+@pytest.mark.parametrize(("restricted_to", "node"), [(None, "amd"), ("amd64", "amd"), ("arm64", "cached")])
+def test_a_build_goes_to_the_newest_cache_of_the_architecture_of_the_release(restricted_to, node):
+    agent = Agent(
+        amd=host("x86_64", 5), arm=host("aarch64"), cached=host("aarch64", 1), dead=host("aarch64", 9),
+        disabled=host("aarch64", 9, enabled=False), newer=host("aarch64", 9, version=VERSION + 1),
+    )  # fmt: skip
+    NodeBuild(agent, SimpleNamespace(name="shop", restricted_to=restricted_to), None)
+    assert agent.opened == [f"/v1/builds/shop?node={node}"]
+
+
+@pytest.mark.parametrize(
+    ("other", "remedy"),
+    [(host("aarch64", enabled=False), "--node-builds"), (host("aarch64", version=VERSION + 1), "another version")],
+)
+def test_no_node_of_another_architecture_steps_in(other, remedy):
+    with pytest.raises(DeployFailed, match=f"no arm64 node builds images; .*{remedy}"):
+        choose_node(Agent(amd=host("x86_64"), other=other), "shop", "arm64")

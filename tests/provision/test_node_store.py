@@ -4,6 +4,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from manor.delivery.build_protocol import ENABLED_FILE
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
 from manor.provision import credentials, local_copy, planning
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -12,7 +13,7 @@ from manor.provision.key_files import generate_identity, parse_identities, publi
 from manor.provision.keyring import live_keys, with_file
 from manor.provision.node_state import CLUSTER_KEY, RECORD, TOKENS
 from manor.provision.node_store import SEALED, NodeStore
-from manor.provision.record import parse_tokens, with_proxies, with_tokens, without_member
+from manor.provision.record import parse_tokens, with_node_builds, with_proxies, with_tokens, without_member
 from manor.provision.sealed_record import open_record, public_node_key, seal_record
 from manor.provision.sync import catch_up
 from manor.trust.keys import generate_key
@@ -156,6 +157,18 @@ def test_trusted_proxies_reach_a_node_that_was_down_and_outlast_a_record_without
     assert stored.proxy_protocol and {"10.0.0.7/32", "104.16.0.0/13"} < set(stored.ranges())
     stores["b"].install(with_proxies(stores["b"].read_record(), parse_proxies("none")))
     assert msgspec.json.decode(stores["b"].path(PROXIES_FILE).read_bytes(), type=TrustedProxies).ranges() == []
+
+
+def test_node_builds_follow_the_latest_record(stores):
+    before, marker = stores["a"].read_record(), stores["b"].path(ENABLED_FILE)
+    assert not marker.exists()
+    stores["a"].install(enabled := with_node_builds(before, True))
+    catch_up(stores["b"], "b", lambda address: stores[address].path(SEALED).read_bytes())
+    stores["b"].install(before)
+    assert marker.exists()
+    stores["b"].install(with_node_builds(enabled, False))
+    stores["b"].install(enabled)
+    assert not marker.exists()
 
 
 @pytest.mark.parametrize("text", ["", "proxy-protocol", "10.0.0.1/8", "none,10.0.0.1", "10.0.0.1; deny", "fe80::1%a;b"])

@@ -22,14 +22,10 @@ from manor.config.dialect import LITHOS
 from manor.config.errors import ManorError
 from manor.config.loader import load_file
 from manor.container.launch import create_user_namespace
-from manor.delivery.build_protocol import CACHES, CONFIG, Reply, receive, send_reply
+from manor.delivery.build_protocol import CACHES, CONFIG, ENABLED_FILE, PACKAGES, Reply, receive, send_reply
 from manor.delivery.names import check_sandbox_name
 from manor.kernel import mounts, namespaces
 
-PROGRAMS: Final = {
-    "buildah": "buildah", "skopeo": "skopeo", "slirp4netns": "slirp4netns", "mkfs.ext4": "e2fsprogs",
-    "update-ca-certificates": "ca-certificates",
-}  # fmt: skip
 INSTALL: Final = 'apt-get update -q; apt-get install -qy --no-install-recommends -o DPkg::Lock::Timeout=600 "$@"'
 FREE_BYTES_MIN: Final = 1 << 30  # a cache is sparse, so its own limit does not protect the node
 POLL_S: Final = 0.5
@@ -47,9 +43,12 @@ def main() -> None:
 
 def _supervise(connection: socket.socket, project: str) -> None:
     check_sandbox_name(project)
-    config = load_file(CONFIG, BuildConfig, LITHOS).value
+    if not os.path.exists(ENABLED_FILE):
+        raise ManorError("builds on nodes are disabled; an administrator runs `manor setup --node-builds`")
+    config = load_file(CONFIG, BuildConfig, LITHOS).value if CONFIG.exists() else BuildConfig()
     _install_programs(connection)
     limits = [f"CPUQuota={config.cpu_percent * (os.cpu_count() or 1)}%", f"MemoryMax={config.memory_percent}%"]
+    limits.append("MemorySwapMax=0")  # or a build at its limit would fill the swap space
     subprocess.run(["systemctl", "set-property", "--runtime", "manorbuild.slice", *limits], check=True)
     while (cache := disk.try_lock(CACHES / f"{project}.img")) is None:
         _keep_waiting(connection, f"waiting for another build of {project}")
@@ -79,13 +78,14 @@ def _supervise(connection: socket.socket, project: str) -> None:
 
 def _install_programs(connection: socket.socket) -> None:
     """Only a node that builds needs them. apt has a unit of its own, so that Ctrl-C does not interrupt dpkg."""
-    if missing := [package for program, package in PROGRAMS.items() if not shutil.which(program)]:
+    if missing := [package for program, package in PACKAGES.items() if not shutil.which(program)]:
         unit = ["systemd-run", "--quiet", "--wait", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive"]
         apt = subprocess.Popen([*unit, "sh", "-c", INSTALL, "sh", *missing], stdin=subprocess.DEVNULL)
         while apt.poll() is None:
             _keep_waiting(connection, f"installing {', '.join(missing)}")
         if apt.returncode:
-            raise ManorError(f"apt cannot install {' '.join(missing)}; install them on this node")
+            remedy = "an administrator runs `manor setup --node-builds`, or installs them on this node"
+            raise ManorError(f"apt cannot install {' '.join(missing)}; {remedy}")
 
 
 def _keep_waiting(connection: socket.socket, reason: str) -> None:

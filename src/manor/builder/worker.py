@@ -87,6 +87,8 @@ class Worker:
 
     def handle(self, message: protocol.Message) -> Reply:
         match message:
+            case protocol.Sync(version=version) if version != protocol.VERSION:
+                raise ManorError("this node has another version of manor; install the same one here and on the nodes")
             case protocol.Sync(files):
                 return Reply(wanted=self._copy.sync(files), public_key=str(self._identity.to_public()))
             case protocol.Upload(batch):
@@ -118,19 +120,26 @@ class Worker:
         settings = f"layers-max-size: {shutil.disk_usage(DISK).total // 4}"
         environ = os.environ | {"REGISTRY_AUTH_FILE": "/run/auth.json", "VAGGA_SETTINGS": settings}
         options = ["--builder=buildah", *["--refresh"] * request.refresh]
+        kills = _oom_kills()
         vagga = subprocess.Popen(
             [VAGGA, "--file", ".vagga/generated.yaml", "_build", *options, *request.containers], cwd=self._copy.root,
             env=environ | ({VARIABLE: credentials.secrets} if credentials.secrets else {}), stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, errors="replace",
         )  # fmt: skip
-        threading.Thread(target=self._follow, args=(vagga,), daemon=True).start()
+        threading.Thread(target=self._follow, args=(vagga, kills), daemon=True).start()
 
-    def _follow(self, vagga: subprocess.Popen[str]) -> None:
+    def _follow(self, vagga: subprocess.Popen[str], earlier_kills: list[str]) -> None:
         assert vagga.stdout is not None and vagga.stderr is not None
         for line in filter(None, map(str.strip, vagga.stderr)):
             self._output.put(line[:2000])
         names = vagga.stdout.read().split()
-        self._output.put(Reply(error="the build failed") if vagga.wait() else Reply(images=names))
+        if vagga.wait() == 0:
+            self._output.put(Reply(images=names))
+        elif _oom_kills() == earlier_kills:
+            self._output.put(Reply(error="the build failed"))
+        else:
+            hint = f"a process was killed for lack of memory (see `memory-percent` in {protocol.CONFIG})"
+            self._output.put(Reply(error=f"the build failed, and {hint}"))
 
     def _progress(self) -> Reply:
         lines: list[str] = []
@@ -140,6 +149,11 @@ class Worker:
                     return msgspec.structs.replace(item, lines=lines)
                 lines.append(item)
         return Reply(lines=lines)
+
+
+def _oom_kills() -> list[str]:
+    """The node's counter: the sandbox does not see its cgroup."""
+    return [line for line in Path("/proc/vmstat").read_text().splitlines() if line.startswith("oom_kill ")]
 
 
 def _prepare_disk() -> None:

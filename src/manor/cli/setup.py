@@ -39,7 +39,7 @@ def _arguments(parser: Parser) -> None:
     )  # fmt: skip
     add(
         "--node-builds", action=argparse.BooleanOptionalAction,
-        help="let deployers build images on the nodes, confined (default: on for new clusters)",
+        help="let deployers build on the nodes, and install the tools now (remembered; default: on for new clusters)",
     )  # fmt: skip
     add("--encrypt", action="store_true", help="send all traffic between nodes through WireGuard (remembered)")
     add(

@@ -8,7 +8,14 @@ from typing import Final, Literal
 
 import msgspec
 
-CONFIG: Final = Path("/etc/manor/builds.yaml")  # root's; a node builds only if it exists
+VERSION: Final = 1  # a client builds only on nodes with its own version of these messages
+ENABLED_FILE: Final = "/etc/manor/builds.enabled"  # exists while the cluster record enables builds
+CONFIG: Final = Path("/etc/manor/builds.yaml")  # root's limits; optional
+# The Debian package of each program that a node needs for builds.
+PACKAGES: Final = {
+    "buildah": "buildah", "skopeo": "skopeo", "slirp4netns": "slirp4netns", "mkfs.ext4": "e2fsprogs",
+    "update-ca-certificates": "ca-certificates",
+}  # fmt: skip
 CACHES: Final = Path("/var/lib/manor-build")
 SOCKET: Final = "/run/manor-build.sock"
 MESSAGE_BYTES_MAX: Final = 64 << 20
@@ -18,6 +25,7 @@ LEASE_S: Final = 30.0  # a build ends this long after its client's last request
 class BuildHost(msgspec.Struct):
     """What a node offers to one project."""
 
+    version: int
     enabled: bool
     machine: str
     has_tools: bool
@@ -37,6 +45,7 @@ class Sync(msgspec.Struct, tag=True):
     """Make the project's copy equal to this listing."""
 
     files: dict[str, File]
+    version: int = VERSION  # the worker checks it, because the node may have been upgraded since it was chosen
 
 
 class Upload(msgspec.Struct, tag=True):

@@ -50,15 +50,18 @@ def choose_node(agent: Client, project: str, architecture: str) -> str:
             return host if host.enabled and ARCHITECTURES.get(host.machine, host.machine) == architecture else None
         return None
 
+    remedy = "an administrator runs `manor setup --node-builds`"
     alive: list[str] = [name for name, node in agent.get("/v1/nodes?brief=1").items() if node.get("state") != "dead"]
     alive.sort(key=lambda node: hashlib.sha256(f"{project} {node}".encode()).digest())
     for start in range(0, len(alive), NODES_ASKED):
         group = alive[start : start + NODES_ASKED]
         with ThreadPoolExecutor(4) as pool:
             hosts = {node: host for node, host in zip(group, pool.map(ask, group), strict=True) if host}
+        if usable := [node for node, host in hosts.items() if host.version == protocol.VERSION]:
+            return max(usable, key=lambda node: (hosts[node].last_used, hosts[node].has_tools))
         if hosts:
-            return max(hosts, key=lambda node: (hosts[node].last_used, hosts[node].has_tools))
-    raise DeployFailed(f"no {architecture} node builds images; an administrator runs `manor setup --node-builds`")
+            remedy = "they have another version of manor, so install that one here, or run `manor setup`"
+    raise DeployFailed(f"no {architecture} node builds images; {remedy}")
 
 
 @contextlib.contextmanager

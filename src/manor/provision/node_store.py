@@ -25,6 +25,7 @@ import msgspec
 
 from manor.backup import config as backup
 from manor.config.errors import ManorError
+from manor.delivery.build_protocol import ENABLED_FILE
 from manor.http.client import Client, ClientError, Refused
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
@@ -140,6 +141,7 @@ class NodeStore:
             changed += self._write_backup_config(record.backups.config)
             if record.proxies.serial or self.path(PROXIES_FILE).exists():
                 changed += self._write(PROXIES_FILE, msgspec.json.encode(record.proxies), mode=0o644)
+            self._write_node_builds(enabled=record.node_builds.enabled)
             is_current = state.tokens is not None and set(state.tokens) == set(tokens)
             changed += self._write(TOKENS, None if is_current else tokens_file(record).encode(), owner="verwalter")
             is_current = not keys or (state.cluster_keys[:1], set(state.cluster_keys)) == (keys[:1], set(keys))
@@ -183,6 +185,13 @@ class NodeStore:
         if self._root == Path("/"):
             subprocess.run(["systemctl", "start", "--no-block", backup.UNIT], capture_output=True)
         return changed
+
+    def _write_node_builds(self, *, enabled: bool) -> None:
+        """Each build looks for the file, so no daemon has to be reloaded."""
+        if enabled:
+            self._write(ENABLED_FILE, b"`manor setup --no-node-builds` removes this file.\n", mode=0o644)
+        else:
+            self.path(ENABLED_FILE).unlink(missing_ok=True)
 
     def _write_record(self, record: Record) -> list[str]:
         self._write(SEALED, seal_record(record, self.node_key()))

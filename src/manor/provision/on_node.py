@@ -47,7 +47,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     default_sandbox_key: str | None = None  # set to enable the default sandbox
     record: Record | None = None  # replaces `cluster_key` and `tokens`, which are for older releases
     is_returning: bool = False  # it was removed, so its own record and tokens are discarded
-    node_builds: bool | None = None  # None leaves them as they are
 
 
 class Result(msgspec.Struct, kw_only=True):
@@ -104,12 +103,6 @@ def apply(wanted: Request, told: Result) -> None:
         )
         raise ManorError(f"{', '.join(failed)} failed to start; see `journalctl -u {' -u '.join(failed)}`") from error
     told.changed += stored
-    builds = ETC / "manor/builds.yaml"  # each build reads it, so no daemon is reloaded
-    if wanted.node_builds and not builds.exists():
-        replace(builds, b"# This node builds images while this file exists. It may set their limits.\n", told)
-    elif wanted.node_builds is False and builds.exists():
-        builds.unlink()
-        told.changed.append("manor/builds.yaml")
 
 
 def check(wanted: Request) -> list[str]:

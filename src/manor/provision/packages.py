@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.delivery import build_protocol
 from manor.delivery.progress import Display
 from manor.packaging.archive import read_control
 from manor.packaging.deb import build_package, package_path
@@ -75,6 +76,11 @@ PREPARE_RESTIC: Final = """
 ! command -v restic >/dev/null || exit 0
 rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
 dpkg --print-architecture
+"""
+# Prints those of the packages "$@" that are missing.
+PREPARE_MISSING: Final = """
+rm -rf /var/cache/manor-setup && mkdir /var/cache/manor-setup
+for name; do [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || echo "$name"; done
 """
 
 
@@ -163,12 +169,7 @@ def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
         return False
     display.node(remote.login, "installing nginx")
     try:
-        names: Sequence[str] = INGRESS_PACKAGES
-        if (status := _run_step(remote, REACHES, *names)) and _can_download_for(package):
-            for file in _download(names, status, " ".join(names)):
-                _run_step(remote, RECEIVE, file.name, data=file.read_bytes())
-            names = ()
-        _run_step(remote, INSTALL, *names)
+        _install_by_name(remote, INGRESS_PACKAGES, can_download=_can_download_for(package))
     except RemoteFailed as error:
         display.say(f"warning: {error}; published ports and domains need {' and '.join(INGRESS_PACKAGES)}")
         return False
@@ -180,13 +181,26 @@ def install_restic(remote: Remote, display: Display) -> bool:
     if not (architecture := _run_step(remote, PREPARE_RESTIC).strip()):
         return False
     display.node(remote.login, "installing restic")
-    names = ["restic"]
-    if (status := _run_step(remote, REACHES, *names)) and architecture == local_target().architecture:
-        for file in _download(names, status, "restic"):
-            _run_step(remote, RECEIVE, file.name, data=file.read_bytes())
-        names = []
-    _run_step(remote, INSTALL, *names)
+    can_download = shutil.which("apt-get") is not None and architecture == local_target().architecture
+    _install_by_name(remote, ["restic"], can_download=can_download)
     return True
+
+
+def install_build_tools(remote: Remote, package: Package, display: Display) -> bool:
+    """Install what builds on a node need, and return whether anything was missing. Raises RemoteFailed."""
+    if missing := _run_step(remote, PREPARE_MISSING, *build_protocol.PACKAGES.values()).split():
+        display.node(remote.login, f"installing {', '.join(missing)}")
+        _install_by_name(remote, missing, can_download=_can_download_for(package))
+    return bool(missing)
+
+
+def _install_by_name(remote: Remote, names: Sequence[str], *, can_download: bool) -> None:
+    """Install from the node's mirror, or else upload the packages if this computer can download them."""
+    if (status := _run_step(remote, REACHES, *names)) and can_download:
+        for file in download_packages(names, status):
+            _run_step(remote, RECEIVE, file.name, data=file.read_bytes())
+        names = ()
+    _run_step(remote, INSTALL, *names)
 
 
 def _run_step(remote: Remote, script: str, *arguments: str, data: bytes = b"") -> str:
@@ -196,6 +210,11 @@ def _run_step(remote: Remote, script: str, *arguments: str, data: bytes = b"") -
 def fetch_dependencies(package: Path, status: str) -> list[Path]:
     """Download, with the local apt, the dependencies that a machine with this dpkg status file lacks."""
     return _download([str(package.absolute())], status, _depends(package))
+
+
+def download_packages(names: Sequence[str], status: str) -> list[Path]:
+    """Download these packages, and those of their dependencies that a machine with this dpkg status file lacks."""
+    return _download(names, status, " ".join(names))
 
 
 def _download(wanted: Sequence[str], status: str, cache_key: str) -> list[Path]:

@@ -58,6 +58,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     serial: int = 0
 
 
+class NodeBuilds(msgspec.Struct, frozen=True, kw_only=True):
+    enabled: bool = False
+    serial: int = 0
+
+
 class Token(msgspec.Struct, frozen=True, kw_only=True):
     entry: str  # as JSON in the spelling of tokens.yaml, so that fields of later releases survive
     revoked: bool = False
@@ -75,6 +80,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     tokens: dict[str, Token] = {}  # by hash
     backups: BackupSettings = BackupSettings()
     proxies: TrustedProxies = TrustedProxies()  # not in `settings`: an older release that changes those drops it
+    node_builds: NodeBuilds = NodeBuilds()  # likewise
 
     @property
     def live_members(self) -> dict[str, Member]:
@@ -99,6 +105,7 @@ def merge_records(first: Record, second: Record) -> Record:
         name=max(first.name, second.name),
         settings=max(first.settings, second.settings, key=lambda settings: (settings.serial, encode(settings))),
         proxies=max(first.proxies, second.proxies, key=lambda proxies: (proxies.serial, encode(proxies))),
+        node_builds=max(first.node_builds, second.node_builds, key=lambda builds: (builds.serial, not builds.enabled)),
         members=_merge_maps(first.members, second.members, later_member),
         cluster_keys=merge_keyrings(first.cluster_keys, second.cluster_keys),
         secret_keys=_merge_maps(first.secret_keys, second.secret_keys, merge_keyrings),
@@ -123,6 +130,12 @@ def with_proxies(record: Record, proxies: TrustedProxies | None) -> Record:
     if proxies is None or replace(proxies, serial=serial) == record.proxies:
         return record
     return replace(record, proxies=replace(proxies, serial=serial + 1))
+
+
+def with_node_builds(record: Record, enabled: bool | None) -> Record:
+    if enabled is None or enabled == record.node_builds.enabled:
+        return record
+    return replace(record, node_builds=NodeBuilds(enabled=enabled, serial=record.node_builds.serial + 1))
 
 
 def with_member(record: Record, name: str, member: Member) -> Record:

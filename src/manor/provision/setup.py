@@ -27,6 +27,7 @@ from manor.provision.packages import (
     ensure_built,
     find_packages,
     install,
+    install_build_tools,
     install_ingress,
     install_restic,
     is_downgrade,
@@ -35,7 +36,15 @@ from manor.provision.packages import (
 from manor.provision.planning import EtcFiles, SetupOptions
 from manor.provision.preflight import Facts, gather_facts, problems_of
 from manor.provision.readmission import readmit
-from manor.provision.record import Record, Settings, live_tokens, with_proxies, with_settings, with_tokens
+from manor.provision.record import (
+    Record,
+    Settings,
+    live_tokens,
+    with_node_builds,
+    with_proxies,
+    with_settings,
+    with_tokens,
+)
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_after_failures
 from manor.trust.keys import generate_key
@@ -114,7 +123,8 @@ class _Setup:
             self.cluster.name, file, generate_key(), default_sandbox=is_fresh
         )
         is_new = is_fresh and self.survey.record is None and options.default_sandbox is not False
-        self.node_builds = True if is_new and options.node_builds is None else options.node_builds
+        node_builds = True if is_new and options.node_builds is None else options.node_builds
+        self.record = with_node_builds(self.record, node_builds)
         self._say_what_was_found()
         self._warn_about_downgrade()
         settings = self.record.settings
@@ -223,6 +233,10 @@ class _Setup:
         )
         with_backups = self.logins if self.record.backups.config is not None else []
         added += in_parallel(lambda login: install_restic(cluster.remote(login), display), with_backups)
+        builders = self.logins if self.options.node_builds else []  # otherwise a node's first build installs them
+        added += in_parallel(
+            lambda login: install_build_tools(cluster.remote(login), packages[login], display), builders
+        )
         return bool(old or new or any(added))
 
     def _connect(self) -> tuple[list[Host], bool]:
@@ -260,10 +274,7 @@ class _Setup:
         node_config.validate_on_node(cluster, hosts[0], requests[hosts[0].login], self.display)
 
         settings = self._settings()
-        record = {
-            "record": with_proxies(with_settings(self.record, settings), self.options.trusted_proxies),
-            "node_builds": self.node_builds,
-        }
+        record = {"record": with_proxies(with_settings(self.record, settings), self.options.trusted_proxies)}
         changed = in_parallel(
             lambda host: node_config.configure(cluster, host, requests[host.login] | record, self.display), hosts
         )

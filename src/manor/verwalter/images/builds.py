@@ -79,7 +79,11 @@ class BuildApi:
         cache = protocol.CACHES / f"{_project(request)}.img"
         last_used = cache.stat().st_mtime if os.path.exists(cache) else 0.0
         host = protocol.BuildHost(
-            protocol.CONFIG.exists(), os.uname().machine, bool(shutil.which("buildah")), last_used
+            version=protocol.VERSION,
+            enabled=os.path.exists(protocol.ENABLED_FILE),
+            machine=os.uname().machine,
+            has_tools=bool(shutil.which("buildah")),
+            last_used=last_used,
         )
         return msgspec.to_builtins(host)
 
