@@ -13,12 +13,15 @@ import pyrage
 import pytest
 
 import manor
+from manor.builder.disk import try_lock
 from manor.builder.network import ruleset
 from manor.compose.yaml_output import Tagged, dump
 from manor.delivery import build_protocol as protocol
 from manor.delivery.manifest import parse
+from manor.demo.wait import wait_until
 from manor.deployment.build_context import BuildContext
 from manor.kernel import namespaces, netlink
+from manor.vagga.inputs.build_credentials import BuildCredentials
 from tests.vagga.oci_images import busybox_layer, write_layout
 
 CONTAINERS = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})]}}
@@ -59,9 +62,9 @@ def worker(place):
         yield ask
 
 
-def build(ask, project):
-    """Return the paths that were sent, the last reply and the output."""
-    files = BuildContext(project, CONTAINERS).files
+def build(ask, project, containers=CONTAINERS, secrets="", until=None):
+    """Return the paths that were sent, the last reply and the output. Stops early at the line `until`."""
+    files = BuildContext(project, containers).files
     synced = ask(protocol.Sync(files))
     sent = {path: file.content for path, file in files.items() if file.content in synced.wanted}
     ask(
@@ -70,9 +73,9 @@ def build(ask, project):
         )
     )
     recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
-    credentials = pyrage.encrypt(msgspec.msgpack.encode(protocol.Credentials(b"{}", "")), [recipient])
-    reply, lines = ask(protocol.Build(dump({"containers": CONTAINERS}), ["app"], False, credentials)), []
-    while not reply.error and reply.images is None:
+    credentials = pyrage.encrypt(msgspec.msgpack.encode(protocol.Credentials(b"{}", secrets)), [recipient])
+    reply, lines = ask(protocol.Build(dump({"containers": containers}), ["app"], False, credentials)), []
+    while not reply.error and reply.images is None and until not in lines:
         lines += (reply := ask(protocol.Poll())).lines
     return set(sent), reply, "\n".join(lines)
 
@@ -104,6 +107,42 @@ def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
         sent, failed, output = build(ask, second)
         assert sent == {"Dockerfile"} and failed.error
         assert "No space left" in output or "I/O error" in output, output
+
+
+@pytest.mark.slow
+@pytest.mark.system
+def test_a_build_that_is_cut_off_leaves_no_secret_on_the_cache(tmp_path):
+    project, secret = tmp_path / "project", b"secret-5b1d90c7e2"
+    write_layout(project / "base", [busybox_layer()])
+    step = "test -s /run/secrets/token && busybox sync -f / && echo mounted && busybox sleep 600"
+    (project / "Dockerfile").write_text(f"FROM oci:base\nRUN --mount=type=secret,id=token {step}\n")
+    containers = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "secrets": {"token": "token"}})]}}
+    with worker(tmp_path) as ask:
+        assert "another version" in ask(protocol.Sync({}, protocol.VERSION + 1)).error
+        _, reply, output = build(
+            ask, project, containers, BuildCredentials(secrets={"token": secret}).encode(), until="mounted"
+        )
+        assert not reply.error, output
+    os.close(wait_until("the cache is unmounted", lambda: try_lock(tmp_path / "cache.img"), within_s=120)[0])
+    blocks = (tmp_path / "cache.img").read_bytes()
+    assert (step.encode() in blocks, secret in blocks) == (True, False)
+
+
+@pytest.mark.system
+def test_the_filter_adds_only_nesting_to_that_of_containers():
+    """Without a filter, the kernel would answer EINVAL or EFAULT to these empty calls."""
+    script = """
+import ctypes, errno
+from manor.builder.syscall_filter import compiled_filter
+from manor.kernel import process
+libc, numbers = ctypes.CDLL(None, use_errno=True), ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name
+process.set_seccomp_filter(compiled_filter())
+for name in b"mount umount2 add_key bpf io_uring_setup perf_event_open clone3".split():
+    libc.syscall(numbers(name), *[ctypes.c_long(0)] * 6)
+    print(errno.errorcode[ctypes.get_errno()])
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.stdout.split() == ["EFAULT"] * 2 + ["EPERM"] * 4 + ["ENOSYS"], result.stderr
 
 
 @pytest.mark.system

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from manor.builder.network import NAME_SERVER
-from manor.kernel import mounts, namespaces
+from manor.builder.syscall_filter import compiled_filter
+from manor.kernel import mounts, namespaces, process
 
 FIRST_ID: Final = 0x5000_0000  # just above lithos' default `id-pool`
 ID_MAP: Final = f"0 {FIRST_ID} 65536\n"
@@ -38,6 +39,7 @@ def make_device(path: Path, major: int, minor: int) -> None:
 
 def become_worker(root: Path, network: int, users: int) -> NoReturn:
     """Run as the first process of a PID namespace. `root` is a tmpfs with the cache mounted at `disk`."""
+    syscall_filter = compiled_filter()
     namespaces.enter(network, namespaces.NEWNET)
     namespaces.unshare(namespaces.NEWNS | namespaces.NEWIPC | namespaces.NEWUTS)
     _populate(root)
@@ -47,6 +49,7 @@ def become_worker(root: Path, network: int, users: int) -> NoReturn:
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
     os.closerange(3, 1024)
+    process.set_seccomp_filter(syscall_filter)
     os.execve(sys.executable, [sys.executable, "-Im", "manor.builder.worker"], ENVIRON)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import time
@@ -15,7 +16,9 @@ from manor.kernel.files import read_whole
 # linux/prctl.h
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_NAME: Final = 15
+_PR_SET_SECCOMP: Final = 22
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_SECCOMP_MODE_FILTER: Final = 2
 
 NAME_BYTES_MAX: Final = 15  # the kernel keeps 16 bytes with the closing zero and silently cuts the rest
 
@@ -44,6 +47,16 @@ def set_parent_death_signal(number: int) -> None:
     that thread ends. And a parent that is already gone sends nothing: compare os.getppid() before and after.
     """
     _prctl(_PR_SET_PDEATHSIG, number)
+
+
+class _FilterProgram(ctypes.Structure):
+    _fields_ = (("instructions", ctypes.c_ushort), ("code", ctypes.c_char_p))
+
+
+def set_seccomp_filter(code: bytes) -> None:
+    """Apply a compiled filter to this thread and its descendants. Needs CAP_SYS_ADMIN or no-new-privileges."""
+    program = _FilterProgram(len(code) // 8, code)
+    syscalls.check(syscalls.libc.prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.byref(program), 0, 0))
 
 
 def start_time(pid: int) -> int:
