@@ -19,11 +19,11 @@ from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
-from manor.deployment.build_images import build_roles
+from manor.deployment.build_images import build_roles, needs_node
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.follow import follow_all
 from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
-from manor.deployment.release import Release, declare_role, release_of
+from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes
 from manor.deployment.rollback import start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
@@ -33,7 +33,7 @@ from manor.deployment.start_times import limit_patience
 from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
-from manor.vagga.builder_choice import add_builder_option, builds_on_node, requested_builder
+from manor.vagga.builder_choice import BuilderKind, add_builder_option
 
 
 def _arguments(parser: Parser) -> None:
@@ -129,9 +129,10 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
     assert compose.native is not None
     safeguard = _safeguard(options, reads, compose.project.directory, display)
     safeguard.check_project(compose.native, is_named=bool(options.project_name))
-    steps = {container["setup"][0].tag for container in compose.native.containers.values()}
-    programs = ("buildah", "skopeo") if "Dockerfile" in steps else ("skopeo",) if "Image" in steps else ()
-    if not options.no_build and builds_on_node(requested_builder(vars(options).get("builder")), programs):
+    builder = vars(options).get("builder")
+    if options.no_build and (builder == BuilderKind.NODE or sys.platform != "linux"):
+        raise DeployFailed("--no-build needs images on this computer; leave it out: a node builds only what changed")
+    if not options.no_build and needs_node(compose.native.containers, builder):
         from manor.deployment.node_build import open_node_build
 
         with open_node_build(agent, compose, display) as on_node:

@@ -11,12 +11,12 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from manor.delivery.progress import Display, QuietDisplay, show_row
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed
-from manor.vagga.builder_choice import BuilderKind, requested_builder
+from manor.vagga.builder_choice import BuilderKind, builds_on_node, requested_builder
 
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
@@ -24,6 +24,13 @@ OUTDATED: Final = 29  # exit status of `vagga _build --explain`
 
 _REPEATED_NAME: Final = re.compile(r"^\[(\S+)\] (?:vagga: )?(?=\1[ .])")  # the prefix of parallel builds
 _BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buildah)$")
+
+
+def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
+    """Whether a node builds a Compose project's generated containers. `option` is `--builder`."""
+    steps = {container["setup"][0].tag for container in containers.values()}
+    programs = ("buildah", "skopeo") if "Dockerfile" in steps else ("skopeo",) if "Image" in steps else ()
+    return builds_on_node(requested_builder(option), programs)
 
 
 def build_roles(
@@ -34,6 +41,8 @@ def build_roles(
     file: Path | None = None,
 ) -> bool:
     """Build, and return True. A dry run builds too: only the result tells which services would change."""
+    if sys.platform != "linux":
+        raise DeployFailed("only a Compose project can be built on a node; deploy these roles from a Linux computer")
     if options.no_build:
         return True
     command = [*(["--file", str(file)] if file else []), "_build"]

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from manor.delivery.progress import Display
 from manor.delivery.source import find_source
-from manor.deployment.build_images import build
+from manor.deployment.build_images import build, needs_node
 from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.node_build import open_node_build
 from manor.deployment.release import Release
 from manor.deployment.updates import destination
 from manor.deployment.upload import deliver
@@ -24,11 +27,20 @@ def deliver_service(
     """Send the service's image to the nodes. No release is published, so nothing that runs changes."""
     present = agent.get("/v1/roles")[compose.name]
     container = compose.prepare(agent, present, destination(present), display).images[service]
-    build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build"])
-    image = compose.root / ".vagga" / container
-    source = find_source(image)
-    name = source.name or image.name
-    deliver(cluster, Release(compose.name, ProjectRole(image=container), image, name, {}), display, publish=False)
-    config = read_container(source.root, CONFIG).value
+    assert compose.native is not None
+    if needs_node(compose.native.containers):
+        with open_node_build(agent, compose, display) as on_node:
+            built = on_node.build(ProjectRole(image=container, images={service: container}), refresh=False)
+            release = _release(compose, container, Path(built.image))
+            on_node.deliver(release)
+    else:
+        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build"])
+        release = _release(compose, container, compose.root / ".vagga" / container)
+        deliver(cluster, release, display, publish=False)
+    config = read_container(find_source(release.image).root, CONFIG).value
     volumes, shipped = list(config.named_volumes), list(config.shipped_volumes)
-    return Setup(image=name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
+    return Setup(image=release.image_name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
+
+
+def _release(compose: ComposeDeployment, container: str, image: Path) -> Release:
+    return Release(compose.name, ProjectRole(image=container), image, find_source(image).name or image.name, {})
