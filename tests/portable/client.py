@@ -4,7 +4,18 @@ import os
 import shutil
 from pathlib import Path
 
+from manor.packaging import sources
+
 FOREIGN = Path(__file__).with_name("foreign")
+
+
+def install_as_wheel(site):
+    """Lay manor out as its wheel does, for PYTHONPATH. Unlike a checkout, that needs no compiler for `manor setup`."""
+    init = {sources.shipped_init(os.uname().machine): sources.PACKAGE / sources.INIT}
+    for name, path in (sources.source_files() | init).items():
+        (site / "manor" / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, site / "manor" / name)
+    (site / "manor/share" / sources.COMMIT_TIME).write_text(f"{sources.commit_time()}\n")
 
 
 def bare_environment(directory, **variables):
