@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from manor.delivery.errors import BadUsage
+from manor.kernel.holes import read_range
 
 BATCH_BYTES_MIN: Final = 128 * 1024
 BATCH_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -80,7 +81,7 @@ def read_batch(ranges: Iterable[Range], open_object: Callable[[str], int], *, wi
         descriptor = open_object(name)
         try:
             mtime_ns = os.fstat(descriptor).st_mtime_ns if with_times else None
-            pieces.append((name, offset, os.pread(descriptor, length, offset), mtime_ns))
+            pieces.append((name, offset, read_range(descriptor, offset, length), mtime_ns))
         finally:
             os.close(descriptor)
     return msgspec.msgpack.encode(pieces)

@@ -34,6 +34,7 @@ import msgspec
 from manor.delivery.attributes import ATTRIBUTES_FILE, ID_MAX, Attributes, read_attributes, uses_attributes
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.names import escape_path, is_relative_path, unescape_path
+from manor.kernel.holes import sha256_of
 from manor.kernel.id_map import IdMap, IdNotMapped, to_inside
 
 HEAD: Final = b"manor-manifest 1"
@@ -177,13 +178,10 @@ def read_cached_hashes(file: Path) -> dict[bytes, tuple[int, int, str]]:
 
 def hash_file(descriptor: int) -> str:
     """Return the SHA-256 of an open file, and close it."""
-    digest = hashlib.sha256()
     try:
-        while chunk := os.read(descriptor, CHUNK_BYTES):
-            digest.update(chunk)
+        return sha256_of(descriptor)
     finally:
         os.close(descriptor)
-    return digest.hexdigest()
 
 
 def _walk(top: bytes) -> Iterator[tuple[bytes, os.stat_result]]:

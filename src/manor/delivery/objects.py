@@ -13,7 +13,6 @@ import contextlib
 import hashlib
 import heapq
 import os
-import shutil
 import stat
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,6 +27,7 @@ from manor.delivery.batches import Piece, Range
 from manor.delivery.manifest import CHUNK_BYTES, DEFAULT_MODES, Entry, Manifest, hash_file, map_files
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, write_whole
+from manor.kernel.holes import copy_file, read_range, write_range
 
 FLUSH_EVERY_BYTES: Final = 16 * 1024 * 1024
 VARIANT: Final = "@"  # `OBJECT@TIME` in the store is a copy with another time, because hard links share theirs
@@ -156,7 +156,7 @@ class ImageTree:
         try:
             os.link(twin or name, new, src_dir_fd=store if twin is None else root, dst_dir_fd=root)
         except OSError:  # it is new, or has too many links
-            shutil.copy(self._top + entry.path, self._top + new)
+            copy_file(self._top + entry.path, self._top + new)
             os.utime(new, (time, time), dir_fd=root)
             self._verified.setdefault(name, entry.path)
         os.rename(new, entry.path, src_dir_fd=root, dst_dir_fd=root)
@@ -205,9 +205,7 @@ class ImageTree:
     def _write_piece(self, root: int, entry: Entry, piece: Piece) -> None:
         descriptor = os.open(entry.path, os.O_WRONLY | os.O_CREAT, DEFAULT_MODES[entry.kind], dir_fd=root)
         try:
-            written = os.pwrite(descriptor, piece.content, piece.offset)
-            while written < len(piece.content):
-                written += os.pwrite(descriptor, piece.content[written:], piece.offset + written)
+            write_range(descriptor, piece.offset, piece.content)
             if self._needs_chmod:
                 os.fchmod(descriptor, DEFAULT_MODES[entry.kind])
             if piece.mtime_ns is not None:
@@ -289,7 +287,7 @@ class ImageTree:
                 self.missing = _absent(self._store, {one: rest[one] for one in rest if one not in self._verified})
                 self.missing[name] = entry
                 return False
-            shutil.copy2(source, os.fsdecode(self._top + entry.path))
+            copy_file(source, os.fsdecode(self._top + entry.path))
         return True
 
 
@@ -337,19 +335,20 @@ def _take_upload(upload: str, target: bytes, entry: Entry) -> bool:
 
 
 def _read_chunks(source: int, size: int, on_chunk: Callable[[bytes], None]) -> Iterator[bytes]:
-    while size and (chunk := os.read(source, min(size, CHUNK_BYTES))):
+    offset = 0
+    while offset < size and (chunk := read_range(source, offset, min(size - offset, CHUNK_BYTES))):
         on_chunk(chunk)
-        size -= len(chunk)
+        offset += len(chunk)
         yield chunk
 
 
 def _write_file(target: bytes, entry: Entry, chunks: Iterable[bytes]) -> None:
     descriptor = os.open(target, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
+        offset = 0
         for chunk in chunks:
-            written = 0
-            while written < len(chunk):
-                written += os.write(descriptor, chunk[written:])
+            write_range(descriptor, offset, chunk)
+            offset += len(chunk)
         os.fchmod(descriptor, DEFAULT_MODES[entry.kind])  # whatever the umask is
     finally:
         os.close(descriptor)
@@ -361,7 +360,8 @@ def _copy_object(source: bytes, target: str) -> None:
             return
     temporary = f"{target}.{os.urandom(4).hex()}"
     try:
-        with open(shutil.copy2(os.fsdecode(source), temporary), "rb") as file:
+        copy_file(source, temporary)
+        with open(temporary, "rb") as file:
             os.fsync(file.fileno())
         os.rename(temporary, target)
     finally:

@@ -48,7 +48,7 @@ class RsyncTransport:
 
     def command(self, directory: Path, address: str, staging: str, owner: str) -> list[str]:
         """Return the command that uploads a directory. The remote rsync runs as `owner`; loopback needs no login."""
-        words = ["rsync", "--recursive", "--copy-links", "--partial", "--info=progress2"]
+        words = ["rsync", "--recursive", "--copy-links", "--partial", "--sparse", "--info=progress2"]
         words += ["--no-inc-recursive", f"--timeout={SILENCE_S}"]
         if self.bytes_per_second is not None:
             words.append(f"--bwlimit={max(1, self.bytes_per_second // 1024)}")

@@ -92,3 +92,11 @@ def test_old_steps_are_deleted_while_those_of_every_current_stage_stay_cached(bu
         counts.append(len(list(layers.glob("*/diff/a.txt"))))
     assert len(results) == 1
     assert counts == [*range(1, BUILDS_MAX + 1), BUILDS_KEPT, BUILDS_KEPT + 1]
+
+
+def test_holes_take_no_space_in_the_image_or_any_cache(build, project):
+    text = "FROM oci:base\nRUN echo head > /lastlog && busybox truncate -s 32M /lastlog\n"
+    assert (build(text=text) / "lastlog").read_bytes() == b"head\n".ljust(32 << 20, b"\0")
+    large = [path for path in project.root.glob(".vagga/.*/**/*") if path.lstat().st_size >= 32 << 20]
+    assert {"storage", "export", ".layers"} <= {part for path in large for part in path.parts}
+    assert [path for path in large if path.stat().st_blocks * 512 > 1 << 20] == []

@@ -1,5 +1,6 @@
 """`build.secrets`, `build.ssh` and `build.additional_contexts`, from the Compose file to the image."""
 
+import json
 import subprocess
 
 import pytest
@@ -10,7 +11,9 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
+from manor.deployment.build_context import BuildContext
 from manor.vagga.inputs.build_credentials import VARIABLE
+from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import write_project
 
 COMPOSE = """\
@@ -69,6 +72,41 @@ def test_buildah_gets_them_and_no_secret_is_kept(project):
     assert project.run("_build", "--explain", "shop-web-base").returncode == 0
     project.write("extra/note", "second")
     assert project.run("_build", "--explain", "shop-web-base").returncode == 29
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_buildah_gets_an_image_context_with_the_login_of_a_credential_helper(project):
+    write_project(project.root)
+    project.settings = "{}"  # a shared cache could know this address from another run
+    project.write("app/Dockerfile", "FROM scratch\nCOPY --from=extra /bin/busybox /copied\n")
+    config = project.home / ".docker/config.json"
+    config.parent.mkdir()
+    with private_registry(project) as address:
+        project.write("compose.yaml", COMPOSE.replace("./extra", f'"docker-image://{address}/base"'))
+        compose, containers, _ = compile_project(project)
+        project.config(dump({"containers": containers}))
+        project.environ[VARIABLE] = build_credentials(compose).encode()
+        assert b"authentication required" in project.run("_build", "shop-web-base").stderr
+        config.write_text(json.dumps({"credsStore": "test", "auths": {address: {}}}))
+        project.out("_build", "shop-web-base")
+        assert (project.image("shop-web-base") / "copied").read_bytes().startswith(b"\x7fELF")
+
+        config.write_text(json.dumps({"credHelpers": {address: "test"}}))
+        project.config(f"containers: {{ pulled: {{ setup: [!Image 'docker://{address}/base:latest'] }} }}")
+        project.out("_build", "pulled")
+        assert (project.image("pulled") / "bin/busybox").is_file()
+
+
+def test_a_node_is_sent_the_additional_contexts(project):
+    files = {"app/Dockerfile": "FROM named\n", "extra/note": "", "extra/a.log": "", "extra/.dockerignore": "*.log"}
+    for name, text in (files | {"unrelated": ""}).items():
+        project.write(name, text)
+    project.write("compose.yaml", COMPOSE.replace("./extra", './extra, named: "docker-image://r.test/a"'))
+    context = BuildContext(project.root, compile_project(project)[1])
+    assert set(context.files) == {"app", "app/Dockerfile", "extra", "extra/note", "extra/.dockerignore"}
+    assert context.registries == {"r.test"}
 
 
 @pytest.mark.parametrize(

@@ -1,16 +1,21 @@
 """Builds and pulls with a real Docker engine, in a test node. `make test-targets` runs this."""
 
+import contextlib
 import json
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from manor.demo import base_image
 from manor.demo.wait import wait_until
 from manor.vagga.inputs.build_credentials import VARIABLE
+from tests.compose.stand_in_images import files_layer
 from tests.demo.docker import DOCKER, debian_13, docker_node, run
+from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+from tests.vagga.oci_images import busybox_layer, write_layout
 
 pytestmark = [
     pytest.mark.system,
@@ -21,24 +26,35 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory):
+def node():
+    with docker_node() as cluster:
+        run(cluster, "true")
+        yield cluster
+
+
+@contextlib.contextmanager
+def forwarded(node, *options):
+    command = [node.ssh[0], "-oControlPath=none", "-oExitOnForwardFailure=yes", "-N", *options, *node.ssh[1:]]
+    with subprocess.Popen([*command, node.names[0]]) as tunnel:
+        try:
+            yield
+        finally:
+            tunnel.kill()
+
+
+@pytest.fixture(scope="module")
+def engine(node, tmp_path_factory):
     """The variables with which Debian 13's client reaches the node's engine."""
     directory, tree = tmp_path_factory.mktemp("docker"), debian_13("docker", (*base_image.PACKAGES, *DOCKER))
     (directory / "docker").symlink_to(tree / "usr/bin/docker")
     (directory / "cli-plugins").symlink_to(tree / "usr/libexec/docker/cli-plugins")
-    with docker_node() as cluster:
-        run(cluster, "true")
-        forward = ["-oControlPath=none", "-N", "-L", f"{directory}/socket:/var/run/docker.sock"]
-        with subprocess.Popen([cluster.ssh[0], *forward, *cluster.ssh[1:], cluster.names[0]]) as tunnel:
-            try:
-                wait_until("the forwarded socket", (directory / "socket").exists, within_s=60)
-                yield {
-                    "PATH": f"{directory}:{os.environ['PATH']}",
-                    "DOCKER_HOST": f"unix://{directory}/socket",
-                    "DOCKER_CONFIG": str(directory),
-                }
-            finally:
-                tunnel.kill()
+    with forwarded(node, "-L", f"{directory}/socket:/var/run/docker.sock"):
+        wait_until("the forwarded socket", (directory / "socket").exists, within_s=60)
+        yield {
+            "PATH": f"{directory}:{os.environ['PATH']}",
+            "DOCKER_HOST": f"unix://{directory}/socket",
+            "DOCKER_CONFIG": str(directory),
+        }
 
 
 @pytest.fixture
@@ -93,3 +109,46 @@ def test_secrets_and_contexts_reach_the_build_and_a_failure_shows_its_output(bui
     assert "exit code: 3" in output.splitlines()[-1]
     assert not list(project.root.glob(".vagga/.cache/docker/*"))
     assert subprocess.run(["docker", "images", "-q", "manor-build"], env=engine, capture_output=True).stdout == b""
+
+
+def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, node, engine):
+    config = project.home / ".docker"
+    config.mkdir()
+    (config / "cli-plugins").symlink_to(Path(engine["DOCKER_CONFIG"], "cli-plugins"))
+    project.environ["DOCKER_CONFIG"] = str(config)
+    with private_registry(project) as address, forwarded(node, "-R", f"{address}:{address}"):
+        wait_until("the forwarded port", lambda: address in run(node, "ss -ltn"), within_s=60)
+        step = f"!Image 'docker://{address}/base'"
+        assert "no basic auth credentials" in build(step, "--builder=docker", status=121)
+        (config / "config.json").write_text('{"credsStore": "test"}')
+        assert f"pulling {address}/base with docker" in build(step, "--builder=docker")
+        assert (project.image("c") / "bin/busybox").is_file()
+        run(node, f"docker image rm {address}/base")
+        step = {"context": "app", "text": f"FROM {address}/base\nRUN echo ran > /ran"}
+        build(f"!Dockerfile {json.dumps(step)}", "--builder=docker")
+        assert (project.image("c") / "ran").read_text() == "ran\n"
+
+
+def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
+    key, agent = project.home / "key", project.home / "agent"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    write_layout(project.root / "ssh", [busybox_layer(), files_layer(Path("/"), "usr/bin/ssh-add")], Env=["PATH=/bin"])
+    archive = project.home / "ssh.tar"
+    subprocess.run(["skopeo", "copy", "-q", "oci:ssh", f"docker-archive:{archive}:ssh"], cwd=project.root, check=True)
+    subprocess.run(["docker", "load", "-q", "-i", archive], env=project.environ, check=True)
+    text = """\
+        FROM ssh
+        RUN --mount=type=ssh,id=deploy /usr/bin/ssh-add -L > /from-key
+        RUN --mount=type=ssh /usr/bin/ssh-add -L > /from-agent
+    """
+    with subprocess.Popen(["ssh-agent", "-D", "-a", agent], stdout=subprocess.DEVNULL) as process:
+        try:
+            wait_until("the agent", agent.exists, within_s=60)
+            subprocess.run(["ssh-add", "-q", key], env={"SSH_AUTH_SOCK": str(agent)}, check=True)
+            project.environ[VARIABLE] = json.dumps({"ssh": {"web/deploy": str(key), "web/default": str(agent)}})
+            step = {"context": "app", "text": text, "ssh": {"deploy": "web/deploy", "default": "web/default"}}
+            build(f"!Dockerfile {json.dumps(step)}", "--builder=docker")
+        finally:
+            process.kill()
+    for name in ("from-key", "from-agent"):
+        assert (project.image("c") / name).read_text().split()[:2] == key.with_suffix(".pub").read_text().split()[:2]

@@ -25,6 +25,7 @@ import msgspec
 
 from manor.kernel import process, rooted_paths
 from manor.kernel.files import remove_tree, write_whole
+from manor.kernel.holes import sha256_of
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.sparse import copy_content, stored_size
@@ -200,7 +201,7 @@ def _normalize_entry(path: str, epoch: int) -> Entry | None:
     if kind == "f":
         size = status.st_size
         with open(path, "rb", buffering=0) as file:
-            content = hashlib.file_digest(file, "sha256").hexdigest()
+            content = sha256_of(file.fileno())
     elif kind == "l":
         content = os.readlink(path)
     mode = 0o777 if kind == "l" else stat.S_IMODE(status.st_mode)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Final
+from typing import IO
 
-BLOCK_BYTES: Final = 1 << 16
-_ZEROS: Final = bytes(BLOCK_BYTES)
+from manor.kernel.holes import BLOCK_BYTES as BLOCK_BYTES
+from manor.kernel.holes import copy_content as copy_content
+from manor.kernel.holes import has_holes, is_zeros
 
 
 def write_sparse(source: IO[bytes], target: IO[bytes], observe: Callable[[bytes], object] | None = None) -> None:
@@ -17,27 +17,16 @@ def write_sparse(source: IO[bytes], target: IO[bytes], observe: Callable[[bytes]
     while block := source.read(BLOCK_BYTES):
         if observe is not None:
             observe(block)
-        if block == _ZEROS:
-            target.seek(BLOCK_BYTES, os.SEEK_CUR)
+        if is_zeros(block):
+            target.seek(len(block), os.SEEK_CUR)
         else:
             target.write(block)
     target.truncate()
 
 
-def copy_content(source: str | Path, target: str | Path) -> None:
-    """Copy a regular file's content, in the kernel unless it has holes."""
-    status = os.stat(source)
-    if stored_size(status) == status.st_size:
-        shutil.copyfile(source, target)
-        return
-    with open(source, "rb") as original, open(target, "wb") as copy:
-        write_sparse(original, copy)
-
-
 def stored_size(status: os.stat_result) -> int:
     """Return a file's size without its holes."""
-    allocated = status.st_blocks * 512
-    return allocated if allocated + BLOCK_BYTES <= status.st_size else status.st_size
+    return status.st_blocks * 512 if has_holes(status) else status.st_size
 
 
 def size_of(path: Path) -> int:

@@ -24,6 +24,7 @@ from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_re
 from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.store import Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.private_directory import private_directory
 from manor.vagga.inputs.registry_logins import auth_file_text, find_store_login, registry_of
 from manor.vagga.redaction import redact_urls
 from manor.vagga.settings import Settings, expanded
@@ -246,16 +247,9 @@ def _store_login(reference: str) -> Iterator[dict[str, str]]:
     if not reference.startswith("docker://") or (login := find_store_login(registry)) is None:
         yield {}
         return
-    import tempfile
-
-    with tempfile.NamedTemporaryFile(buffering=0, dir=memory_directory()) as file:
-        file.write(auth_file_text({registry: login}))
-        yield {"REGISTRY_AUTH_FILE": file.name}
-
-
-def memory_directory() -> str | None:
-    """Return a directory for temporary files that should not reach a disk, if there is one."""
-    return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+    with private_directory() as directory:
+        (directory / "auth.json").write_bytes(auth_file_text({registry: login}))
+        yield {"REGISTRY_AUTH_FILE": str(directory / "auth.json")}
 
 
 def external_path(url: str, settings: Settings) -> Path:

@@ -6,7 +6,6 @@ Every path that is examined is recorded, so that a cached plan can be invalidate
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 import stat
 import time
@@ -19,6 +18,7 @@ import msgspec
 
 from manor.kernel import rooted_paths
 from manor.kernel.files import write_whole
+from manor.kernel.holes import sha256_of
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
 from manor.vagga.inputs.file_selection import FileFilter, parse_rules
 from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory
@@ -206,7 +206,7 @@ class DigestCache:
             return known.digest
         began_ns = time.time_ns()
         with open(opened(), "rb", buffering=0) as file:
-            digest = hashlib.file_digest(file, "sha256").hexdigest()
+            digest = sha256_of(file.fileno())
             seen = os.fstat(file.fileno())
         if _times(seen) == _times(status) and max(_times(seen)[1:]) + SETTLED_NS <= began_ns:
             self._added[name] = _CachedDigest(*_times(seen), digest)

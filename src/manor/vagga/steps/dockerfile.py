@@ -30,6 +30,7 @@ from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.buildah_history import record_build, step_ids
+from manor.vagga.image_store.buildah_holes import restore_holes
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image, read_layout
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
@@ -37,9 +38,10 @@ from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.dockerignore import DockerIgnore
-from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem, image_reference, memory_directory
+from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem, image_reference
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import ProjectPath, normal
+from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
 from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.redaction import read_secrets
 from manor.vagga.settings import LAYERS_MAX_BYTES, Settings, expanded
@@ -192,12 +194,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     def _with_secrets(self, settings: Settings) -> Iterator[Settings]:
         """Yield the settings with this step's secrets added as private files, so that output is masked for them too."""
         if not self.secrets:
+            remove_abandoned()
             yield settings
             return
-        import tempfile
-
         credentials = BuildCredentials.from_environment()
-        with tempfile.TemporaryDirectory(dir=memory_directory()) as directory:
+        with private_directory() as directory:
             files = {target: f"{directory}/{target}" for target in self.secrets}
             for target, name in self.secrets.items():
                 Path(files[target]).write_bytes(credentials.secret(name))
@@ -262,6 +263,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         with _layer_cache(guest, self._file) as cache:
             refuse_link(export := cache / "export")
             remove_tree(export if guest.force or guest.refresh_before else export / "index.json")
+            old_blobs = {blob.name for blob in (export / BLOBS).glob("*")}
             steps = _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             for path in (export, job / "config.json"):
                 refuse_link(path)
@@ -269,6 +271,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             link_image(export, self.architecture, config, result)
             for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
                 remove_tree(export / BLOBS / name)
+            restore_holes((blob for blob in result.iterdir() if blob.name not in old_blobs), cache / "storage")
             if unused := record_build(cache, cache.parent / "builds.json", f"{self.target} {self.architecture}", steps):
                 # Deleting an image also deletes its unused parents, so buildah reports some as missing.
                 remove = ["sh", "-c", 'buildah rmi -- "$@" > /dev/null 2>&1 || true', "sh", *reversed(unused)]

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Pattern
 from manor.kernel import rooted_paths
+from manor.kernel.holes import read_chunks, write_range
 from manor.vagga.errors import PreparationError
-from manor.vagga.image_store.sparse import write_sparse
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import InsidePath, ProjectPath, below_work, normal
 from manor.vagga.steps.shell import Id
@@ -200,5 +200,9 @@ def _copy_entry(found: SelectedFile, place: Path, files: ProjectFiles) -> str | 
         return target
     digest = hashlib.sha256()
     with open(files.open(found.place), "rb", buffering=0) as source, open(place, "xb") as copy:
-        write_sparse(source, copy, digest.update)
+        offset = 0
+        for chunk in read_chunks(source.fileno()):
+            digest.update(chunk)
+            write_range(copy.fileno(), offset, chunk)
+            offset += len(chunk)
     return digest.hexdigest()

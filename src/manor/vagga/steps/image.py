@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import os
 from functools import partial
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import msgspec
 
 from manor.config.units import Pattern
+from manor.kernel.holes import sha256_of
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.oci_layout import Layout, read_layout
 from manor.vagga.inputs import archives
@@ -86,7 +86,7 @@ def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
         layer = layout.layers[index]
         try:
             with open(layer, "rb") as file:
-                if hashlib.file_digest(file, "sha256").hexdigest() != layer.name:
+                if sha256_of(file.fileno()) != layer.name:
                     raise archives.CorruptArchive(layer.name, "the cached copy does not match its digest")
             newest = max(newest, archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True))
         except archives.CorruptArchive as error:
