@@ -25,6 +25,7 @@ from manor.delivery.names import check_id, is_relative_path
 from manor.delivery.upload import object_opener
 from manor.deployment.build_context import IMAGE_FILES, describe_file
 from manor.kernel.files import remove_tree
+from manor.kernel.holes import copy_content, write_range
 from manor.vagga.inputs.build_credentials import VARIABLE
 
 DISK: Final = Path("/disk")
@@ -58,8 +59,7 @@ class ProjectCopy:
         for piece in decode_batch(batch):
             check_id(piece.name)
             with open(os.open(self._incoming / piece.name, os.O_WRONLY | os.O_CREAT), "wb") as file:
-                file.seek(piece.offset)
-                file.write(piece.content)
+                write_range(file.fileno(), piece.offset, piece.content)
 
     def complete(self) -> None:
         for path, file in sorted(self._pending.items()):
@@ -71,7 +71,7 @@ class ProjectCopy:
             elif hash_file(os.open(self._incoming / file.content, os.O_RDONLY)) != file.content:
                 raise ManorError(f"{path} changed during the upload; deploy again")
             else:
-                shutil.copyfile(self._incoming / file.content, target)
+                copy_content(self._incoming / file.content, target)
                 target.chmod(0o755 if file.kind == "x" else 0o644)
         self._pending = {}
         for upload in self._incoming.iterdir():
