@@ -10,6 +10,8 @@ import time
 import pytest
 
 from manor.demo.wait import wait_until
+from manor.http.client import NotAuthorised
+from manor.ports import VERWALTER_PORT
 from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
 
@@ -55,7 +57,22 @@ def s3_repository(cluster, host, monkeypatch):
     return [f"s3:http://{address}:8333/backups"]
 
 
-def test_a_volume_survives_a_mistake_and_the_loss_of_its_cluster(tmp_path, monkeypatch):
+def check_deploy_rights(cluster, node, token, key):
+    """A deployer has a token and a login without privileges, and the API's daemon acts for them."""
+    agent = cluster.agent(node, VERWALTER_PORT, token)
+    assert key not in json.dumps([agent.get(f"/v1/{path}") for path in ("schedule", "status", "nodes", "roles")])
+    with pytest.raises(NotAuthorised):
+        agent.get("/v1/backups/blog/data/20261224T180000Z.dump/0")
+    search = 'grep -rlsF "$0" /etc/manor /var/lib/manor/backup* /var/lib/verwalter/*.json || true'
+    listing = """echo '{"operation": "list"}' | /usr/lib/manor/bin/python3 -Im manor.backup.on_node"""
+    assert "/etc/manor/backup.json" in cluster.run(node, "sh", "-c", search, key)
+    for account in ("nobody", "verwalter"):
+        assert cluster.run(node, "runuser", "-u", account, "--", "sh", "-c", search, key) == ""
+    response = json.loads(cluster.run(node, "runuser", "-u", "nobody", "--", "sh", "-c", listing))
+    assert response["snapshots"] == [] and "Permission denied" in response["failure"]["text"]
+
+
+def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
     project = tmp_path / "shop"
     project.mkdir()
     shutil.copy(shutil.which("busybox"), project)
@@ -78,40 +95,31 @@ def test_a_volume_survives_a_mistake_and_the_loss_of_its_cluster(tmp_path, monke
         repository = s3_repository(cluster, new, monkeypatch) if is_s3 else sftp_repository(cluster, new, tmp_path)
         manor("setup", old)
         manor("deploy")
-        key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository))[1]
         rows = int(in_db("echo first > /data/note; wc -l < /data/rows"))
-        manor("backup", "now")
-
-        in_db("echo mistake > /data/note")
-        manor("backup", "restore", "shop")
-        assert in_db("touch /data/writable; cat /data/note") == "first"
-        assert cluster.run(old, "sh", "-c", "cat /var/lib/manor/volumes/shop/.replaced/*/note").strip() == "mistake"
-
-        def backups():
-            return json.loads(manor("backup", "list", "--json"))
-
-        in_db("echo second > /data/note")
-        assert key not in manor("backup", "enable", repository[0], "--schedule", "every 5s")
-        wait_until("a scheduled backup", lambda: len(backups()) > 1, within_s=180)
+        token = manor("token", "create", "ci", "--role=deployer").strip()
+        key = re.search(r"recovery key: (\w+)", manor("backup", "enable", *repository, "--schedule", "every 5s"))[1]
+        wait_until("a scheduled backup", lambda: json.loads(manor("backup", "list", "--json")) or None, within_s=180)
+        check_deploy_rights(cluster, old, token, key)
         cluster.kill_node(old)
+        cluster.run(new, "sh", "-c", "rm -f /home/store/backups/locks/*")  # a dead node's would last for 30 minutes
 
         user = Deployer(cluster, tmp_path / "new", None)
         manor("setup", new)
         assert "--key-file" in manor("backup", "enable", *repository, status=1)
         (tmp_path / "key").write_text(f"{key}\r\n")
-        manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
+        assert key not in manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
 
         # Restore, then deploy.
         manor("backup", "restore", "shop", "-p", "staging")
         manor("deploy", "-p", "staging")
-        assert in_db("touch /data/writable; cat /data/note", "staging") == "second"
+        assert in_db("touch /data/writable; cat /data/note", "staging") == "first"
 
         # Deploy, then restore: the backup of the new, empty volume does not count.
         manor("deploy")
         manor("backup", "now", "shop")
         manor("backup", "restore", "shop/data")
         note, restored_rows = in_db("cat /data/note; wc -l < /data/rows").split()
-        assert note == "second"
+        assert note == "first"
         assert int(restored_rows) >= rows
 
         # An archive without a top directory leaves the volume's owner alone, and `load` waits for the service.

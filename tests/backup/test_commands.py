@@ -1,19 +1,22 @@
 """The client's side of drills, `doctor` and `deploy --backup`. SSH is replaced by a call of the node's real side."""
 
+import tarfile
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from manor.backup import on_node
-from manor.cli import backup
+from manor.backup import on_node, stored
+from manor.cli import backup, backup_nodes
 from manor.cli.backup_first import back_up_roles
 from manor.cli.backup_nodes import BackupNodes
 from manor.cli.doctor.backups import check_backups
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
+from manor.provision.remote import THIS_MACHINE, Remote
 from manor.verwalter.projects.volumes import Inventory, VolumeInfo
-from tests.backup.test_node import KEY, configure, node  # noqa: F401
+from manor.verwalter.volume_files import Volume
+from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -47,3 +50,21 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     configure(node, "old", key="wrong")
     with pytest.raises(ManorError, match=f"nothing was deployed, because the backup of {KEY} failed"):
         back_up_roles(transfer, ["shop"])
+
+
+def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch):
+    holder, target = make_node(tmp_path / "a", "a"), make_node(tmp_path / "b", "b")
+    (holder.target(KEY).path / "note").write_text("saved")
+    (holder.stored / KEY).mkdir(parents=True)
+    with tarfile.open(holder.stored / KEY / "20261224T180000Z.tar.gz", "w:gz") as archive:
+        archive.add(holder.target(KEY).path, ".")
+    monkeypatch.setattr(backup_nodes, "STORED_DIRECTORY", holder.stored)
+    monkeypatch.setattr(backup_nodes, "UPLOADS_DIRECTORY", target.uploads)
+    monkeypatch.setattr(Transfer, "remote", lambda *_: Remote(THIS_MACHINE))
+    monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(target, request))
+    transfer = Transfer(None, None, print)
+
+    BackupNodes(transfer).stage(stored.list_stored(holder)[0], KEY, "b")
+    Volume(target.target(KEY).path).activate(transfer.id)
+    assert (target.target(KEY).path / "note").read_text() == "saved"
+    assert not any((target.uploads / KEY).iterdir())

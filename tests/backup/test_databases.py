@@ -1,5 +1,6 @@
-"""Databases under steady writes are backed up, their cluster is destroyed, and a new one has every earlier row."""
+"""Real databases on real nodes: their cluster or their node is destroyed, and every earlier row is served again."""
 
+import json
 import os
 import re
 import time
@@ -10,8 +11,9 @@ from manor.demo.wait import wait_until
 from tests.backup.test_cluster import s3_repository, sftp_repository
 from tests.compose.applications.images import write_mariadb
 from tests.compose.deployment import Deployer
-from tests.compose.stand_in_images import write_postgres, write_python
+from tests.compose.stand_in_images import files_layer, write_postgres, write_python
 from tests.demo.machines import machines
+from tests.lithos.stand_ins.images import unpacked_packages
 
 pytestmark = [
     pytest.mark.system,
@@ -89,9 +91,9 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
         assert methods == dict.fromkeys(("postgres", "mariadb", "sqlite"), "paused") | {"uploads": "live"}
         assert all(count > before[name] for name, count in counts().items())
         drills = manor("backup", "drill")
-        assert [bool(re.search(rf"{name}-[ab] became healthy", drills)) for name in CLIENTS] == [True, True, False]
+        assert [bool(re.search(rf"{name} became healthy", drills)) for name in CLIENTS] == [True, True, False]
         assert drills.count("stayed up") == 2
-        assert "backups" not in doctor()
+        assert "none of" not in doctor()
         cluster.kill_node(old)
 
         user = Deployer(cluster, tmp_path / "new", None)
@@ -105,3 +107,72 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
             assert int(shell(name, f"{client} '{query}'")) == before[name]
         uploads = " ".join(f"/uploads/{number}" for number in range(before["uploads"]))
         assert shell("app", f"cat {uploads}").split() == list(map(str, range(before["uploads"])))
+
+
+DUMPED = """\
+services:
+  db:
+    image: oci:images/postgres
+    environment: { POSTGRES_USER: shop, POSTGRES_PASSWORD: secret, VERSION: "${VERSION:-1}" }
+    healthcheck: { test: pg_isready -U shop, interval: 1s, retries: 120 }
+    volumes: [data:/var/lib/postgresql/data]
+volumes:
+  data: { x-manor: { backup: { schedule: every 30s, keep: 100, command: pg_dumpall -U shop } } }
+"""
+
+
+def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_path, monkeypatch):
+    project = tmp_path / "shop"
+    write_postgres(project / "images/postgres", files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_dump*"))
+    (project / "compose.yaml").write_text(DUMPED)
+    with machines(3) as cluster:
+        first, second, third = cluster.names
+        user = Deployer(cluster, tmp_path / "user", None)
+
+        def manor(*words, status=0):
+            started_at = time.monotonic()
+            output = user.manor(project, *words, status=status)
+            print(f"{time.monotonic() - started_at:5.1f} s  manor {' '.join(words[:4])}", flush=True)
+            return output
+
+        def query(statement):
+            return manor("exec", "db", "psql", "-U", "shop", "-Atc", statement).strip()
+
+        def stored():
+            return [one["id"] for one in json.loads(manor("backup", "list", "--stored", "--json"))]
+
+        manor("setup", first)
+        manor("deploy")
+        query("create table t (n int); insert into t values (1)")
+        earlier = len(stored())
+        file = wait_until("a stored dump", lambda: stored()[earlier + 1 :] or None, within_s=180)[0][0]
+        query("delete from t")
+        manor("backup", "restore", "shop", "--snapshot", file)  # without off-site backups
+        assert query("select n from t") == "1"
+
+        manor("backup", "enable", *sftp_repository(cluster, third, tmp_path), "--drill-schedule=never")
+        manor("setup", second, third)
+        query("update t set n = 2")
+        monkeypatch.setenv("VERSION", "2")
+        assert re.search(r"shop/data: saved as \w+ \(command\)", manor("deploy", "--backup"))
+        assert "db became healthy" in manor("backup", "drill")
+        assert "run `manor deploy`, then repeat" in manor("backup", "restore", "shop", "-p", "staging", status=1)
+
+        query("update t set n = 3")
+        earlier = max(stored())
+
+        def holder():
+            [volume] = json.loads(manor("volumes", "--json"))
+            newer = [one for one in stored() if one > earlier]  # the first may have begun before the update
+            return next(
+                (one["hosts"][1] for one in volume["backups"] if one["hosts"][1:] and one["file"] in newer[1:]), None
+            )
+
+        copy = wait_until("a copy of a new dump", holder, within_s=240)[0]
+        cluster.kill_node(first)
+        wait_until("its death", lambda: "(dead)" in manor("volumes", status=None), within_s=180)
+        manor("backup", "restore", "shop", "--node", third if copy == second else second)
+        assert query("select n from t") == "2"
+        manor("backup", "restore", "shop", "--stored", "--snapshot", [one for one in stored() if one > earlier][1])
+        assert query("select n from t") == "3"
+        assert "(command)" in manor("backup", "now")

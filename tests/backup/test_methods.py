@@ -15,10 +15,10 @@ import pytest
 
 from manor.backup import drill, restore, take
 from manor.backup.model import BackupFailed
-from manor.backup.node import Node
 from manor.verwalter.backup_status import Drill, NodeBackups, VolumeBackupStatus
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.verwalter.volume_files import Volume
+from tests.backup.places import ROOT, node_at
 from tests.backup.test_node import KEY, configure
 from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import wait_until
@@ -40,10 +40,9 @@ volumes: {{ /data: !Volume {{ name: data }} }}
 DRILL = """
 import sys
 from pathlib import Path
-from manor.backup import drill, node
-root = Path(sys.argv[1])
-files = {name: root / name for name in ("config_file", "status_file", "schedule_file", "directory")}
-drill.run_drill(node.Node(master=root / "master.yaml", **files), "shop/data")
+from manor.backup import drill
+from tests.backup.places import node_at
+drill.run_drill(node_at(Path(sys.argv[1])), "shop/data")
 """
 
 
@@ -54,8 +53,7 @@ def config(start, ready):
 @pytest.fixture
 def node(machine):  # noqa: F811
     machine.default_sandbox(network="bridged")
-    files = {name: machine.root / name for name in ("config_file", "status_file", "schedule_file", "directory")}
-    node = Node(master=machine.config, **files)
+    node = node_at(machine.root)
     configure(node, "cluster")
     node.restic().run(["init"])
     return node
@@ -68,7 +66,7 @@ def start_service(machine):  # noqa: F811
 
 
 def start_drill(node):
-    return subprocess.Popen([sys.executable, "-c", DRILL, node.master.parent])
+    return subprocess.Popen([sys.executable, "-c", DRILL, node.master.parent], cwd=ROOT)
 
 
 def drill_result(node):
@@ -110,12 +108,12 @@ def test_a_drill_is_isolated_fails_on_bad_data_and_is_cleaned_up_after_a_crash(m
     assert (machine.pid("shop/app.0"), (volume / "starts").read_text()) == (pid, "start\n")
 
 
-def test_drills_are_weekly_and_a_failed_one_is_reported_and_repeated():
-    day = 86_400_000
+def test_drills_follow_their_schedule_and_a_failed_one_is_reported_and_repeated():
+    day, weekly = 86_400_000, "0 0 * * 4"  # 1970 began on a Thursday
     passed = VolumeBackupStatus(since=0, last_good=day, drill=Drill(time=day, text=""))
     failed = msgspec.structs.replace(passed, drill=Drill(time=day, failed=True, text=""))
-    assert [drill.is_due(status, 2 * day) for status in (VolumeBackupStatus(since=0), passed, failed)] == [0, 0, 1]
-    assert drill.is_due(passed, 8 * day)
+    assert [drill.is_due(one, weekly, 2 * day) for one in (VolumeBackupStatus(since=0), passed, failed)] == [0, 0, 1]
+    assert [drill.is_due(passed, schedule, 8 * day) for schedule in (weekly, "0 0 1 * *", "never")] == [1, 0, 0]
     errors = [describe_backup_errors(NodeBackups(volumes={KEY: one}, due={KEY: day}), day) for one in (passed, failed)]
     assert errors == [None, f"the restore drill of {KEY} failed"]
 

@@ -4,20 +4,23 @@ import contextlib
 import os
 import sqlite3
 import subprocess
+import sys
+import tarfile
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
 
-from manor.backup import daemon, methods, restore, take
+from manor.backup import daemon, methods, paused_copy, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.model import BackupFailed, Capture
-from manor.backup.node import Node
 from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import LATE_AFTER_MS, describe_backup_errors
 from manor.verwalter.volume_files import Volume
+from tests.backup.places import ROOT, node_at
 
 pytestmark = pytest.mark.system
 KEY = "shop/data"
@@ -29,14 +32,17 @@ def configure(node, cluster, key="recovery"):
     node.config_file.write_bytes(msgspec.json.encode(config))
 
 
+def make_node(directory, name="a"):
+    (directory / "sandboxes").mkdir(parents=True)
+    (directory / "master.yaml").write_text("{}\n")
+    (directory / "sandboxes/shop.yaml").write_text(f"volumes-dir: {directory}/volumes/shop\n")
+    (directory / "volumes/shop/data").mkdir(parents=True)
+    return node_at(directory, name)
+
+
 @pytest.fixture
 def node(tmp_path):
-    (tmp_path / "sandboxes").mkdir()
-    (tmp_path / "master.yaml").write_text("{}\n")
-    (tmp_path / "sandboxes/shop.yaml").write_text(f"volumes-dir: {tmp_path}/volumes/shop\n")
-    (tmp_path / "volumes/shop/data").mkdir(parents=True)
-    files = {name: tmp_path / name for name in ("config_file", "status_file", "schedule_file", "directory")}
-    node = Node(master=tmp_path / "master.yaml", **files)
+    node = make_node(tmp_path)
     configure(node, "old")
     node.restic().run(["init"])
     return node
@@ -121,3 +127,118 @@ def test_the_lock_of_a_killed_backup_is_removed(node, tmp_path):
         run.kill()
     node.restic().run_unlocking(["prune"])
     assert not os.listdir(tmp_path / "repository/locks")
+
+
+@pytest.mark.slow
+def test_two_nodes_share_a_repository_and_a_failure_of_retention_is_a_problem(node, tmp_path, monkeypatch):
+    other = make_node(tmp_path / "other", "b")
+    other.config_file.write_bytes(node.config_file.read_bytes())
+    other.target(KEY).path.rename(other.target("shop/files").path)
+    (other.target("shop/files").path / "note").write_text("of b")
+    take.back_up(node, KEY)
+
+    def back_up_and_expire(one, key):
+        snapshot = take.back_up(one, key)
+        daemon.expire_backups(one, [key])
+        return snapshot
+
+    with ThreadPoolExecutor(2) as pool:
+        newest = list(pool.map(back_up_and_expire, (node, other), (KEY, "shop/files")))
+    assert {one.id[:8] for one in node.restic().snapshots()} == {one.id[:8] for one in newest}
+    assert (restore.fetch(node, newest[1], tmp_path / "fetched").data / "note").read_text() == "of b"
+
+    node.publish_due_times({KEY: None})
+    (tmp_path / "repository").rename(tmp_path / "unmounted")
+    with pytest.raises(BackupFailed):
+        daemon.expire_backups(node, [KEY])
+    errors = describe_backup_errors(read_backup_status(node.status_file), 0)
+    assert errors == "old backups of shop/data cannot be deleted: the repository does not exist"
+
+
+KILLED_RESTORE = """
+import os, signal, sys
+from pathlib import Path
+from manor.backup import restore, stored
+from manor.verwalter import volume_files
+from tests.backup.places import node_at
+
+node = node_at(Path(sys.argv[1]))
+[snapshot], volume = stored.list_stored(node), volume_files.Volume(node.target("shop/data").path)
+
+def kill_at(step):
+    def count(event, _):
+        nonlocal step
+        if event in ("os.rename", "os.remove", "os.rmdir", "os.chown", "subprocess.Popen", "exchange", "exchanged"):
+            if (step := step - 1) == 0:
+                os.kill(os.getpid(), signal.SIGKILL)
+    sys.addaudithook(count)
+
+exchange = volume_files.exchange
+volume_files.exchange = lambda *paths: (sys.audit("exchange"), exchange(*paths), sys.audit("exchanged"))
+volume_files.sync_file_system = lambda _: None  # other tests keep the disk busy
+for line in sys.stdin:
+    if (child := os.fork()) == 0:
+        kill_at(int(line))
+        restore.stage(node, snapshot, "shop/data", line)
+        volume.activate(line)
+        os._exit(0)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_restore_that_is_killed_at_any_step_loses_nothing(tmp_path):
+    node = make_node(tmp_path)
+    volume = node.target(KEY).path
+
+    def write(text):
+        for name in ("one", "two"):
+            (volume / name).write_text(text)
+
+    def content(directory):
+        return [file.read_text() for file in directory.iterdir()]
+
+    write("saved")
+    (node.stored / KEY).mkdir(parents=True)
+    with tarfile.open(node.stored / KEY / "20261224T180000Z.tar.gz", "w:gz") as archive:
+        archive.add(volume, ".")
+    assert [one.time for one in stored.list_stored(node)] == [1_798_135_200_000]
+    words, outcomes = [sys.executable, "-c", KILLED_RESTORE, tmp_path], []
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT) as restorer:
+
+        def attempt(step):
+            print(step, file=restorer.stdin, flush=True)
+            return int(restorer.stdout.readline())
+
+        for step in range(1, 200):
+            write(latest := f"before attempt {step}")
+            status, is_restored = attempt(step), content(volume) == ["saved"] * 2
+            holders = (volume.parent / ".replaced").iterdir() if is_restored else [volume]
+            assert [latest] * 2 in map(content, holders)
+            outcomes.append((status, is_restored))
+            assert attempt(0) == 0 and content(volume) == ["saved"] * 2  # it can be repeated
+            if status == 0:
+                break
+    assert set(outcomes) == {(-9, False), (-9, True), (0, True)}
+
+
+def test_a_database_that_changes_too_much_is_never_frozen(tmp_path, monkeypatch):
+    node = make_node(tmp_path)
+    target = node.target(KEY)
+    with contextlib.closing(sqlite3.connect(target.path / "app.db")) as database:
+        database.execute("create table t (n)")
+    monkeypatch.setattr(paused_copy, "MAPPED_FILES", {"app.db"})  # so it counts as changed in every pass
+    monkeypatch.setattr(paused_copy, "EXPECTED_PAUSE_MAX_S", 0)
+    monkeypatch.setattr(paused_copy, "SHORT_COPY_BYTES", 0)
+    monkeypatch.setattr(paused_copy, "_paused", lambda _: pytest.fail("it was frozen"))
+    with pytest.raises(BackupFailed, match="changes too much for a short pause; give the volume a dump `command`"):
+        methods.capture(target, tmp_path)
+
+
+@pytest.mark.parametrize("name", ["ibdata1", "global/pg_control"])
+def test_a_database_without_its_log_is_not_called_consistent(tmp_path, name):
+    target = make_node(tmp_path).target(KEY)
+    (target.path / "global").mkdir()
+    (target.path / name).write_text("data")
+    (target.path / "pg_wal").symlink_to("/wal")
+    assert methods.capture(target, tmp_path).method == "live"

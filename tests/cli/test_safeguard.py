@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -187,3 +188,19 @@ def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, reaction):
     monkeypatch.setenv("CI", ci)
     assert choose_reaction(strict=False, may_ask=True) is reaction
     assert choose_reaction(strict=True, may_ask=True) is OnHazard.REFUSE
+
+
+@pytest.mark.parametrize("option", [{"schedule": "every 1h", "restore": ["load"]}, {}])
+def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
+    cluster = Cluster(acme)
+    old = SimpleNamespace(state="alive", report=SimpleNamespace(ingress_format=1))
+    cluster.responses["/v1/nodes?brief=1"] = {"node1": old}
+
+    def check(backup):
+        metadata = {"daemons": {}, "role": {"backups": {"data": {"command": ["dump"], **backup}}}}
+        release = Release("shop", ProjectRole(image="db"), Path(), "db", metadata)
+        Safeguard(cluster, acme, OnHazard.WARN, cluster).check_releases([release])
+
+    check({"schedule": "every 1h"})
+    with pytest.raises(DeployFailed, match=r"manor on node1 is too old for a backup.*; run `manor setup`"):
+        check(option)

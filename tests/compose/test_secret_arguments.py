@@ -93,6 +93,11 @@ def test_a_backup_command(tmp_path, written, run):
     assert len(compiled.secrets()) == 1 and compiled.secrets("web") == {}
 
 
+def test_a_restore_command(tmp_path):
+    compiled = Compiled(tmp_path, "", 'dump, restore: "load -p${PASSWORD}"')
+    assert compiled.run(compiled.native.release["role"]["backups"]["data"]["restore"]) == ["load", "-phunter2"]
+
+
 def test_a_program_is_looked_up_in_the_image_so_it_stays_readable(tmp_path):
     compiled = Compiled(tmp_path, 'command: "${PROGRAM} ${PASSWORD}"')
     assert compiled.overrides[0]["command"] == ["serve", "<secret:command.1>"]

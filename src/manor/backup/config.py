@@ -11,6 +11,10 @@ from manor.config.errors import ManorError
 
 CONFIG_FILE: Final = "/etc/manor/backup.json"
 UNIT: Final = "manor-backup"
+NOT_ENABLED: Final = "backups are not enabled; run `manor backup enable REPOSITORY`"
+NEVER: Final = "never"  # in place of a schedule
+STORED_DIRECTORY: Final = "/var/lib/verwalter/backups"
+UPLOADS_DIRECTORY: Final = "/var/lib/manor/backup/uploads"  # stored backups that come from another node
 TRANSFER_WITHIN_S: Final = 20 * 3600.0
 S3_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
@@ -27,6 +31,7 @@ class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
     repository: Repository
     cluster: str  # the id of the cluster record
     schedule: str = "17 2 * * *"
+    drill_schedule: str = "47 4 * * 0"
     keep: dict[str, int] = msgspec.field(default_factory=lambda: {"last": 3, "daily": 7, "weekly": 4, "monthly": 6})
 
 

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from manor.backup import drill
-from manor.backup.model import excluded_volumes
+from manor.backup.model import excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
@@ -49,8 +49,22 @@ def take_due_backups(node: Node) -> None:
                 print(f"{key}: saved as {back_up(node, key).id[:8]}", flush=True)
                 taken.append(key)
     with _logging_errors("retention"):
-        if [key for key in taken if apply_retention(node, key)]:
+        expire_backups(node, taken)
+
+
+def expire_backups(node: Node, keys: list[str]) -> None:
+    """A failure stays in the volumes' status until retention succeeds after their next backup."""
+    failure = None
+    try:
+        unfinished = any(node.status(key).retention_failure for key in keys)
+        if [key for key in keys if apply_retention(node, key)] or unfinished:
             node.restic().run_unlocking(["prune", "--quiet"])
+    except (ManorError, OSError) as error:
+        failure = failure_of(error)
+        raise
+    finally:
+        for key in keys:
+            node.update_status(key, retention_failure=failure)
 
 
 def publish_due_times(node: Node) -> None:
@@ -67,7 +81,7 @@ def run_due_drill(node: Node) -> None:
     for key in live_volumes(node):
         with _logging_errors(key):
             drill.remove_leftovers(node, key)
-            if drill.is_due(node.status(key), now_ms()):
+            if drill.is_due(node.status(key), node.config().drill_schedule, now_ms()):
                 print(f"{key}: drill: {drill.run_drill(node, key).text}", flush=True)
                 return
 

@@ -7,27 +7,30 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from manor.backup import isolated
+from manor.backup import dumps, isolated
+from manor.backup.config import NEVER
 from manor.backup.model import Snapshot, Target
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import fetch
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.verwalter.backup_status import Drill, VolumeBackupStatus
+from manor.verwalter.scheduler.roles.cron import last_due
 from manor.verwalter.volume_files import Volume
 
-EVERY_MS: Final = 7 * 86_400_000
 FIRST_AFTER_MS: Final = 3_600_000  # since the node first saw the volume, so that a first deployment is left alone
 RETRY_AFTER_MS: Final = 6 * 3_600_000
 FREE_BYTES_MIN: Final = 1 << 30
 
 
-def is_due(status: VolumeBackupStatus, now: int) -> bool:
-    if status.last_good is None:
+def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
+    if status.last_good is None or schedule == NEVER:
         return False
     if status.drill is None:
         return now - status.since >= FIRST_AFTER_MS
-    return now - status.drill.time >= (RETRY_AFTER_MS if status.drill.failed else EVERY_MS)
+    if status.drill.failed and now - status.drill.time >= RETRY_AFTER_MS:
+        return True
+    return (last_due(schedule, "UTC", now) or 0) > status.drill.time
 
 
 def run_drill(node: Node, key: str) -> Drill:
@@ -64,7 +67,10 @@ def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory
         raise ManorError(f"a drill needs {needed >> 20} MiB free in {directory}")
     scratch, log = directory / "drill", directory / "drill.log"
     (scratch / "restored").mkdir(parents=True)
-    fetch(node, snapshot, scratch / "snapshot").data.rename(scratch / "restored" / target.name)
+    fetched = fetch(node, snapshot, scratch / "snapshot")
+    if fetched.dump is not None:
+        dumps.feed(target, fetched)
+    fetched.data.rename(scratch / "restored" / target.name)
     restored = f"restored {snapshot.id[:8]}"
     if (service := isolated.standalone_service(target)) is None:
         return f"{restored}; no service can run on it alone"

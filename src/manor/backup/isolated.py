@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.backup.model import Target
+from manor.backup.watchdog import undoing
 from manor.config.errors import ManorError
 from manor.container.launch import LaunchFailed
+from manor.container.pid_one import discards_signal
 from manor.kernel import namespaces, netlink, process
 from manor.lithos.errors import StartRefused
 from manor.lithos.events import RunProbe
@@ -24,33 +28,60 @@ from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host, prepare
 from manor.lithos.instance.start import Request, is_alive, kill_leftovers, remove, start
 from manor.lithos.master.bootstrap import read_master_config
-from manor.lithos.validation.machine_config import read_configured
+from manor.lithos.validation.machine_config import Alternate, read_configured
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Instance
 
 HEALTHY_WITHIN_S: Final = 300.0
 STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
-POLL_S: Final = 0.5
+STOPS_WITHIN_S: Final = 300.0
+POLL_S: Final = 0.2
+
+
+class Exited(Exception):
+    """The copy has ended while it was waited for."""
+
+
+def services_writing(target: Target) -> list[Instance]:
+    """The daemons that write to the volume: the deployed ones, which need not run on this node, then this node's."""
+    places = read_master_config(target.master)[1]
+    deployed = {
+        name: {"image": setup.image, "config": setup.config, "variables": setup.variables}
+        for name, setup in target.daemons().items()
+    }
+    for alternate in (Alternate(target.sandbox, "the schedule", msgspec.json.encode(deployed)), None):
+        sandbox = read_configured(places, alternate, only=target.sandbox).sandboxes.get(target.sandbox)
+        entries = sandbox.entries.values() if sandbox is not None else ()
+        instances = (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances)
+        if found := [instance for instance in instances if _writes_to(instance, target.name)]:
+            return found
+    return []
+
+
+def _writes_to(instance: Instance, name: str) -> bool:
+    volumes = instance.container.volumes.values()
+    return any(isinstance(one, DataVolume) and one.name == name and not one.read_only for one in volumes)
 
 
 def standalone_service(target: Target) -> Instance | None:
     """A service that writes to the volume, and needs no other service or writable host directory."""
-    sandbox = read_configured(read_master_config(target.master)[1], only=target.sandbox).sandboxes.get(target.sandbox)
-    entries = sandbox.entries.values() if sandbox is not None else ()
     found = []
-    for instance in (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances):
+    for instance in services_writing(target):
         config = instance.container
-        volumes = config.volumes.values()
-        if config.depends_on or config.tcp_ports or any(isinstance(volume, Persistent) for volume in volumes):
-            continue
-        if any(isinstance(one, DataVolume) and one.name == target.name and not one.read_only for one in volumes):
+        has_host_directory = any(isinstance(volume, Persistent) for volume in config.volumes.values())
+        if not (config.depends_on or config.tcp_ports or has_host_directory):
             found.append(instance)
     return min(found, key=lambda instance: not (instance.readiness or instance.health), default=None)
 
 
-def try_service(target: Target, service: Instance, volumes: Path, log: Path) -> str | None:
-    """Run a copy whose named volumes are in the directory `volumes`. Returns why it did not become healthy."""
-    host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes)
+def try_service(
+    target: Target, service: Instance, volumes: Path, log: Path, use: Callable[[Record], None] | None = None
+) -> str | None:
+    """Run a copy whose named volumes are in the directory `volumes`. Returns why it did not become healthy.
+
+    With `use`, call that once it is healthy, and then let it shut down cleanly.
+    """
+    host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
     now = process.boottime()
     record = Record(
         name=str(instance.name),
@@ -75,7 +106,14 @@ def try_service(target: Target, service: Instance, volumes: Path, log: Path) -> 
         started = start(Request(instance=instance, record=record), host)
         try:
             RecordStore(host.places.records).write(replace(started.record, state="running"))
-            return asyncio.run(_wait_until_healthy(instance, started.record, host))
+            stays_up_s = STAYS_UP_S if use is None else 0
+            failure = asyncio.run(_wait_until_healthy(instance, started.record, host, stays_up_s))
+            if failure is not None or use is None:
+                return failure
+            use(started.record)
+            return _stop(instance, started.record, started.container.pidfd)
+        except Exited:
+            return "it has exited"
         finally:
             kill_leftovers(record, host)
             os.waitpid(started.container.pid, 0)
@@ -84,12 +122,24 @@ def try_service(target: Target, service: Instance, volumes: Path, log: Path) -> 
     process.set_child_subreaper()
     network = namespaces.new_network_namespace()
     try:
-        return namespaces.in_network_namespace(network, run)
+        with undoing(lambda: remove_containers(target)):
+            return namespaces.in_network_namespace(network, run)
     except (StartRefused, LaunchFailed) as error:
         return f"it cannot start: {error}"
     finally:
         os.close(network)
-        remove_containers(target)
+
+
+def _stop(instance: Instance, record: Record, pidfd: int) -> str | None:
+    number = signal.Signals[f"SIG{instance.container.stop_signal}"]
+    is_deaf = record.main_pid is not None and discards_signal(record.main_pid, number)
+    signal.pidfd_send_signal(pidfd, signal.SIGKILL if is_deaf else number)
+    deadline = time.monotonic() + STOPS_WITHIN_S
+    while is_alive(record.init_pid, record.init_start_time):
+        if time.monotonic() > deadline:
+            return f"it does not stop within {STOPS_WITHIN_S:.0f} s"
+        time.sleep(POLL_S)
+    return None
 
 
 def remove_containers(target: Target) -> None:
@@ -105,12 +155,12 @@ def _job(target: Target) -> str:
     return f"drill/{target.sandbox}/{target.name}"
 
 
-def _isolate(service: Instance, volumes: Path) -> Instance:
+def _isolate(service: Instance, volumes: Path, restored: str) -> Instance:
     """`network: host` is the namespace of the thread that starts the container."""
     config = replace(
         service.container,
         kind="CommandOrDaemon",
-        volumes={path: _scratch_volume(volume) for path, volume in service.container.volumes.items()},
+        volumes={path: _scratch_volume(volume, restored) for path, volume in service.container.volumes.items()},
         sysctls={name: value for name, value in service.container.sysctls.items() if not name.startswith("net.")},
         host_network=False,
         shared_network=None,
@@ -125,15 +175,17 @@ def _isolate(service: Instance, volumes: Path) -> Instance:
     return instance
 
 
-def _scratch_volume(volume: Volume) -> Volume:
+def _scratch_volume(volume: Volume, restored: str) -> Volume:
+    if isinstance(volume, Persistent):
+        return DataVolume()
     if not isinstance(volume, DataVolume):
         return volume
-    if volume.ship:
+    if volume.ship and volume.name != restored:
         return ImagePath(path=f"{volume.ship}/{volume.subpath}" if volume.subpath else volume.ship)
-    return replace(volume, adopts=False)
+    return replace(volume, adopts=False, ship=None)
 
 
-async def _wait_until_healthy(instance: Instance, record: Record, host: Host) -> str | None:
+async def _wait_until_healthy(instance: Instance, record: Record, host: Host, stays_up_s: float) -> str | None:
     async def call(function: Callable[[], str | None]) -> str | None:
         return function()
 
@@ -142,7 +194,7 @@ async def _wait_until_healthy(instance: Instance, record: Record, host: Host) ->
     while is_alive(record.init_pid, record.init_start_time):
         age_s = time.monotonic() - started_at
         if probe is None:
-            if age_s >= STAYS_UP_S:
+            if age_s >= stays_up_s:
                 return None
         elif (done := await prober.run(RunProbe(instance, record, probe, False))).failure is None and not done.waited:
             return None

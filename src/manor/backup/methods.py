@@ -1,12 +1,15 @@
-"""How a volume is copied, and how its copy is fed back."""
+"""Choose how a volume is copied."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from manor.backup import redis
-from manor.backup.model import BackupFailed, Capture, Restored, Target, excluded_volumes
-from manor.backup.paused_copy import copy_databases, copy_volume
+from manor.backup import dumps, redis
+from manor.backup.databases import find_servers
+from manor.backup.inside import containers_using
+from manor.backup.model import BackupFailed, Capture, Target, excluded_volumes
+from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
+from manor.backup.split_databases import outside_parts, without_fragments
 
 
 def is_excluded(target: Target) -> bool:
@@ -14,15 +17,22 @@ def is_excluded(target: Target) -> bool:
 
 
 def capture(target: Target, work: Path) -> Capture:
-    """Choose the method. Consistent copies of single files go to `work / "copies"`."""
-    if (server := redis.find_server(target)) is not None:
-        if redis.has_append_only_file(server):
+    """Consistent copies of single files go to `work / "copies"`."""
+    if (declared := dumps.by_declared_command(target)) is not None:
+        return declared
+    if (pid := redis.find_server(target)) is not None:
+        if redis.has_append_only_file(pid):
             return copy_volume(target, work)
-        redis.save(target, server)
-        return copy_databases(target, work) or Capture("bgsave")
-    return copy_databases(target, work) or Capture("live")
-
-
-def feed(target: Target, restored: Restored) -> None:
-    """Turn `restored.dump` into the content of `restored.data`."""
-    raise BackupFailed("method", f"this release cannot feed a `{restored.method}` dump; read it with `restic dump`")
+        redis.save(target, pid)
+        return copy_sqlite(target, work) or Capture("bgsave")
+    containers = containers_using(target)
+    if not (servers := without_fragments(target.path, find_servers(target.path), containers)):
+        return copy_sqlite(target, work) or Capture("live")
+    if parts := outside_parts(target.path, servers, containers):
+        remedy = "volumes are copied one at a time, so keep the whole database in one"
+        reason = BackupFailed("method", f"the database keeps {parts[0]} outside this volume; {remedy}")
+        return dumps.by_own_program(target, servers, reason)
+    try:
+        return copy_server(target, work)
+    except CannotCopy as error:
+        return dumps.by_own_program(target, servers, error)

@@ -10,8 +10,11 @@ from typing import IO, Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import FailureCause
+from manor.verwalter.backup_status import BackupFailure, FailureCause
+from manor.verwalter.schedule import found_at
+from manor.verwalter.scheduler.roles.state import Setup
 
+STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
 
 
@@ -19,6 +22,10 @@ class BackupFailed(ManorError):
     def __init__(self, cause: FailureCause, text: str) -> None:
         super().__init__(text)
         self.cause: FailureCause = cause
+
+
+def failure_of(error: Exception) -> BackupFailure:
+    return BackupFailure(cause=error.cause if isinstance(error, BackupFailed) else "other", text=str(error))
 
 
 class ServiceNotDeployed(ManorError):
@@ -49,6 +56,25 @@ class Target:
     path: Path
     schedule: Mapping[str, Any]
     master: Path
+
+    def _roles(self) -> dict[str, Any]:
+        roles = self.schedule.get("roles") or {}
+        return {name: role for name, role in roles.items() if role.get("sandbox") == self.sandbox}
+
+    def declared(self, field: str) -> Mapping[str, Any] | None:
+        """The volume's entry in a field of its role."""
+        return next(
+            (role[field][self.name] for role in self._roles().values() if self.name in role.get(field, ())), None
+        )
+
+    def daemons(self) -> dict[str, Setup]:
+        """The deployed daemons that mount the volume, on any node."""
+        found: dict[str, Setup] = {}
+        for role in self._roles():
+            state = found_at(self.schedule, "state", role)
+            daemons = found_at(state, "slots", str(found_at(state, "slot") or "a"), "daemons") or {}
+            found |= msgspec.convert(daemons, dict[str, Setup])
+        return {name: one for name, one in found.items() if self.name in (*one.volumes, *one.shipped_volumes)}
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup.config import CONFIG_FILE, BackupConfig, Repository
+from manor.backup.config import CONFIG_FILE, NOT_ENABLED, STORED_DIRECTORY, UPLOADS_DIRECTORY, BackupConfig, Repository
 from manor.backup.model import Target
 from manor.backup.restic import Restic
 from manor.config.errors import ManorError
@@ -37,13 +37,15 @@ class Node:
     status_file: Path = STATUS_FILE
     schedule_file: Path = Path("/var/lib/verwalter/schedule.json")
     directory: Path = Path("/var/lib/manor/backup")
+    stored: Path = Path(STORED_DIRECTORY)
+    uploads: Path = Path(UPLOADS_DIRECTORY)
     master: Path = DEFAULT_MASTER_CONFIG
 
     def config(self) -> BackupConfig:
         try:
             return msgspec.json.decode(self.config_file.read_bytes(), type=BackupConfig)
         except FileNotFoundError:
-            raise ManorError("backups are not enabled; run `manor backup enable REPOSITORY`") from None
+            raise ManorError(NOT_ENABLED) from None
         except msgspec.MsgspecError as error:
             raise ManorError(f"{self.config_file}:1:1: {error}; run `manor backup enable` again") from error
 

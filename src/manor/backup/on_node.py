@@ -6,12 +6,12 @@ import sys
 
 import msgspec
 
-from manor.backup import drill, methods, restore, take
-from manor.backup.model import BackupFailed
+from manor.backup import drill, methods, restore, stored, take
+from manor.backup.model import failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import BackupFailure, read_backup_status
+from manor.verwalter.backup_status import read_backup_status
 
 
 def perform(node: Node, request: Request) -> Response:
@@ -23,7 +23,9 @@ def perform(node: Node, request: Request) -> Response:
             found = restic.repository_id()
             restic.run_unlocking(["snapshots", "--quiet", "--latest=1"])  # its lock proves write access
             return Response(id=found)
-        case "list":
+        case "list-stored":
+            return Response(snapshots=stored.list_stored(node))
+        case "list" if node.config_file.exists():
             return Response(id=node.config().cluster, snapshots=node.restic().snapshots())
         case "status":
             return Response(status=read_backup_status(node.status_file))
@@ -43,8 +45,7 @@ def main() -> None:
     try:
         response = perform(Node(), msgspec.json.decode(sys.stdin.buffer.read(), type=Request))
     except (ManorError, OSError) as error:
-        cause = error.cause if isinstance(error, BackupFailed) else "other"
-        response = Response(failure=BackupFailure(cause=cause, text=str(error)))
+        response = Response(failure=failure_of(error))
     sys.stdout.buffer.write(msgspec.json.encode(response))
 
 

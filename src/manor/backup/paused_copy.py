@@ -1,15 +1,14 @@
 """A consistent copy of a database's files: what a power loss would leave, from which a database recovers by itself.
 
 The files are copied while it runs. Then its containers are frozen, and those that have changed are copied again.
+They are frozen only if the speed of the first copy says that this will be short.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import select
 import shutil
-import signal
 import stat
 import subprocess
 import time
@@ -17,18 +16,21 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.volume_mount import mount_privately
+from manor.backup.watchdog import undoing
 from manor.kernel import cgroups
+from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.formats.state import RecordStore
-from manor.lithos.process_config import Places, read_master
+from manor.verwalter.backup_status import FailureCause
 
 PAUSE_MAX_S: Final = 10.0
+EXPECTED_PAUSE_MAX_S: Final = 3.0
+SHORT_COPY_BYTES: Final = 128 << 20  # the time of a smaller copy shows the node's load, not the disk's speed
 LOG_WRITTEN_WITHIN_S: Final = 1.1  # MongoDB, and InnoDB if so configured, acknowledge a write before they log it
-ATTEMPTS: Final = 3
+PASSES: Final = 4
 FREE_BYTES_MIN: Final = 256 << 20
-SERVER_FILES: Final = frozenset({"PG_VERSION", "ibdata1", "WiredTiger"})
 MAPPED_FILES: Final = frozenset({"ib_logfile0"})  # a write through mmap need not change a file's time
 SQLITE_HEADER: Final = b"SQLite format 3\0"
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--inplace")
@@ -37,12 +39,21 @@ _RSYNC_FILES_CHANGED: Final = (23, 24)
 Listing = dict[str, tuple[int, int]]  # regular files: size, and time of the last change in ns
 
 
-def copy_databases(target: Target, work: Path) -> Capture | None:
-    """Copy a server's whole volume, or the SQLite files in one. None if the volume has no database."""
+class CannotCopy(BackupFailed):
+    """The database is too big or too busy for a copy of its files."""
+
+    def __init__(self, cause: FailureCause, text: str) -> None:
+        super().__init__(cause, f"{text}; give the volume a dump `command` in `x-manor.backup`")
+
+
+def copy_server(target: Target, work: Path) -> Capture:
+    time.sleep(LOG_WRITTEN_WITHIN_S)
+    return copy_volume(target, work)
+
+
+def copy_sqlite(target: Target, work: Path) -> Capture | None:
+    """None if the volume has no SQLite database."""
     files = _list_files(target.path)
-    if any(os.path.basename(path) in SERVER_FILES for path in files):
-        time.sleep(LOG_WRITTEN_WITHIN_S)
-        return copy_volume(target, work)
     databases = [path for path, (size, _) in files.items() if size % 512 == 0 and _is_sqlite(target.path, path)]
     if not databases:
         return None
@@ -89,21 +100,43 @@ def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -
 
     size = sum(size for size, _ in _list_files(target.path, paths).values())
     if shutil.disk_usage(work).free < size + FREE_BYTES_MIN:
-        raise BackupFailed("full", f"a copy of the database needs {(size + FREE_BYTES_MIN) >> 20} MiB free in {work}")
-    for _ in range(ATTEMPTS):
-        recent_ns = time.time_ns() - 2_000_000_000  # file times are coarse
+        raise CannotCopy("full", f"a copy of the database needs {(size + FREE_BYTES_MIN) >> 20} MiB free in {work}")
+    bytes_max, errors = None, b""
+    for _ in range(PASSES):
+        started_at, recent_ns = time.monotonic(), time.time_ns() - 2_000_000_000  # file times are coarse
         if (done := rsync(None)).returncode not in (0, *_RSYNC_FILES_CHANGED):
+            errors = done.stderr
             break
-        with contextlib.suppress(subprocess.TimeoutExpired), _paused(cgroups_using(target)):
-            before = _list_files(target.path, paths)
-            for path, (_, changed_ns) in before.items():
-                if changed_ns >= recent_ns or os.path.basename(path) in MAPPED_FILES:
-                    _mark_outdated(copy, path)
-            done = rsync(PAUSE_MAX_S)
-            if done.returncode == 0 and _list_files(target.path, paths) == before:
-                return
-    cause = done.stderr.decode(errors="replace").partition("\n")[0] or f"it changes too much for {PAUSE_MAX_S:.0f} s"
-    raise BackupFailed("method", f"cannot make a consistent copy of the database: {cause}")
+        if bytes_max is None:
+            bytes_max = max(size * EXPECTED_PAUSE_MAX_S / (time.monotonic() - started_at), SHORT_COPY_BYTES)
+        copied, size = size, _mark_changed(copy, _list_files(target.path, paths), recent_ns)
+        if size > bytes_max:
+            if size > copied / 2:  # more passes would not catch up
+                break
+            continue
+        try:
+            with _paused(cgroups_using(target)):
+                before = _list_files(target.path, paths)
+                if (size := _mark_changed(copy, before, recent_ns)) <= bytes_max:
+                    done = rsync(PAUSE_MAX_S)
+                    if done.returncode == 0 and _list_files(target.path, paths) == before:
+                        return
+                    errors = done.stderr
+        except subprocess.TimeoutExpired:
+            break
+    remove_tree(copy)
+    cause = errors.decode(errors="replace").partition("\n")[0] or "it changes too much for a short pause"
+    raise CannotCopy("method", f"cannot make a consistent copy of the database: {cause}")
+
+
+def _mark_changed(copy: Path, files: Listing, recent_ns: int) -> int:
+    """Have the next pass copy the files that may have changed, and return their size."""
+    total = 0
+    for path, (size, changed_ns) in files.items():
+        if changed_ns >= recent_ns or os.path.basename(path) in MAPPED_FILES:
+            _mark_outdated(copy, path)
+            total += size
+    return total
 
 
 def _mark_outdated(copy: Path, path: str) -> None:
@@ -116,41 +149,18 @@ def _mark_outdated(copy: Path, path: str) -> None:
 
 
 def cgroups_using(target: Target) -> list[str]:
-    records, _ = RecordStore(Places.of(read_master(target.master).value, target.master).records).read_all()
-    found = []
-    for record in records:
-        if record.cgroup and record.name.startswith(f"{target.sandbox}/"):
-            with contextlib.suppress(OSError):  # it has exited
-                lines = Path(f"/proc/{record.init_pid}/mountinfo").read_text(errors="replace").splitlines()
-                if any(f"/{target.path.parent.name}/{target.name}/" in f"{line.split()[3]}/" for line in lines):
-                    found.append(record.cgroup)
-    return found
+    return [record.cgroup for record in containers_using(target) if record.cgroup]
 
 
 @contextlib.contextmanager
 def _paused(groups: Sequence[str]) -> Iterator[None]:
     """Freeze cgroups, as far as possible. A child thaws them, also if this process is killed or hangs."""
     layout = cgroups.layout()
-    reader, writer = os.pipe()
-    if (watchdog := os.fork()) == 0:
-        try:
-            os.close(writer)
-            os.setsid()
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)
-            select.select([reader], [], [], PAUSE_MAX_S + 2)
-            _thaw(groups, layout)
-        finally:
-            os._exit(0)
-    os.close(reader)
-    try:
+    with undoing(lambda: _thaw(groups, layout), PAUSE_MAX_S + 2):
         for group in groups:
             with contextlib.suppress(OSError):
                 cgroups.freeze(group, at=layout, within_s=2.0)
         yield
-    finally:
-        _thaw(groups, layout)
-        os.close(writer)
-        os.waitpid(watchdog, 0)
 
 
 def _thaw(groups: Sequence[str], layout: cgroups.Layout) -> None:

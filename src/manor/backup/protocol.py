@@ -12,7 +12,7 @@ from manor.verwalter.backup_status import BackupFailure, NodeBackups
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    operation: Literal["init", "check", "list", "status", "back-up", "stage", "mark-restored", "drill"]
+    operation: Literal["init", "check", "list", "list-stored", "status", "back-up", "stage", "mark-restored", "drill"]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""
     snapshot: Snapshot | None = None
@@ -21,6 +21,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 class Response(msgspec.Struct, frozen=True, kw_only=True):
     failure: BackupFailure | None = None
-    id: str = ""  # of the repository after `check`, of the cluster after `list`
+    id: str = ""  # of the repository after `check`, of the cluster after `list`, if backups are enabled
     snapshots: list[Snapshot] = []
     status: NodeBackups = NodeBackups()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from manor.backup import methods
+from manor.backup import dumps, isolated, stored
 from manor.backup.config import TRANSFER_WITHIN_S
-from manor.backup.model import Restored, Snapshot
+from manor.backup.model import STORED, Restored, Snapshot
 from manor.backup.node import Node
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
@@ -44,10 +44,15 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str) -> None:
     target = node.target(key)
     with node.locked(key), Volume(target.path).staging(transfer) as data:  # a running backup would block the swap
         scratch = data.with_name("snapshot")
+        if scratch.exists():  # of a restore that was killed
+            isolated.remove_containers(target)
         try:
-            restored = fetch(node, snapshot, scratch)
+            if snapshot.method == STORED:
+                restored = stored.fetch(node, snapshot, target, scratch)
+            else:
+                restored = fetch(node, snapshot, scratch)
             if restored.dump is not None:
-                methods.feed(target, restored)
+                dumps.feed(target, restored)
             remove_tree(data)
             restored.data.rename(data)
         finally:

@@ -16,14 +16,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from manor.backup import methods
-from manor.backup.model import BackupFailed, Capture, Snapshot
+from manor.backup.model import BackupFailed, Capture, Snapshot, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restic import Restic, tags_of
 from manor.backup.volume_mount import mount_privately
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.verwalter.backup_status import BackupFailure
 
 
 def back_up(node: Node, key: str) -> Snapshot:
@@ -36,8 +35,7 @@ def back_up(node: Node, key: str) -> Snapshot:
             work.mkdir()
             snapshot = _take(node, key, work)
         except (ManorError, OSError) as error:
-            failure = BackupFailure(cause=error.cause if isinstance(error, BackupFailed) else "other", text=str(error))
-            node.update_status(key, running_since=None, failure=failure)
+            node.update_status(key, running_since=None, failure=failure_of(error))
             raise
         finally:
             remove_tree(work)

@@ -6,11 +6,12 @@ import sys
 
 import msgspec
 
+from manor.backup.config import NOT_ENABLED
 from manor.backup.model import excluded_volumes
-from manor.backup.protocol import Request
+from manor.backup.protocol import Request, Response
 from manor.cli.backup_enable import disable, enable, enable_arguments
-from manor.cli.backup_nodes import BackupNodes
-from manor.cli.backup_restore import format_time, is_selected, parse_time, restore
+from manor.cli.backup_nodes import BackupNodes, is_selected, short_id
+from manor.cli.backup_restore import format_time, parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
@@ -39,10 +40,19 @@ def _now(context: Context) -> int:
 
 def _list(context: Context) -> None:
     nodes, name = _nodes(context), context.options.name or context.options.project_name
-    listing, inventory = nodes.list_snapshots(), nodes.inventory()
-    snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
+    if context.options.stored:
+        listing = Response(snapshots=list({(one.volume, one.id): one for one in nodes.list_stored(name)}.values()))
+    elif not (listing := nodes.list_snapshots()).id:
+        raise ManorError(f"{NOT_ENABLED}, or list those inside the cluster with --stored")
+    snapshots, inventory = [one for one in listing.snapshots if is_selected(one.volume, name)], nodes.inventory()
     rows = [
-        [one.volume, format_time(one.time), one.method, one.id[:8], "this" if one.cluster == listing.id else "another"]
+        [
+            one.volume,
+            format_time(one.time),
+            one.method,
+            short_id(one),
+            "this" if one.cluster == listing.id else "another",
+        ]
         for one in snapshots
     ]
     context.print_listing(msgspec.to_builtins(snapshots), ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER"), rows)
@@ -52,6 +62,8 @@ def _list(context: Context) -> None:
         for volume in volumes:
             if volume.node == node and (status := statuses.get(volume.name)) and status.failure:
                 context.warn(f"the last backup of {volume.name} failed: {status.failure.text}")
+            if volume.node == node and (status := statuses.get(volume.name)) and status.retention_failure:
+                context.warn(f"old backups of {volume.name} cannot be deleted: {status.retention_failure.text}")
 
 
 def _drill(context: Context) -> int:
@@ -85,6 +97,17 @@ def _name_argument(parser: Parser) -> None:
     parser.add_argument("name", metavar="NAME", nargs="?", help="PROJECT or PROJECT/VOLUME (default: all volumes)")
 
 
+def _stored_argument(parser: Parser) -> None:
+    parser.add_argument(
+        "--stored", action="store_true", help="use the backups that a volume's `schedule` keeps on nodes"
+    )
+
+
+def _list_arguments(parser: Parser) -> None:
+    _name_argument(parser)
+    _stored_argument(parser)
+
+
 def _restore_arguments(parser: Parser) -> None:
     parser.add_argument("name", metavar="NAME", help="PROJECT or PROJECT/VOLUME, as `manor backup list` shows it")
     which = parser.add_mutually_exclusive_group()
@@ -92,6 +115,7 @@ def _restore_arguments(parser: Parser) -> None:
     which.add_argument("--at", metavar="TIME", type=parse_time, help=text)
     which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
     parser.add_argument("--node", help="the node for volumes that have no live one")
+    _stored_argument(parser)
 
 
 main = Command(
@@ -108,7 +132,7 @@ main = Command(
             lambda parser: parser.add_argument("--yes", action="store_true", help="confirm that you have the key"),
         ),
         Command("now", "take a backup at once", _now, _name_argument),
-        Command("list", "list the backups", _list, _name_argument, json="print the list as JSON"),
+        Command("list", "list the backups", _list, _list_arguments, json="print the list as JSON"),
         Command("drill", "check that the newest backups restore, and their services start", _drill, _name_argument),
         Command("restore", "restore a project or a volume; with -p, into that project", _restore, _restore_arguments),
     ],

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from manor.backup.config import S3_KEYS, BackupConfig, BackupSettings, Repository, sftp_destination
+from manor.backup.config import NEVER, S3_KEYS, BackupConfig, BackupSettings, Repository, sftp_destination
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.cli.backup_nodes import call
@@ -29,6 +29,7 @@ def enable_arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("repository", metavar="REPOSITORY", help="s3:https://HOST/BUCKET, sftp:USER@HOST:/PATH or /DIRECTORY")
     add("--schedule", type=_schedule, help="a cron expression in UTC, or `every 6h` (default: 17 2 * * *)")
+    add("--drill-schedule", type=_drill_schedule, help="the same for restore drills, or `never` (default: 47 4 * * 0)")
     add("--keep", type=_retention, help="the retention (default: last=3,daily=7,weekly=4,monthly=6)")
     add("--key-file", metavar="FILE", type=Path, help="the recovery key of an existing repository")
     add("--ssh-key", metavar="FILE", type=Path, help="for SFTP: a private key without a passphrase")
@@ -39,6 +40,10 @@ def _schedule(text: str) -> str:
     if problem := schedule_problem(text):
         raise argparse.ArgumentTypeError(problem)
     return text
+
+
+def _drill_schedule(text: str) -> str:
+    return text if text == NEVER else _schedule(text)
 
 
 def _retention(text: str) -> dict[str, int]:
@@ -106,7 +111,8 @@ def enable(context: Context) -> None:
     if len(set(found)) > 1:
         raise ManorError(f"the nodes have different repositories at {repository.location}; share one between them")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
-    _store(context, survey, BackupConfig(repository=repository, cluster=record.id, schedule=schedule, keep=keep))
+    config = BackupConfig(repository=repository, cluster=record.id, schedule=schedule, keep=keep)
+    _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
     print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
 
 

@@ -8,9 +8,10 @@ import time
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 
-from manor.backup.model import Snapshot, choose_snapshot
-from manor.backup.protocol import Request
-from manor.cli.backup_nodes import BackupNodes
+from manor.backup.config import NOT_ENABLED
+from manor.backup.model import BackupFailed, Snapshot, choose_snapshot
+from manor.backup.protocol import Request, Response
+from manor.cli.backup_nodes import BackupNodes, is_selected, short_id
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.scaling import POLL_S, is_stuck
@@ -36,11 +37,6 @@ def format_time(ms: int) -> str:
     return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def is_selected(key: str, name: str | None) -> bool:
-    """Whether a volume is the one named, or belongs to the project named."""
-    return name in (None, key, key.partition("/")[0])
-
-
 def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
     transfer, chosen = nodes.transfer, _choose(nodes, name, options)
     inventory = nodes.inventory()
@@ -52,8 +48,11 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             if left := [other for other in together if other in pins and hosts.get(other, pins[other].host) != host]:
                 raise ManorError(f"{key} shares a service with {', '.join(left)}; restore the whole project")
     for key, snapshot in chosen.items():
-        transfer.say(f"{key}: downloading {snapshot.id[:8]} of {format_time(snapshot.time)} to {hosts[key]}")
-        nodes.call(hosts[key], Request(operation="stage", volume=key, snapshot=snapshot, transfer=transfer.id))
+        transfer.say(f"{key}: preparing {short_id(snapshot)} of {format_time(snapshot.time)} on {hosts[key]}")
+        try:
+            nodes.stage(snapshot, key, hosts[key])
+        except BackupFailed as error:
+            raise ManorError(f"nothing was changed: {error}") from error
     for key in chosen.keys() - pins.keys():
         transfer.act("pin_volume", key, node=hosts[key])
     with transfer.stopped(list(chosen), "`manor backup restore`"):
@@ -71,8 +70,13 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
 
 def _choose(nodes: BackupNodes, name: str, options: argparse.Namespace) -> dict[str, Snapshot]:
     """The snapshot for each volume to restore into."""
-    listing, now = nodes.list_snapshots(), int(time.time() * 1000)
+    listing, now = Response() if options.stored else nodes.list_snapshots(), int(time.time() * 1000)
     snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
+    off_site, pins = {snapshot.volume for snapshot in snapshots}, nodes.transfer.pins()
+    if not off_site or any(pin.backups and is_selected(key, name) for key, pin in pins.items() if key not in off_site):
+        stored = [one for one in nodes.list_stored(name) if one.volume not in off_site]
+        # Of a file's two copies, the first wins: that on the volume's own node.
+        snapshots += sorted(stored, key=lambda one: one.volume not in pins or pins[one.volume].host != one.node)
     if options.snapshot:
         snapshots = [snapshot for snapshot in snapshots if snapshot.id.startswith(options.snapshot)]
     chosen = {}
@@ -85,7 +89,8 @@ def _choose(nodes: BackupNodes, name: str, options: argparse.Namespace) -> dict[
         else:
             nodes.transfer.say(f"warning: {key} has no backup that old, and is left as it is")
     if not chosen:
-        raise ManorError(f"no backup of `{name}` matches; see `manor backup list`")
+        remedy = "see `manor backup list`" if listing.id or options.stored else NOT_ENABLED
+        raise ManorError(f"no backup of `{name}` matches; {remedy}")
     return chosen
 
 

@@ -108,8 +108,8 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
                     pass
                 case {"backup": dict(backup), **others} if not others:
                     backups[name] = {"daemon" if option == "service" else option: backup[option] for option in backup}
-                    if "command" in backup:
-                        backups[name]["command"] = extension_command(backup["command"])
+                    for option in backup.keys() & {"command", "restore"}:
+                        backups[name][option] = extension_command(backup[option])
                 case _:
                     raise ValueError('invalid `x-manor`; write `x-manor: { backup: { schedule: "17 2 * * *" } }`')
         except ValueError as error:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from manor.compose.container import extension_command
 from manor.compose.mounts import volume_name
 from manor.compose.parser.model import Data, Located, Project
 from manor.compose.service import KeyPath, Service
 from manor.lithos.instance.secret_arguments import placeholder
+
+BACKUP_COMMANDS: Final = {"command": "backup", "restore": "restore"}  # option -> the name in its placeholders
 
 
 class SecretArguments:
@@ -28,7 +30,8 @@ class SecretArguments:
         for key in service.project.spec.volumes:
             named = _backup(service.project, key).get("service")
             if named == service.name or (not named and key in mounted):
-                self._values |= _hide_backup_command(service.project, key)[1]
+                for option in BACKUP_COMMANDS:
+                    self._values |= _hide_backup_command(service.project, key, option)[1]
 
     @property
     def container_options(self) -> Data:
@@ -67,8 +70,9 @@ def hide_in_backups(project: Project, backups: Data) -> Data:
     """Return the role's `backups` with the placeholders that the services' configs define."""
     hidden = dict(backups)
     for key in project.spec.volumes:
-        if (name := volume_name(project, key)) in backups and (words := _hide_backup_command(project, key)[0]):
-            hidden[name] = backups[name] | {"command": words}
+        for option in BACKUP_COMMANDS if (name := volume_name(project, key)) in backups else ():
+            if words := _hide_backup_command(project, key, option)[0]:
+                hidden[name] = hidden[name] | {option: words}
     return hidden
 
 
@@ -79,10 +83,10 @@ def _backup(project: Project, key: str) -> Data:
     return {}
 
 
-def _hide_backup_command(project: Project, key: str) -> tuple[list[str], dict[str, str]]:
-    command = _backup(project, key).get("command")
+def _hide_backup_command(project: Project, key: str, option: str) -> tuple[list[str], dict[str, str]]:
+    command = _backup(project, key).get(option)
     try:
-        return _hide_words(f"backup.{key}", extension_command(command), 1, command)
+        return _hide_words(f"{BACKUP_COMMANDS[option]}.{key}", extension_command(command), 1, command)
     except ValueError:  # there is none, or `declare_backups` reports it
         return [], {}
 

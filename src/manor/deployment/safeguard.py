@@ -91,9 +91,18 @@ class Safeguard:
 
     def _check_nodes_know_options(self, release: Release) -> None:
         declared = release.metadata.get("role")
-        if isinstance(declared, dict) and "no-backup" in declared and (old := old_ingress_nodes(self._reads)):
-            nodes = ", ".join(old[:5])  # both came in one release
-            raise DeployFailed(f"manor on {nodes} is too old to leave volumes out of backups; run `manor setup`")
+        if not isinstance(declared, dict):
+            return
+        backups = declared.get("backups")
+        options = [one for one in backups.values() if isinstance(one, dict)] if isinstance(backups, dict) else []
+        needs = {
+            "to leave volumes out of backups": "no-backup" in declared,
+            "for a backup's `restore`": any("restore" in one for one in options),
+            "for a backup without a `schedule`": any("schedule" not in one for one in options),
+        }
+        for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
+            if old := old_ingress_nodes(self._reads):  # all came in one release
+                raise DeployFailed(f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
 
     def _role(self, name: str) -> Mapping[str, Any]:
         return self._reads.get("/v1/roles").get(name) or {}

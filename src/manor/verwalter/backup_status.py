@@ -31,6 +31,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_attempt: int | None = None
     running_since: int | None = None
     failure: BackupFailure | None = None  # of the last attempt
+    retention_failure: BackupFailure | None = None  # of deleting its expired backups
     last_good: int | None = None
     snapshot: str | None = None
     method: str | None = None

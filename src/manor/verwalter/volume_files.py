@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange, sync_file_system
@@ -112,7 +112,7 @@ class Volume:
                 present = self.path.stat()
                 os.chown(data, present.st_uid, present.st_gid)
                 data.chmod(present.st_mode & 0o7777)
-            _run(*_TAR, *(["--gzip"] if gzip else []), "-C", data, "-xpf", "-")
+            unpack(data, gzip=gzip)
 
     @contextlib.contextmanager
     def staging(self, id: str) -> Iterator[Path]:
@@ -177,8 +177,13 @@ class Volume:
             remove_tree(path.rename(trash))
 
 
-def _run(*words: str | Path, tolerated: Sequence[int] = ()) -> None:
-    done = subprocess.run(words, stderr=subprocess.PIPE, text=True, errors="replace")
+def unpack(directory: Path, *, gzip: bool, source: IO[bytes] | None = None) -> None:
+    """Extract a tar archive; without `source`, that on standard input."""
+    _run(*_TAR, *(["--gzip"] if gzip else []), "-C", directory, "-xpf", "-", stdin=source)
+
+
+def _run(*words: str | Path, tolerated: Sequence[int] = (), stdin: IO[bytes] | None = None) -> None:
+    done = subprocess.run(words, stdin=stdin, stderr=subprocess.PIPE, text=True, errors="replace")
     if done.returncode != 0 and done.returncode not in tolerated:
         raise ManorError(
             "; ".join(done.stderr.strip().splitlines()[:3]) or f"{words[0]}: exit status {done.returncode}"

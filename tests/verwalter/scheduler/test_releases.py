@@ -313,6 +313,16 @@ def test_a_backup_is_written_then_copied_and_stops_the_daemon_only_without_a_com
     )
 
 
+def test_a_backup_without_a_schedule_only_publishes_its_commands(play):
+    deploy(play, "v1", DECLARATION | {"backups": {"data": {"command": ["dump"], "restore": ["load"]}}})
+    settle(play)
+    *_, round = play.rounds(2)
+    role = round.outcome.data["roles"]["site"]
+    assert role["backup_commands"]["data"]["command"] == ["dump"]
+    assert role["backup_restores"] == {"data": {"daemons": ["db"], "command": ["load"]}}
+    assert "backup-data" not in role.get("jobs", {})
+
+
 def test_one_daemon_restarts_without_migrations(play):
     settle(play)
     before = running(play)

@@ -37,6 +37,8 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
             found.append(f"the backup of {key} failed: {CAUSES[status.failure.cause]}")
         elif due is not None and now > due + LATE_AFTER_MS:
             found.append(f"the backup of {key} is late")
+        if status is not None and status.retention_failure is not None:
+            found.append(f"old backups of {key} cannot be deleted: {CAUSES[status.retention_failure.cause]}")
         if status is not None and status.drill is not None and status.drill.failed:
             found.append(f"the restore drill of {key} failed")
     return "; ".join(found) or None

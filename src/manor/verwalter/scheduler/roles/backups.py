@@ -30,19 +30,24 @@ def job_names(volume: str) -> tuple[str, str]:
 
 
 def advance(this: RoleRound) -> None:
-    for volume in sorted({*this.role.backups, *this.state.backups}):
+    schedules = {volume: one.schedule for volume, one in this.role.backups.items() if one.schedule}
+    for volume in sorted({*schedules, *this.state.backups}):
         key, declared, known = f"{this.sandbox}/{volume}", this.role.backups.get(volume), this.state.backups.get(volume)
-        if declared is not None and (next_at := cron.next_due(declared.schedule, declared.timezone, this.now)):
+        if (
+            declared
+            and volume in schedules
+            and (next_at := cron.next_due(schedules[volume], declared.timezone, this.now))
+        ):
             this.next_runs |= dict.fromkeys(job_names(volume), next_at)
             this.wake(next_at)
         if known is None:
             this.state.backups[volume] = Cron(last_ts=this.now)
         elif known.run is not None:
             this.state.backups[volume] = _with_run(this, known, _follow(this, key, known.run))
-        elif declared is None:
+        elif declared is None or volume not in schedules:
             unlock(this, key)
             del this.state.backups[volume]
-        elif (cron.last_due(declared.schedule, declared.timezone, this.now) or 0) <= known.last_ts:
+        elif (cron.last_due(schedules[volume], declared.timezone, this.now) or 0) <= known.last_ts:
             unlock(this, key)
         elif _prepare(this, key, declared):
             this.state.backups[volume] = Cron(last_ts=this.now, run=_start(this, volume, declared))
@@ -72,11 +77,16 @@ def _prepare(this: RoleRound, key: str, declared: Backup) -> bool:
     return bool(declared.command)
 
 
+def backup_daemons(this: RoleRound, volume: str, declared: Backup) -> list[str]:
+    """Those in which the backup's command may run, the preferred one first."""
+    daemons = sorted(this.state.slots[this.state.slot].daemons.items())
+    return [declared.daemon] if declared.daemon else [name for name, setup in daemons if volume in setup.volumes]
+
+
 def backup_instance(this: RoleRound, volume: str, declared: Backup) -> tuple[str, str] | None:
     """The host and lithos name of the instance in which the backup's command runs, if one is placed."""
     slot = this.state.slot
-    mounting = [name for name, setup in sorted(this.state.slots[slot].daemons.items()) if volume in setup.volumes]
-    for daemon in [declared.daemon] if declared.daemon else mounting:
+    for daemon in backup_daemons(this, volume, declared):
         for host, count in this.placed(daemon, slot).items():
             return host, this.instance_names(daemon, slot, host, count)[0]
     return None

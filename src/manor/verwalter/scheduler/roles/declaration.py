@@ -267,15 +267,18 @@ class Command(_Options, frozen=True, kw_only=True):
 class Backup(_Options, frozen=True, kw_only=True):
     """Scheduled backups of a named volume: the output of `command`, or else an archive made while its users stop."""
 
-    schedule: Annotated[str, Check(schedule_problem)]
+    schedule: Annotated[str, Check(schedule_problem)] | None = None  # None: `command` serves `manor backup` only
     timezone: Annotated[str, Check(_is_zone)] = "UTC"
     daemon: Name | None = None  # in which `command` runs; None: the first that mounts the volume
     command: tuple[str, ...] = ()
+    restore: tuple[str, ...] = ()  # reads the output of `command`
     keep: Annotated[int, Range(1, 100)] = 7
 
     def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
         if self.command and self.command[0].startswith("-"):
             yield ("command",), "the first item must be a program"
+        if not self.command and self.schedule is None:
+            yield (), "a backup needs a `schedule`, a `command`, or both"
 
 
 class Role(_Options, frozen=True, kw_only=True):

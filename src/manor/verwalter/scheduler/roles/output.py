@@ -100,7 +100,8 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
     role, state = this.role, this.state
     current = this.versions.usable.get(state.version) or state.slots[state.slot]
     schedules = {name: command.schedule for name, command in role.commands.items()}
-    schedules |= {name: one.schedule for volume, one in role.backups.items() for name in backups.job_names(volume)}
+    for volume, backup in role.backups.items():
+        schedules |= dict.fromkeys(backups.job_names(volume) if backup.schedule else (), backup.schedule)
     contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
     return {
         "bad_versions": dict(this.versions.bad),
@@ -125,6 +126,11 @@ def _details(this: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             volume: {"node": found[0], "instance": found[1], "command": list(one.command)}
             for volume, one in role.backups.items()
             if one.command and (found := backups.backup_instance(this, volume, one))
+        },
+        "backup_restores": {
+            volume: {"daemons": backups.backup_daemons(this, volume, one), "command": list(one.restore)}
+            for volume, one in role.backups.items()
+            if one.command or one.restore
         },
         "restart_error": state.restart_error,
         "maintenance_services": sorted(filter(state.maintenance.covers, role.daemons)),

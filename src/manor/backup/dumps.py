@@ -1,0 +1,160 @@
+"""Take a dump in a service's container, and feed one to a copy of the service that runs alone on a scratch volume."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import shutil
+import time
+import zlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO, Final
+
+from manor.backup import databases, inside, isolated
+from manor.backup.databases import Server, find_servers, shell
+from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
+from manor.backup.split_databases import outside_parts
+from manor.lithos.formats.state import Record
+from manor.lithos.instance.start import is_alive
+from manor.lithos.validation.results import Instance
+
+GZIP_MAGIC: Final = b"\x1f\x8b"
+HEAD_BYTES: Final = 1 << 16
+TCP_LISTEN: Final = "0A"
+LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # as in /proc/net/tcp and tcp6
+
+
+def by_declared_command(target: Target) -> Capture | None:
+    """None if the volume has no `command`, or if its service is stopped or does not mount the volume."""
+    if (job := target.declared("backup_commands")) is None:
+        return None
+    daemons = (target.declared("backup_restores") or {}).get("daemons")  # an older leader leaves it out
+    if daemons and daemons[0] not in target.daemons():
+        return None
+    name = f"{target.sandbox}/{job['instance']}"
+    running = (record for record in inside.containers_using(target) if record.state == "running")
+    if (container := next((record for record in running if record.name == name), None)) is None:
+        raise BackupFailed("method", f"{name} is not running, so the backup command cannot; see `manor ps`")
+    return Capture(
+        "command", _daemon_of(target, container), lambda sink: _dump(target, container, job["command"], sink)
+    )
+
+
+def by_own_program(target: Target, servers: Mapping[str, Server], reason: BackupFailed) -> Capture:
+    """For a database whose files cannot be copied. Raises `reason` if there is no way to dump it either."""
+    server, containers = next(iter(servers.values())), inside.containers_using(target)
+    container = next((record for record in containers if databases.processes(record, server)), None)
+    if len(servers) > 1 or server.dump is None or container is None:
+        raise reason
+    words = shell(server.dump)
+
+    def stream(sink: IO[bytes]) -> None:
+        try:
+            _dump(target, container, words, sink)
+        except BackupFailed as error:
+            raise BackupFailed("method", f"{reason} (manor's own attempt: {error})") from error
+
+    return Capture("dump", _daemon_of(target, container), stream)
+
+
+def _daemon_of(target: Target, container: Record) -> str:
+    process = container.name.partition("/")[2]
+    return max((name for name in target.daemons() if process.startswith((f"{name}-", f"{name}."))), key=len, default="")
+
+
+def _dump(target: Target, container: Record, words: Sequence[str], sink: IO[bytes]) -> None:
+    head = bytearray()
+
+    def write(block: bytes) -> None:
+        head.extend(block[: HEAD_BYTES - len(head)])
+        rest = memoryview(block)
+        while rest:
+            rest = rest[sink.write(rest) :]
+
+    inside.run(target, container, words, write=write).require_success("the dump")
+    if head.startswith(GZIP_MAGIC) and head.endswith(bytes(8)) and len(head) < HEAD_BYTES:  # checksum and size are 0
+        raise BackupFailed("method", "the dump is empty")
+
+
+def feed(target: Target, restored: Restored) -> None:
+    """Turn `restored.dump` into the content of `restored.data`. Raises ManorError, OSError."""
+    assert restored.dump is not None
+    dump, declared = restored.dump, target.declared("backup_restores") or {}
+    service = _find_service(target, [restored.service, *declared.get("daemons", ())])
+    volumes = restored.data.with_name("volumes")
+    volume, log = volumes / target.name, restored.data.with_name("feed.log")
+    volumes.mkdir()
+    if restored.data.stat().st_uid != 0:  # else lithos creates it, with the owner that a new volume gets
+        restored.data.rename(volume)
+
+    def load(container: Record) -> None:
+        servers = _wait_until_serving(target, container, volume)
+        if words := declared.get("command"):
+            dump.chmod(0o644)  # so that any user can open /dev/stdin
+            inside.run(target, container, words, source=dump).require_success("`restore`")
+        else:
+            _load_with_client(target, container, list(servers.values()), dump)
+        if parts := outside_parts(volume, find_servers(volume), [container]):
+            raise BackupFailed("method", f"the database keeps {parts[0]} outside this volume; move it inside")
+
+    if (failure := isolated.try_service(target, service, volumes, log, load)) is not None:
+        lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
+        output = f" (its last line: {lines[-1][:200]})" if lines else ""
+        raise BackupFailed("method", f"cannot load the dump into {service.name.process}: {failure}{output}")
+    volume.rename(restored.data)
+
+
+def _find_service(target: Target, preferred: Sequence[str]) -> Instance:
+    services = isolated.services_writing(target)
+    if not services:
+        raise ServiceNotDeployed(
+            f"the backup of {target.sandbox}/{target.name} is a dump, which only its service can load;"
+            " run `manor deploy`, then repeat this command"
+        )
+    return next((one for name in preferred for one in services if one.name.process == name), services[0])
+
+
+def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict[str, Server]:
+    """An image sets up a new database with a temporary server, which has no public port but may pass a health check."""
+    started_at = time.monotonic()
+    while (age_s := time.monotonic() - started_at) < isolated.HEALTHY_WITHIN_S:
+        is_listening, servers = _is_listening(container), find_servers(volume)
+        is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())
+        if is_listening or (is_main and age_s >= isolated.STAYS_UP_S):
+            pings = [shell(server.ping) for server in servers.values() if server.ping]
+            if all(inside.run(target, container, ping, within_s=60).status == 0 for ping in pings):
+                return servers
+        time.sleep(isolated.POLL_S)
+    raise BackupFailed("method", f"the database takes no connections after {age_s:.0f} s")
+
+
+def _is_listening(container: Record) -> bool:
+    if not is_alive(container.init_pid, container.init_start_time):
+        raise isolated.Exited
+    network = Path(f"/proc/{container.init_pid}/net")
+    tables = (table.read_text() for table in (network / "tcp", network / "tcp6") if table.exists())
+    rows = (line.split() for table in tables for line in table.splitlines()[1:])
+    return any(row[3] == TCP_LISTEN and not row[1].startswith(LOOPBACK_ADDRESSES) for row in rows)
+
+
+def _load_with_client(target: Target, container: Record, servers: Sequence[Server], dump: Path) -> None:
+    if len(servers) != 1 or servers[0].load is None:
+        remedy = "deploy the volume's `x-manor.backup` with a `restore` command that reads it"
+        raise BackupFailed("method", f"manor knows no client for the dump of {target.sandbox}/{target.name}; {remedy}")
+    if _head(dump).startswith(GZIP_MAGIC):
+        try:
+            with gzip.open(dump) as packed, dump.with_name("unpacked").open("wb") as unpacked:
+                shutil.copyfileobj(packed, unpacked)
+        except (EOFError, zlib.error) as error:
+            raise BackupFailed("method", f"the dump is damaged: {error}") from error
+        os.replace(unpacked.name, dump)
+    if not (head := _head(dump)):
+        raise BackupFailed("method", "the dump is empty")
+    words = shell(servers[0].load, databases.dump_form(head))
+    databases.require_loaded(servers[0], inside.run(target, container, words, source=dump))
+
+
+def _head(file: Path) -> bytes:
+    with file.open("rb") as opened:
+        return opened.read(HEAD_BYTES)

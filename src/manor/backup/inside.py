@@ -1,0 +1,92 @@
+"""Run a program in a service's container, as its user and with its variables."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from manor.backup.config import TRANSFER_WITHIN_S
+from manor.backup.model import BackupFailed, Target
+from manor.lithos.formats.state import Record, RecordStore
+from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
+from manor.lithos.process_config import Places, read_master
+
+BLOCK_BYTES: Final = 1 << 20
+ERROR_BYTES_MAX: Final = 8 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    status: int
+    errors: str
+
+    def require_success(self, subject: str) -> None:
+        if self.status != 0:
+            last_line = self.errors.strip().rpartition("\n")[2][:300] or "no message"
+            raise BackupFailed("method", f"{subject} failed with status {self.status}: {last_line}")
+
+
+def _places(target: Target) -> Places:
+    return Places.of(read_master(target.master).value, target.master)
+
+
+def containers_using(target: Target) -> list[Record]:
+    """Those that have the volume mounted."""
+    found = []
+    records, _ = RecordStore(_places(target).records).read_all()
+    for record in (record for record in records if record.name.startswith(f"{target.sandbox}/")):
+        with contextlib.suppress(OSError):  # it has exited
+            lines = Path(f"/proc/{record.init_pid}/mountinfo").read_text(errors="replace").splitlines()
+            if any(f"/{target.path.parent.name}/{target.name}/" in f"{line.split()[3]}/" for line in lines):
+                found.append(record)
+    return found
+
+
+def run(
+    target: Target,
+    container: Record,
+    words: Sequence[str],
+    *,
+    source: Path = Path(os.devnull),
+    write: Callable[[bytes], object] = len,
+    within_s: float = TRANSFER_WITHIN_S,
+) -> Ended:
+    """The program reads `source`, and its output goes to `write`. It is killed with this process. Raises OSError."""
+    errors, deadline = bytearray(), time.monotonic() + within_s
+
+    def keep_errors(block: bytes) -> None:
+        errors.extend(block)
+        if len(errors) > ERROR_BYTES_MAX:
+            raise BackupFailed("method", f"`{words[0]}` wrote over {ERROR_BYTES_MAX >> 20} MiB of errors")
+
+    with contextlib.ExitStack() as opened:
+        readers: dict[int, Callable[[bytes], object]] = {}
+        with contextlib.ExitStack() as given:
+            stdio = [given.enter_context(source.open("rb")).fileno()]
+            for consume in (write, keep_errors):
+                reader, writer = os.pipe()
+                opened.callback(os.close, reader)
+                given.callback(os.close, writer)
+                os.fchmod(writer, 0o666)  # so that any user can open /dev/stdout
+                readers[reader] = consume
+                stdio.append(writer)
+            files = _places(target).files_of(container.id)
+            connection = opened.enter_context(request_exec(files, words, [MAIN_ENVIRON], stdio))
+        while time.monotonic() < deadline:
+            ready = select.select([*readers, connection.fileno()], [], [], 1.0)[0]
+            if ready == [connection.fileno()] and not select.select(list(readers), [], [], 0)[0]:
+                if not (status := connection.recv(ANSWER_BYTES_MAX)):
+                    raise BackupFailed("method", f"{container.name} stopped while `{words[0]}` ran in it")
+                return Ended(int(status), errors.decode(errors="replace"))
+            for reader in readers.keys() & ready:
+                if block := os.read(reader, BLOCK_BYTES):
+                    readers[reader](block)
+                else:
+                    del readers[reader]
+    raise BackupFailed("method", f"`{words[0]}` did not end within {within_s:.0f} s")

@@ -1,0 +1,48 @@
+"""The dumps and archives that a role's `backups` keep inside the cluster; see `verwalter/backup_store.py`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+
+from manor.backup.model import STORED, Restored, Snapshot, Target
+from manor.backup.node import Node
+from manor.kernel.files import remove_tree
+from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.verwalter.volume_files import unpack
+
+
+def list_stored(node: Node) -> list[Snapshot]:
+    found = []
+    for file in sorted(node.stored.glob("*/*/[0-9]*")):
+        with contextlib.suppress(ValueError):  # not a backup
+            time = datetime.strptime(file.name.partition(".")[0], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
+            volume, ms = str(file.parent.relative_to(node.stored)), int(time.timestamp() * 1000)
+            found.append(Snapshot(id=file.name, time=ms, volume=volume, node=node.name, cluster="", method=STORED))
+    return found
+
+
+def fetch(node: Node, snapshot: Snapshot, target: Target, scratch: Path) -> Restored:
+    """As `restore.fetch`. The file of another node must have been uploaded, and is deleted."""
+    remove_tree(scratch)
+    scratch.mkdir(mode=0o700)
+    data, dump = scratch / "files", scratch / "dump"
+    data.mkdir()
+    data.chmod(0o755)
+    if target.path.exists():
+        present = target.path.stat()
+        os.chown(data, present.st_uid, present.st_gid)
+        data.chmod(present.st_mode & 0o7777)
+    directory, name = node.stored if snapshot.node == node.name else node.uploads, f"{snapshot.volume}/{snapshot.id}"
+    with open(open_beneath_no_symlinks(directory, name), "rb") as file:
+        if directory == node.uploads:
+            (directory / name).unlink()
+        if name.endswith(".tar.gz"):
+            unpack(data, gzip=True, source=file)
+            return Restored(data, None, STORED, "")
+        with dump.open("wb") as copy:  # the container gets this file
+            shutil.copyfileobj(file, copy)
+    return Restored(data, dump, STORED, "")

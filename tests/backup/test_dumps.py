@@ -1,0 +1,236 @@
+"""Dumps are taken in real containers, and fed to a copy of their service on a scratch volume."""
+
+import gzip
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from manor.backup import databases, paused_copy, restore, stored, take
+from manor.backup.inside import Ended
+from manor.backup.model import BackupFailed, ServiceNotDeployed
+from manor.verwalter.volume_files import Volume
+from tests.backup.places import ROOT
+from tests.backup.test_methods import config, drill_result, node, start_service  # noqa: F401
+from tests.backup.test_node import KEY
+from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.lithos.machine import wait_until
+from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+
+on_demand = pytest.mark.skipif(
+    "MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="set MANOR_TEST_DATABASE_BACKUPS=1"
+)
+STAGE = """
+import sys
+from pathlib import Path
+from manor.backup import restore, stored
+from tests.backup.places import node_at
+node = node_at(Path(sys.argv[1]))
+restore.stage(node, stored.list_stored(node)[-1], "shop/data", "transfer")
+"""
+
+
+def declare(node, command=None, restore=()):  # noqa: F811
+    """Write the schedule of a deployed daemon `app`."""
+    role = {"sandbox": "shop", "backup_restores": {"data": {"daemons": ["app"], "command": restore}}}
+    if command:
+        role["backup_commands"] = {"data": {"node": "a", "instance": "app.0", "command": command}}
+    setup = {"image": "v1", "config": "/config/app.yaml", "volumes": ["data"]}
+    state = {"shop": {"slots": {"a": {"version": "v1", "daemons": {"app": setup}}}}}
+    node.schedule_file.write_bytes(msgspec.json.encode({"data": {"roles": {"shop": role}, "state": state}}))
+
+
+def store(node, dump):  # noqa: F811
+    (node.stored / KEY).mkdir(parents=True, exist_ok=True)
+    (node.stored / KEY / "20261224T180000Z.dump").write_bytes(dump)
+    return stored.list_stored(node)[0]
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node):  # noqa: F811
+    with pytest.raises(ServiceNotDeployed, match="run `manor deploy`, then repeat"):
+        restore.stage(node, store(node, b"row"), KEY, "transfer")
+    deaf_server = config("exec busybox httpd -f -p 80", "true") + "pid-1: true\n"  # it discards its stop signal
+    machine.image("shop/v1", {"app": deaf_server})
+    start_service(machine)
+    volume, pid = node.target(KEY).path, machine.pid("shop/app.0")
+    (volume / "rows").write_text("first\n")
+
+    for script, message in (("echo half; echo gone >&2; exit 3", "status 3: gone"), (": | busybox gzip", "empty")):
+        declare(node, ["/bin/sh", "-c", script])
+        with pytest.raises(BackupFailed, match=message):
+            take.back_up(node, KEY)
+    declare(node, ["/bin/sh", "-c", "busybox cat rows; echo $SECRET"])
+    take.back_up(node, KEY)
+    [snapshot] = node.restic().snapshots(KEY)
+    assert (snapshot.method, snapshot.service) == ("command", "app")
+
+    for words, message in (((), "knows no client"), (["/bin/sh", "-c", "exit 4"], "`restore` failed with status 4")):
+        declare(node, restore=words)
+        with pytest.raises(BackupFailed, match=message):
+            restore.stage(node, store(node, b"row"), KEY, "transfer")
+
+    declare(node, restore=["/bin/sh", "-c", "echo > feeding; exec busybox sleep 999"])
+    with subprocess.Popen([sys.executable, "-c", STAGE, machine.root], cwd=ROOT) as process:
+        wait_until(lambda: any(volume.parent.glob(".incoming/data/snapshot/volumes/data/feeding")), "the feeding")
+        process.kill()
+    wait_until(lambda: machine.groups_of_commands() == [], "the end of the copy")
+    assert (machine.pid("shop/app.0"), os.listdir(volume)) == (pid, ["rows"])
+
+    machine.stop()
+    machine.processes({})  # as on a node that takes over from a dead one
+    declare(node, restore=["/bin/sh", "-c", "busybox cat > rows; busybox ip -o link | busybox grep UP > links"])
+    restore.stage(node, snapshot, KEY, "transfer")
+    Volume(volume).activate("transfer")
+    assert (volume / "rows").read_text() == "first\ns3cret\n"
+    assert [line.split()[1] for line in (volume / "links").read_text().splitlines()] == ["lo:"]
+
+
+def test_only_the_expected_errors_of_psql_pass():
+    role = 'ERROR:  role "shop" already exists\nSTATEMENT:  CREATE ROLE shop;\n'
+    databases.require_loaded(databases.POSTGRES, Ended(0, role))
+    table = 'psql:<stdin>:9: ERROR:  type "x" does not exist\npsql:<stdin>:9: STATEMENT:  CREATE TABLE t (\n  n x);\n'
+    with pytest.raises(BackupFailed, match=r'at `CREATE TABLE t \(`: type "x" does not exist'):
+        databases.require_loaded(databases.POSTGRES, Ended(0, role + table))
+
+
+# As in the official images, a temporary server without a port runs an init script, and passes the health check.
+POSTGRES = """
+PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; chown app /data /wal; chmod 700 /data
+if [ ! -s PG_VERSION ]; then
+    gosu app initdb --no-sync --auth=trust --username=shop {options} /data
+    gosu app pg_ctl -D /data -o "-c listen_addresses= -c fsync=off" start
+    psql -U shop postgres -c 'create database shop'
+    psql -U shop -c 'create table t (n int primary key); insert into t values (0)'
+    sleep 0.5; gosu app pg_ctl -D /data stop
+fi
+exec gosu app postgres -D /data -c 'listen_addresses=*' -c fsync=off
+"""
+MARIADB = """
+options='--no-defaults --datadir=/data --socket=/run/mysqld/mysqld.sock --innodb-log-file-size=4M {options}'
+chown app /data /wal
+if [ ! -d mysql ]; then
+    gosu app mariadb-install-db $options --auth-root-authentication-method=normal --skip-name-resolve
+    gosu app mariadbd $options --skip-networking &
+    until mariadb-admin ping; do sleep 0.2; done
+    mariadb -e 'create database shop; create table shop.t (n int primary key); insert into shop.t values (0)'
+    mkdir -p /var/lib/mysql; echo "password=of$$-$(date +%N)" > health
+    ln -sf /data/health /var/lib/mysql/.my-healthcheck.cnf
+    mariadb -e "create user healthcheck@localhost identified by '$(sed s/password=// health)'"
+    mariadb -e "alter user root@localhost identified by '$SECRET'"
+    kill $!; wait $!
+fi
+exec gosu app mariadbd $options
+"""
+PSQL, MYSQL = "psql -h 127.0.0.1 -U shop -Atc", "mariadb -ps3cret shop -Ne"
+
+
+class Database:
+    def __init__(self, machine, node, request, start, client):  # noqa: F811
+        self.machine, self.node, self.client = machine, node, client
+        unpacked_packages()
+        images = tempfile.TemporaryDirectory(dir=CACHE)
+        request.addfinalizer(images.cleanup)
+        variables = "POSTGRES_USER: shop, MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: s3cret, SECRET:"
+        ready = "pg_isready" if client == PSQL else "mariadb-admin ping"
+        text = config(start, ready).replace("SECRET:", variables)
+        text = text.replace("volumes: {", "volumes: { /wal: !Volume { name: wal },")
+        programs = next(unpacked_packages().glob("usr/lib/postgresql/*/bin")).relative_to(unpacked_packages())
+        make_image(Path(images.name, "v1"), {"config/app.yaml": text.replace("/opt/mysql/bin", f"/{programs}")})
+        (machine.images / "shop").symlink_to(images.name)
+        declare(node)
+        self.start()
+
+    def run(self, script):
+        words = ("--master", self.machine.config, "--in", "shop/app.0", "sh", "-c", script)
+        return self.machine.run("lithos_cmd", *words, stdin=subprocess.DEVNULL)
+
+    def query(self, statement):
+        done = self.run(f"{self.client} '{statement}'")
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split()
+
+    def start(self):
+        start_service(self.machine)
+        is_up = f"{self.client} 'select 1' && grep -q '00000000:.... 00000000:0000 0A' /proc/net/tcp*"
+        wait_until(lambda: self.run(is_up).returncode == 0, "the server")
+
+    def restore(self, snapshot):
+        restore.stage(self.node, snapshot, KEY, "transfer")
+        self.machine.stop()
+        Volume(self.node.target(KEY).path).activate("transfer")
+        self.start()
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@on_demand
+@pytest.mark.parametrize(("start", "client"), [(POSTGRES, PSQL), (MARIADB, MYSQL)], ids=["postgres", "mariadb"])
+def test_a_busy_database_is_dumped_and_never_frozen(machine, node, request, monkeypatch, start, client):  # noqa: F811
+    database = Database(machine, node, request, start.format(options=""), client)
+    database.query("insert into t values (1)")
+    monkeypatch.setattr(paused_copy, "MAPPED_FILES", {"pg_control", "ibdata1"})  # they count as changed in every pass
+    monkeypatch.setattr(paused_copy, "EXPECTED_PAUSE_MAX_S", 0)
+    monkeypatch.setattr(paused_copy, "SHORT_COPY_BYTES", 0)
+    monkeypatch.setattr(paused_copy, "PASSES", 2)
+    monkeypatch.setattr(paused_copy, "_paused", lambda _: pytest.fail("it was frozen"))
+    snapshot = take.back_up(node, KEY)
+    assert snapshot.method == "dump"
+    database.query("delete from t")
+    database.restore(snapshot)
+    assert database.query("select n from t order by n") == ["0", "1"]
+    if client == MYSQL:
+        assert database.run("mariadb -uhealthcheck -p$(sed s/password=// health) -e 'select 1'").returncode == 0
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@on_demand
+def test_each_form_of_a_postgres_dump_is_loaded_or_refused(machine, node, request):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL)
+    database.query("insert into t values (1)")
+    for form in ("pg_dump | gzip", "pg_dump -Fc", "pg_dump --clean", "pg_dump -C", "pg_dumpall --clean"):
+        dump = database.run(f"export PGUSER=shop; {form.removesuffix(' | gzip')} > /wal/dump")
+        assert dump.returncode == 0, dump.stderr
+        content = node.target("shop/wal").path.joinpath("dump").read_bytes()
+        database.query("delete from t")
+        database.restore(store(node, gzip.compress(content) if "gzip" in form else content))
+        assert database.query("select n from t order by n") == ["0", "1"], form
+    with pytest.raises(BackupFailed, match="psql failed at `create table t"):
+        restore.stage(node, store(node, b"create table t (n unknown_type);\n"), KEY, "transfer")
+    declare(node, ["pg_dumpall", "-U", "shop"])
+    assert take.back_up(node, KEY).method == "command"
+    assert drill_result(node).text.endswith("app became healthy on it")
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@on_demand
+@pytest.mark.parametrize(
+    ("start", "client", "statement"),
+    [
+        pytest.param(POSTGRES.format(options="--waldir=/wal"), PSQL, None, id="postgres-log"),
+        pytest.param(POSTGRES.format(options=""), PSQL, "create tablespace s location $$/wal$$", id="tablespace"),
+        pytest.param(MARIADB.format(options="--innodb-log-group-home-dir=/wal"), MYSQL, None, id="mariadb-log"),
+        pytest.param(MARIADB.format(options=""), MYSQL, 'create table u (n int) data directory "/wal"', id="table"),
+    ],
+)
+def test_a_database_on_two_volumes_gets_no_paused_copy(machine, node, request, start, client, statement):  # noqa: F811
+    database = Database(machine, node, request, start, client)
+    if statement:
+        assert take.back_up(node, KEY).method == "paused"
+        database.query(statement)
+    snapshot = take.back_up(node, KEY)
+    assert (snapshot.method, take.back_up(node, "shop/wal").method) == ("dump", "live")
+    with pytest.raises(BackupFailed, match=r"outside this volume|TABLESPACE"):
+        restore.stage(node, snapshot, KEY, "transfer")
+    machine.stop()
+    assert take.back_up(node, KEY).method == "live"
