@@ -82,7 +82,7 @@ class Pipeline:
         self._method = "GET" if request.method == "HEAD" else request.method
         self._identity: Identity | None = None
         self._body = b""
-        self.changes = request.method not in ("GET", "HEAD")
+        self.is_audited = request.method not in ("GET", "HEAD")
         self.body_is_broken = False  # if so, the connection cannot be reused
 
     def asked(self, status: int) -> AuditRecord:
@@ -100,7 +100,7 @@ class Pipeline:
             log.exception("http.bug method=%s path=%s", request.method, request.raw_path.partition("?")[0])
             bug = HttpProblem(500, "internal error; see the server's log")
             reply = _problem_reply(service, bug, request.headers.get("Accept", ""))
-        if service.audit is not None and self.changes:
+        if service.audit is not None and self.is_audited:
             service.audit(self.asked(reply.status))
         return reply
 
@@ -139,8 +139,9 @@ class Pipeline:
             raise HttpProblem(
                 405, f"{self._request.method} is not allowed here; use {allowed}", headers={"Allow": allowed}
             )
-        self.changes = route.changes and route.method != "GET"
-        await self._authorise(route.access, changes=self.changes, body_bytes_max=self._limit(route))
+        changes = route.changes and route.method != "GET"
+        self.is_audited = changes and route.audited
+        await self._authorise(route.access, changes=changes, body_bytes_max=self._limit(route))
         if route.method != "GET":
             self._check_content_type(route)
             await self._read_body(self._limit(route))

@@ -40,6 +40,7 @@ class Route:
     json_body: bool = True  # false: the body is bytes, whatever its content type
     blocking: bool = False
     changes: bool = True
+    audited: bool = True  # false: a change that is left out of the audit log
 
     def __post_init__(self) -> None:
         assert self.access == "-" or (self.access and set(self.access) <= set("vodac")), self.access

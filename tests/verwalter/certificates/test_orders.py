@@ -170,7 +170,7 @@ def test_renewal_follows_the_cas_clock_and_waits_for_a_dead_address(world):
     node.replica.update(State(issued={"shop.test": aged}))
     world.addresses.append("127.0.0.2")
     world.lead()
-    assert "127.0.0.2 does not respond" in world.lead(after_ms=DAY).error
+    assert "127.0.0.2 does not respond" in world.lead(after_ms=policy.RENEWAL_PATIENCE_MS // 3).error
     assert node.pem_for("shop.test") == first.key + first.chain
     world.addresses.pop()
     world.lead("b")

@@ -70,9 +70,9 @@ class BuildApi:
         return (
             Route("GET", PATH, here(self._describe), "dc"),
             Route("POST", PATH, here(self._open), "dc"),
-            Route("POST", f"{PATH}/{{id}}", here(self._relay), "dc", limit, json_body=False, changes=False),
-            Route("POST", f"{PATH}/{{id}}/close", here(self._close), "dc", changes=False),
-            Route("POST", f"{PATH}/{{id}}/import", here(self._import), "dc", limit, json_body=False, changes=False),
+            Route("POST", f"{PATH}/{{id}}", here(self._relay), "dc", limit, json_body=False, audited=False),
+            Route("POST", f"{PATH}/{{id}}/close", here(self._close), "dc", audited=False),
+            Route("POST", f"{PATH}/{{id}}/import", here(self._import), "dc", limit, json_body=False, audited=False),
         )
 
     def _describe(self, request: Request) -> Any:
