@@ -26,7 +26,7 @@ from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host, prepare
-from manor.lithos.instance.start import Request, is_alive, kill_leftovers, remove, start
+from manor.lithos.instance.start import Request, command_record, is_alive, kill_leftovers, remove, start
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import Alternate, read_configured
 from manor.lithos.validation.resolve import resolve_instance
@@ -82,23 +82,7 @@ def try_service(
     With `use`, call that once it is healthy, and then let it shut down cleanly.
     """
     host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
-    now = process.boottime()
-    record = Record(
-        name=str(instance.name),
-        owner="cmd",
-        config=instance.config,
-        id=instance.name.container_id(now),
-        image=str(instance.image),
-        boot_id=process.boot_id(),
-        state="starting",
-        owner_pid=os.getpid(),
-        owner_start_time=process.start_time(os.getpid()),
-        job=_job(target),
-        started_at=now,
-        process_started_at=now,
-        cgroup=host.cgroup_path(instance.name.cgroup),
-        output=str(log),
-    )
+    record = replace(command_record(instance, host), job=_job(target), output=str(log))
 
     def run() -> str | None:
         netlink.route_to_loopback((), source="127.0.0.1")

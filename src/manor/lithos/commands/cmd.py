@@ -32,6 +32,7 @@ from manor.lithos.instance.log_rotation import note_time, write_line
 from manor.lithos.instance.start import (
     Request,
     Started,
+    command_record,
     find_main_process,
     is_alive,
     kill_leftovers,
@@ -219,22 +220,10 @@ def _instance(configured: ConfiguredSandbox, name: str) -> Instance:
 
 
 def _record(instance: Instance, host: Host, *, interactive: bool) -> Record:
-    now, config = process.boottime(), instance.container
-    return Record(
-        name=str(instance.name),
-        owner="cmd",
-        config=instance.config,
-        id=instance.name.container_id(now),
-        image=str(instance.image),
-        boot_id=process.boot_id(),
-        state="starting",
-        owner_pid=os.getpid(),
-        owner_start_time=process.start_time(os.getpid()),
-        started_at=now,
-        process_started_at=now,
-        kill_timeout=config.kill_timeout,
-        normal_exit_codes=config.normal_exit_codes,
-        cgroup=host.cgroup_path(instance.name.cgroup),
+    return msgspec.structs.replace(
+        command_record(instance, host),
+        kill_timeout=instance.container.kill_timeout,
+        normal_exit_codes=instance.container.normal_exit_codes,
         output=None if interactive else log_of(instance.name, instance.limits.output_to, host.places.output),
     )
 

@@ -96,6 +96,25 @@ class Started:
     lacking: Sequence[str]
 
 
+def command_record(instance: Instance, host: Host) -> Record:
+    """The record of a container that this process is about to start and wait for, instead of the master."""
+    now = process.boottime()
+    return Record(
+        name=str(instance.name),
+        owner="cmd",
+        config=instance.config,
+        id=instance.name.container_id(now),
+        image=str(instance.image),
+        boot_id=process.boot_id(),
+        state="starting",
+        owner_pid=os.getpid(),
+        owner_start_time=process.start_time(os.getpid()),
+        started_at=now,
+        process_started_at=now,
+        cgroup=host.cgroup_path(instance.name.cgroup),
+    )
+
+
 def start(request: Request, host: Host) -> Started:
     """Start a container. Raises StartRefused if it cannot be prepared, LaunchFailed if the launch fails."""
     instance, places, record = request.instance, host.places, request.record
