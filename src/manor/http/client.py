@@ -11,23 +11,20 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import os
 import socket
 import ssl
-import subprocess
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.config.programs import require_programs
 from manor.http.ssh import session_command
+from manor.http.tunnels import SSH_ENDS_WITHIN_S as SSH_ENDS_WITHIN_S
+from manor.http.tunnels import tunnel
 from manor.ports import VERWALTER_PORT
 
 if TYPE_CHECKING:
@@ -36,7 +33,6 @@ if TYPE_CHECKING:
 CONNECT_WITHIN_S: Final = 5.0
 ANSWER_WITHIN_S: Final = 30.0
 ANSWER_BYTES_MAX: Final = 64 << 20
-SSH_ENDS_WITHIN_S: Final = 2.0
 
 
 class ClientError(ManorError):
@@ -114,7 +110,7 @@ class Client:
     @contextlib.contextmanager
     def keep_alive(self) -> Iterator[Client]:
         """Yield a client for one thread, whose requests share a connection. Once that is lost, they all fail."""
-        with self._connected() as connection:
+        with self._connected() as connection, contextlib.closing(connection):
             connection.auto_open = 0  # reconnecting would bypass the tunnel
             yield replace(self, connection=connection)
 
@@ -160,8 +156,8 @@ class Client:
                 raise NoAnswer(f"{self.url}{path}: no answer within {self.answer_within_s:g} s") from error
             except (OSError, http.client.HTTPException) as error:
                 raise NoConnection(f"{self.url}{path}: {reason(error)}") from error
-        if len(received) > ANSWER_BYTES_MAX:
-            raise ClientError(f"{self.url}{path}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
+            if len(received) > ANSWER_BYTES_MAX:
+                raise ClientError(f"{self.url}{path}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
         return Answer(response.status, {name.lower(): value for name, value in response.getheaders()}, received)
 
     @property
@@ -190,14 +186,12 @@ class Client:
             )
         else:
             connection = http.client.HTTPConnection(host, port, timeout=within_s)
-        with contextlib.closing(connection), contextlib.ExitStack() as opened:
+        with contextlib.ExitStack() as opened:
             if self.through is not None:
-                connection.sock = opened.enter_context(
-                    _forwarded(
-                        (*session_command(self.ssh, self.through), "-T", "-W", f"{host}:{port}", "--", self.through)
-                    )
-                )
+                command = (*session_command(self.ssh, self.through), "-T", "-W", f"{host}:{port}", "--", self.through)
+                connection.sock = opened.enter_context(tunnel(command))
             else:
+                opened.callback(connection.close)
                 try:
                     if self.dial is None:
                         connection.connect()
@@ -207,41 +201,6 @@ class Client:
                     raise NoConnection(f"{self.url}: {reason(error)}") from error
             connection.sock.settimeout(self.answer_within_s)
             yield connection
-
-
-@contextlib.contextmanager
-def _forwarded(words: Sequence[str]) -> Any:
-    """Yield a socket connected to `ssh -W`. ssh prints its own errors."""
-    require_programs(words[0])
-    ours, theirs = socket.socketpair()
-    with theirs:
-        process = subprocess.Popen(words, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.PIPE)
-    relay = threading.Thread(target=_print_errors, args=(process.stderr,), daemon=True)
-    relay.start()
-    try:
-        yield ours
-    finally:
-        ours.close()
-        try:
-            process.wait(SSH_ENDS_WITHIN_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-        if process.returncode != 0:
-            relay.join(1.0)  # a shared connection in the background may keep the pipe open
-
-
-def _print_errors(pipe: IO[bytes]) -> None:
-    """Pass ssh's messages on, each once: a request is retried many times while a node restarts."""
-    with pipe:
-        for line in pipe:
-            _print_once(line)
-
-
-@lru_cache(maxsize=256)
-def _print_once(line: bytes) -> None:
-    with contextlib.suppress(OSError):
-        os.write(2, line)
 
 
 def reason(error: Exception) -> str:

@@ -1,0 +1,43 @@
+"""Which tunnels are used again. The command responds to each line with its PID."""
+
+import select
+
+import pytest
+
+from manor.http import tunnels
+
+COMMAND = ("sh", "-c", 'while read line; do echo $$; eval "$line"; done')
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    monkeypatch.setattr(tunnels, "IDLE_S_MAX", 600)
+
+
+def pid(connection, then=":"):
+    connection.settimeout(60)
+    connection.sendall(f"{then}\n".encode())
+    return int(connection.recv(100))
+
+
+def next_pid():
+    with tunnels.tunnel(COMMAND) as connection:
+        return pid(connection)
+
+
+def test_a_tunnel_serves_one_request_after_another_but_not_two_at_once():
+    first = next_pid()
+    with tunnels.tunnel(COMMAND) as connection:
+        assert pid(connection) == first != next_pid()
+
+
+def test_one_that_has_failed_was_closed_or_was_idle_is_replaced(monkeypatch):
+    with pytest.raises(TimeoutError), tunnels.tunnel(COMMAND) as connection:
+        failed = pid(connection)
+        raise TimeoutError
+    with tunnels.tunnel(COMMAND) as connection:
+        closed = pid(connection, then="exit")
+        assert select.select([connection], [], [], 60)[0]
+    idle = next_pid()
+    monkeypatch.setattr(tunnels, "IDLE_S_MAX", 0)
+    assert len({failed, closed, idle, next_pid()}) == 4
