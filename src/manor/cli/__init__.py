@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Final
+
+from manor.kernel.startup import importing
 
 USAGE: Final = 2
 
@@ -88,7 +91,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(_unknown(name), file=sys.stderr)
         return USAGE
     module, _, function = SUBCOMMANDS[name][0].partition(":")
-    status: int = getattr(import_module(module), function)(rest)
+    with importing() if argv is None else contextlib.nullcontext():  # a caller's objects must stay collectable
+        command = getattr(import_module(module), function)
+    status: int = command(rest)
     return status
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import gc
 import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from manor.kernel.startup import importing
 from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.lithos.commands.options import add_config, add_log_options, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
@@ -32,18 +32,14 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 def run(options: argparse.Namespace) -> int:
     """Run the master until it stops or re-executes itself to reload."""
-    gc.disable()  # imports make many objects and no garbage
     try:
         config, places = read_master_config(options.config)
         reexec_with_metrics_dir(places.metrics)
-        from manor.lithos.master.lifecycle import (
-            MasterProcess,  # imported late: the re-exec above does not need it
-        )
+        with importing():  # late: the re-exec above does not need it
+            from manor.lithos.master.lifecycle import MasterProcess
 
-        preload_msgspec_types()
+            preload_msgspec_types()
         shorten_gil_interval()
-        gc.freeze()
-        gc.enable()
         life = MasterProcess(config, places, log_stderr=options.log_stderr, log_level=options.log_level)
         if not life.live():
             return 0

@@ -6,6 +6,7 @@ buildah records no time of use, and its own pruning would also delete every stag
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,7 @@ from manor.vagga.image_store.store import refuse_link
 
 BUILDS_KEPT: Final = 2
 BUILDS_MAX: Final = 4  # more than are kept, so that most builds spend no time on deleting
+MEASURE_EVERY_S: Final = 600
 ID_DIGITS: Final = 11  # buildah prints at least these
 _STEP_RESULT: Final = re.compile(rb"(?m)^--> (?:Using cache )?([0-9a-f]{%d})[0-9a-f]*$" % ID_DIGITS)
 
@@ -28,6 +30,15 @@ class _StoredImage(msgspec.Struct):
 def step_ids(output: bytes) -> list[str]:
     """Return the steps that buildah reports as built or reused."""
     return [found.decode() for found in _STEP_RESULT.findall(output)]
+
+
+def is_due_for_measuring(cache: Path) -> bool:
+    """Measuring visits every file of every layer, so builds in quick succession do it once."""
+    refuse_link(stamp := cache / "measured")
+    if stamp.exists() and 0 <= time.time() - stamp.stat().st_mtime < MEASURE_EVERY_S:
+        return False
+    stamp.touch()
+    return True
 
 
 def record_build(cache: Path, history_file: Path, variant: str, steps: list[str]) -> list[str]:

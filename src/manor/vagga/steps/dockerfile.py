@@ -29,7 +29,7 @@ from manor.config.units import Pattern
 from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
-from manor.vagga.image_store.buildah_history import record_build, step_ids
+from manor.vagga.image_store.buildah_history import is_due_for_measuring, record_build, step_ids
 from manor.vagga.image_store.buildah_holes import restore_holes
 from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image, read_layout
 from manor.vagga.image_store.sparse import size_of
@@ -373,7 +373,7 @@ def _layer_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
     entry = guest.cache(f"buildah/{hashlib.sha256(os.fsencode(owner)).hexdigest()[:24]}")
     with exclusive_lock(entry / LAST_USE, f"builds {file}"):
         limit = LAYERS_MAX_BYTES if guest.settings.layers_max_size is None else guest.settings.layers_max_size
-        if limit and size_of(entry) > limit:
+        if limit and is_due_for_measuring(entry) and size_of(entry) > limit:
             remove_tree(entry / "data")
         yield guest.cache(f"buildah/{entry.name}/data/tmp").parent
 
