@@ -37,7 +37,8 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         project.out("_build", "--force", "shop-web")
         release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
         mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
-        times = image_times(release.root_of(release.image_name), mounted)
+        (shared,) = release.layers()
+        times = release.times_of(shared) | image_times(release.root_of(release.image_name), mounted)
         assert (times[b".manor/mounts/0/index.html"], times[b"static/site.css"]) == (page_time, 0)
         return compiled.project, release
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import posixpath
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +16,8 @@ from manor.cli.runner import Command, Context, Parser
 from manor.config.units import parse_duration, parse_size
 from manor.delivery.push import Options, push
 from manor.delivery.rsync import RsyncTransport
+from manor.delivery.source import find_source, shared_layers
+from manor.deployment.file_times import image_times
 from manor.deployment.upload import COMMIT_WITHIN_S, open_upload_channel
 from manor.http.client import Client
 from manor.verwalter.ctl.session import URL, read_token
@@ -24,7 +28,13 @@ EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no 
 
 def _run(context: Context) -> int:
     agent, way = _way(context.options)
-    return push(_options(context.options, way), agent, context.display)
+    options = _options(context.options, way)
+    for layer, root in shared_layers(find_source(options.image).root).items():
+        name = posixpath.join(posixpath.dirname(options.name or ""), layer)
+        below = replace(options, image=root, name=name, metadata=None, times=image_times(root, {}))
+        if status := push(below, agent, context.display):
+            return status
+    return push(options, agent, context.display)
 
 
 def _arguments(parser: Parser) -> None:

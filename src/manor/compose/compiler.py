@@ -1,7 +1,7 @@
 """Compile a Compose project to native files: one role, with an image for each service.
 
-A service's image is its base image plus its container config, so a service restarts only when either changes. The
-output is checked with the tools' own schemas, and their errors are reported at the Compose key that caused them.
+A service's image is a layer with its container config on those of its base image, so it restarts only when either
+changes. The output is checked with the tools' own schemas, whose errors are reported at the Compose key behind them.
 """
 
 from __future__ import annotations
@@ -90,6 +90,7 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     services = {name: Service(name, project, diagnostics, target) for name in _dependency_order(project)}
     root = project_root(project)
     containers, bases = base_containers(services.values(), root)
+    containers = {name: container | {"layered": True} for name, container in containers.items()}
     role: Data = {"daemons": {}, "commands": {}}
     native = NativeProject(project.name, root, containers, {"daemons": {}, "commands": {}, "role": role}, {})
     for service in services.values():
@@ -164,6 +165,8 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         service.error(_source_key(problem.path), problem.text)
     container, steps = f"{native.name}-{service.name}", [Tagged("Container", base), *mounts.steps]
     native.containers[container] = {"setup": steps, "auto-clean": True}
+    if base in native.containers:  # and not in the project's own vagga.yaml
+        native.containers[container]["layered"] = True
 
     def add_process(kind: str, name: str, declaration: Data, overrides: Data, resolved: str, file: str) -> None:
         header = {"extends": resolved, "kind": "Daemon" if kind == "daemons" else "Command"}

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.delivery.errors import ImageMalformed
+from manor.delivery.layers import LAYER_FILE
 from manor.delivery.names import escape_path, is_relative_path, unescape_path
 
 ATTRIBUTES_FILE: Final = ".manor-attributes"
@@ -47,8 +48,10 @@ class Attributes:
 
 
 def uses_attributes(root: Path) -> bool:
-    """Whether owners and modes can matter to an image: it has an OCI config, or a config with a writable root."""
-    return os.path.lexists(root / OCI_CONFIG) or b"writable-root" in _config_keys(root)
+    """Whether owners and modes can matter to an image: it is a layer, or has an OCI config or a writable root."""
+    return any(os.path.lexists(root / name) for name in (LAYER_FILE, OCI_CONFIG)) or b"writable-root" in _config_keys(
+        root
+    )
 
 
 def runs_without_attributes(root: Path) -> bool:

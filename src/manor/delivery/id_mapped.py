@@ -145,6 +145,8 @@ def _serve(listening: socket.socket, remote_shell: str) -> None:
 def _start_remote_shell(connection: socket.socket, remote_shell: str) -> None:
     with connection:
         message, descriptors, _flags, _address = socket.recv_fds(connection, ARGUMENT_BYTES_MAX, 3)
+        if not message:  # rsync was stopped meanwhile
+            return
         try:
             arguments = [*shlex.split(remote_shell), *json.loads(message)]
             status = subprocess.call(arguments, stdin=descriptors[0], stdout=descriptors[1], stderr=descriptors[2])

@@ -165,14 +165,20 @@ def map_files(function: Callable[[Entry], T], entries: Sequence[Entry]) -> list[
     return results
 
 
-def read_cached_hashes(file: Path) -> dict[bytes, tuple[int, int, str]]:
+def read_cached_hashes(file: Path, prefix: bytes = b"") -> dict[bytes, tuple[int, int, str]]:
     """Read the file list that vagga writes beside an image, if any: path -> (size, mtime in ns, SHA-256).
 
-    Lines are `f MODE OWNER BYTES TIME HASH ATTRIBUTES PATH`. Escaped paths (with a backslash) are skipped.
+    Lines are `f MODE OWNER BYTES TIME HASH ATTRIBUTES PATH`. Escaped paths (with a backslash) are skipped, and so are
+    those that do not start with `prefix`.
     """
     with contextlib.suppress(OSError, ValueError):
-        lines = _INDEXED_FILE.findall(file.read_bytes())
-        return {path: (int(size), int(time), content.decode()) for size, time, content, path in lines}
+        text = file.read_bytes()
+        lines = _INDEXED_FILE.findall(text) if b" " + prefix in text else ()
+        return {
+            path: (int(size), int(time), content.decode())
+            for size, time, content, path in lines
+            if path.startswith(prefix)
+        }
     return {}
 
 

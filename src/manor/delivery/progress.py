@@ -82,7 +82,7 @@ class JsonDisplay:
         pass
 
     def _print(self, record: Mapping[str, Any]) -> None:
-        print(json.dumps(record), flush=True)
+        print(f"{json.dumps(record)}\n", end="", flush=True)  # in one write: several threads print
 
 
 class TerminalDisplay:
@@ -104,7 +104,7 @@ class TerminalDisplay:
 
         self._rows[name] = format_state(state, percent, error)
         table = Table(box=None, show_header=False)
-        for row in self._rows.items():
+        for row in list(self._rows.items()):  # another thread may add one
             table.add_row(*map(Text, row))  # a plain string would be read as markup
         self._live.update(table, refresh=True)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.delivery.errors import BadUsage, ImageMalformed, NotSupported
+from manor.delivery.layers import read_layer_file
 from manor.kernel.id_map import IdMap, parse_map
 
 ARCHIVES: Final = (".tar", ".tar.gz", ".tgz", ".tar.zst", ".tar.xz", ".tar.bz2")
@@ -28,6 +29,11 @@ class Source:
     def needs_id_map(self) -> bool:
         """Whether reading it takes a user namespace. Root needs none."""
         return self.uid_map is not None and os.geteuid() != 0
+
+
+def shared_layers(root: Path) -> dict[str, Path]:
+    """The roots of the layers below a vagga image, by name and lowest first. Raises ImageMalformed."""
+    return {name: root.parent.parent / name / "root" for name in read_layer_file(root).below}
 
 
 def find_source(image: Path) -> Source:

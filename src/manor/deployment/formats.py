@@ -35,5 +35,5 @@ def require_current_nodes(nodes: Mapping[str, NodeInfo]) -> None:
 
 def describe_new_behavior(running: Mapping[str, Any]) -> str | None:
     """Say what changes for a project whose running release was compiled by an older manor."""
-    is_outdated = running.get("daemons") and running.get(FORMAT_KEY, 1) < CONTAINER_FORMAT
+    is_outdated = running.get("daemons") and running.get(FORMAT_KEY, 1) == 1
     return _CHANGES if is_outdated else None

@@ -16,7 +16,7 @@ from manor.config.loader import parse
 from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
 from manor.delivery.push import read_release
-from manor.delivery.source import find_source
+from manor.delivery.source import find_source, shared_layers
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
@@ -60,13 +60,20 @@ class Release:
     def sandbox(self) -> str:
         return self.role.sandbox or self.name
 
+    def layers(self) -> dict[str, Path]:
+        """The shared layers of its images, by name."""
+        roots = (find_source(path).root for path in (*self.other_images.values(), self.image))
+        return {name: layer for root in roots for name, layer in shared_layers(root).items()}
+
     def root_of(self, image_name: str) -> Path | None:
         """The root directory of one of its images; None for an image that is delivered by other means."""
         path = self.image if image_name == self.image_name else self.other_images.get(image_name)
         return None if path is None else find_source(path).root
 
     def times_of(self, image_name: str) -> dict[bytes, int] | None:
-        """The file times of a Compose service's image. Other images are delivered without."""
+        """The file times of a Compose service's image, or of a layer. Other images are delivered without."""
+        if layer := self.layers().get(image_name):
+            return image_times(layer, {})
         root = self.root_of(image_name)
         return None if root is None or image_name not in self.mounted else image_times(root, self.mounted[image_name])
 

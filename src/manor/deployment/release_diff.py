@@ -18,12 +18,13 @@ from manor.verwalter.scheduler.versions import Version, read_versions
 
 
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
-    """Return the images that a node may lack. Only a name given by vagga stands for the content."""
-    reports = [node["report"] or {} for node in retrying(lambda: agent.get("/v1/nodes")).values()]
+    """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
+    nodes = retrying(lambda: agent.get("/v1/nodes")).values()
+    reports = [node["report"] or {} for node in nodes if node.get("state") != "dead"] or [{}]
     held = [(report.get("sandboxes") or {}).get(release.sandbox, {}).get("images", ()) for report in reports]
     return {
         name: path
-        for name, path in (release.other_images | {release.image_name: release.image}).items()
+        for name, path in (release.layers() | release.other_images | {release.image_name: release.image}).items()
         if find_source(path).name is None or not all(name in images for images in held)
     }
 
@@ -32,7 +33,8 @@ def describe_changes(
     agent: Client, release: Release, version: str | None, manual_counts: Mapping[str, int | None] = {}
 ) -> Iterator[str]:
     """Yield the lines of `--dry-run`, for a role that runs `version` with these counts set by hand."""
-    yield from (f"would send {name}" for name in undelivered_images(agent, release))
+    layers = release.layers()
+    yield from (f"would send {name}" for name in undelivered_images(agent, release) if name not in layers)
     try:
         current = agent.get(f"/v1/delivery/base/{release.name}/{version}")["release"] if version else {}
     except Refused as error:

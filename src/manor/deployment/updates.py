@@ -14,6 +14,7 @@ from manor.provision.clusters import act
 
 POLL_S: Final = 0.25
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
+FIRST_SEEN_POLL_S: Final = 0.01  # it grows by half each time
 SEEN_POLL_S: Final = 0.1
 ROLLBACK_WITHIN_S: Final = 180.0
 
@@ -46,13 +47,14 @@ def begin(agent: Client, release: Release, display: Display) -> None:
 
 def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
     """Wait until the scheduler lists the release, and return the role."""
-    deadline = time.monotonic() + SEEN_WITHIN_S
+    deadline, pause_s = time.monotonic() + SEEN_WITHIN_S, FIRST_SEEN_POLL_S
     while True:
         role: dict[str, Any] = retrying(lambda: agent.get("/v1/roles")).get(release.name) or {}
         listed = [*(role.get("versions") or ()), *(role.get("bad_versions") or ())]
         if not listed or release.version in listed or time.monotonic() > deadline:
             return role
-        time.sleep(SEEN_POLL_S)
+        time.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, SEEN_POLL_S)
 
 
 def start_update(agent: Client, role: str, version: str, display: Display) -> None:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import graphlib
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime
+from pathlib import Path
 from typing import Any, Final
 
+from manor.delivery.batches import BATCH_BYTES_MAX
+from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.progress import Display
 from manor.delivery.push import Options, encode_release, push
 from manor.delivery.retry import retrying
 from manor.delivery.rsync import RsyncTransport
+from manor.delivery.source import find_source, shared_layers
 from manor.deployment.publish_release import publish_release
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import undelivered_images
@@ -20,6 +25,7 @@ from manor.http.client import Client, Refused
 from manor.provision.clusters import Cluster
 
 COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
+PARALLEL: Final = 4
 
 
 def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
@@ -86,12 +92,32 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
         assert not publish, "`deliver_all` publishes it"
         return release.deliver_images(release)
     agent, way = retrying(lambda: open_upload_channel(cluster))
-    missing = undelivered_images(agent, release) if release.other_images else {}
-    others = [(name, path, None) for name, path in missing.items() if name != release.image_name]
-    for name, path, metadata in (*others, (release.image_name, release.image, release.metadata if publish else None)):
+    layers, missing = release.layers(), {release.image_name: release.image}
+    if release.other_images or layers:
+        missing = undelivered_images(agent, release)
+
+    def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:
         options = Options(
             image=path, sandbox=release.sandbox, name=name, way=way, has_responded=True,
             role=release.name, version=release.version, metadata=metadata, times=release.times_of(name),
         )  # fmt: skip
         if push(options, agent, display):
             raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
+
+    if publish:
+        missing.pop(release.image_name, None)
+    small = {name: path for name, path in missing.items() if _is_small_top_layer(path)}
+    for name, path in missing.items():
+        if name not in small:
+            send(name, path)
+    with ThreadPoolExecutor(PARALLEL) as pool:  # these cost only round trips
+        list(pool.map(send, small, small.values()))
+    if publish:
+        send(release.image_name, release.image, release.metadata)
+
+
+def _is_small_top_layer(image: Path) -> bool:
+    root = find_source(image).root
+    if not shared_layers(root):
+        return False
+    return sum(size for size, _, _ in read_cached_hashes(root.parent / "files").values()) <= BATCH_BYTES_MAX

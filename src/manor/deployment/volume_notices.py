@@ -11,7 +11,9 @@ from typing import Any, Final
 from manor.compose.compiler import NativeProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
+from manor.delivery.layers import read_layer_file
 from manor.delivery.manifest import read_cached_hashes
+from manor.delivery.source import shared_layers
 from manor.deployment.formats import FORMAT_KEY
 from manor.deployment.release import Release
 from manor.lithos.formats.container import DataVolume
@@ -115,8 +117,12 @@ def _unused_notice(project: Project, volume: str) -> str:
 def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str | None:
     """Hash the image's files that a volume covers. None if there are none."""
     prefix, hidden = os.fsencode(mount_point[1:] + "/"), {os.fsencode(path[1:]) for path in config.hidden_files}
-    files = read_cached_hashes(root.parent / "files").items()
-    covered = sorted((path, digest) for path, (_, _, digest) in files if path.startswith(prefix) and path not in hidden)
+    files: dict[bytes, str] = {}
+    for layer in (*shared_layers(root).values(), root):
+        deletions = read_layer_file(layer)
+        files = {path: digest for path, digest in files.items() if not deletions.hides(path)}
+        files |= {path: digest for path, (_, _, digest) in read_cached_hashes(layer.parent / "files", prefix).items()}
+    covered = sorted((path, digest) for path, digest in files.items() if path not in hidden)
     return hashlib.sha256(repr(covered).encode()).hexdigest()[:16] if covered else None
 
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
+from manor.delivery.layers import lower_layers
 from manor.kernel.files import remove_tree
 from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import LithosError
@@ -92,7 +93,8 @@ def run(options: argparse.Namespace) -> int:
                 return UNLISTABLE
             # The default sandbox's image directories are inside the default `image-dir` of other sandboxes.
             found = [path for path in found if path not in directories and not os.path.isdir(path / DELIVERED_OBJECTS)]
-            unused += (path for path in found if path not in images.used and not _is_recent(path, options.keep_recent))
+            kept = _with_layers({path for path in found if _is_recent(path, options.keep_recent)}) | images.used
+            unused += (path for path in found if path not in kept)
     failed = 1 if any(images.problem is not None for images in directories.values()) else 0
     if options.delete_unused:
         return _delete(unused, verbose=options.verbose or is_verbose()) or failed
@@ -122,6 +124,10 @@ def _images_in(directory: Path, levels: int) -> Iterator[Path]:
                 yield path
             else:
                 yield from _images_in(path, levels - 1)
+
+
+def _with_layers(images: set[Path]) -> set[Path]:
+    return images.union(*map(lower_layers, images))
 
 
 def _is_recent(path: Path, within_s: float) -> bool:
@@ -167,7 +173,7 @@ def read_images(places: Places, options: argparse.Namespace, now: float) -> dict
         bases = (directory, directory.resolve())  # records have the resolved path, and an image may be named by a link
         there = {*(Path(record.image) for record in records), *(path.resolve() for path in used)}
         used |= {directory / path.relative_to(base) for path in there for base in bases if path.is_relative_to(base)}
-        found[directory] = Images(levels, used, "; ".join(problems) or None)
+        found[directory] = Images(levels, _with_layers(used), "; ".join(problems) or None)
     return found
 
 

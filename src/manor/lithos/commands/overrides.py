@@ -17,7 +17,8 @@ import msgspec
 
 from manor.config import nodes
 from manor.config.loader import Document
-from manor.container.accounts import find_account
+from manor.container.accounts import Locate, find_account, in_one_tree
+from manor.delivery.layers import locate
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.container import ContainerConfig
@@ -79,7 +80,7 @@ def _may_switch_user(pid: int) -> bool:
     return found is not None and bool(int(found[1], 16) >> CAP_SETUID & 1)
 
 
-def find_program(root: Path, program: str, variables: Sequence[str]) -> str:
+def find_program(root: Path, program: str, variables: Sequence[str], locate: Locate = in_one_tree) -> str:
     """Look up a name without a slash in the first PATH of `variables` and the usual directories. Raises Fatal."""
     if "/" in program:
         return program
@@ -87,7 +88,7 @@ def find_program(root: Path, program: str, variables: Sequence[str]) -> str:
     for directory in [*given.split(":"), "/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin"]:
         path = f"{directory}/{program}"
         with contextlib.suppress(OSError):
-            if directory.startswith("/") and stat_inside(root, path).st_mode & 0o111:
+            if directory.startswith("/") and stat_inside(*locate(root, path)).st_mode & 0o111:
                 return path
     raise Fatal(f"there is no `{program}` in the container; write its path")
 
@@ -116,7 +117,7 @@ def one_off_instance(
         secret_environ={key: value for key, value in config.secret_environ.items() if key not in variables},
     )
     if overrides.user:
-        account = find_account(image, overrides.user)
+        account = find_account(image, overrides.user, locate)
         variables.setdefault("HOME", account.home)
         config = msgspec.structs.replace(
             config, user_id=account.uid, group_id=account.gid, supplementary_groups=tuple(account.groups)
@@ -134,7 +135,7 @@ def one_off_instance(
     if not words:
         raise Fatal("with an empty --entrypoint, name a program")
     environ = dict(instance.environ) | variables
-    program = find_program(image, words[0], [f"PATH={environ.get('PATH', '')}"])
+    program = find_program(image, words[0], [f"PATH={environ.get('PATH', '')}"], locate)
     return dataclasses.replace(
         instance,
         container=msgspec.structs.replace(

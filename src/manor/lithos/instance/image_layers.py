@@ -3,9 +3,13 @@
     upper        the container's changes, on a tmpfs or on disk
     attributes   owners and modes that delivery could not apply without root; only for images that list some
     image        an id-mapped mount, in which the owner of the image's top directory appears as root
+    deletions    whiteouts for the paths that the image deletes from those below it
+
+The last three are repeated for each lower layer of a layered image (`delivery/layers.py`).
 
 The attributes layer is made by running chown and chmod on an overlay with `metacopy`, which copies no file contents.
-It is cached in a tmpfs per image and id range. An overlay keeps its layers alive, so the cache can be dropped any time.
+It is cached with the deletions, in a tmpfs per image and id range. An overlay keeps its layers alive, so the cache can
+be dropped any time.
 """
 
 from __future__ import annotations
@@ -15,12 +19,13 @@ import fcntl
 import hashlib
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
 from manor.delivery.errors import ImageMalformed
+from manor.delivery.layers import lower_layers, read_layer_file
 from manor.kernel import mounts, namespaces
 from manor.kernel.files import locked_directory, remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
@@ -28,7 +33,15 @@ from manor.lithos.errors import StartRefused
 from manor.lithos.instance.own_ids import bind_source, closing_fd, user_namespace
 
 ROOT: Final = "root"
+DELETIONS: Final = "deletions"  # beside an attributes layer
 MOUNT_FLAGS: Final = mounts.MS_NOSUID | mounts.MS_NODEV
+
+
+class Layer(NamedTuple):
+    """An image, and the result of `attributes_layer` for it."""
+
+    image: Path
+    attributes: Path | None
 
 
 def resolve_image(image: Path) -> Path:
@@ -50,27 +63,20 @@ def resolve_image(image: Path) -> Path:
     return resolved
 
 
-def mount_overlay(image: Path, first_id: int, attributes: Path | None, changes: str = "") -> None:
+def mount_overlay(
+    image: Path, first_id: int, attributes: Path | None, changes: str = "", below: Sequence[Layer] = ()
+) -> None:
     """Mount the overlay at `root` in the working directory, an empty tmpfs in a private mount namespace.
 
     `changes` is a subdirectory for the upper layer. Relative paths keep the host's out of the container's mount table.
     """
     upper, work = os.path.join(changes, "upper"), os.path.join(changes, "work")
-    for name in ("image", upper, work, ROOT):
+    for name in (upper, work, ROOT):
         os.mkdir(name)
     os.chown(upper, first_id, first_id)  # the overlay's `/` has the owner and mode of this directory
     os.chmod(upper, 0o755)
-    top = os.stat(image)
-    with closing_fd(os.open("image", os.O_PATH)) as target:
-        bind_source(
-            ("/", str(image).lstrip("/")),
-            target,
-            read_only=True,
-            id_map=user_namespace(first_id, top.st_uid, top.st_gid),
-        )
-    if attributes is not None:
-        os.symlink(attributes, "attributes")
-    lower = "image" if attributes is None else "attributes:image"
+    layers = enumerate((Layer(image, attributes), *below))
+    lower = ":".join(name for number, layer in layers for name in _attach(layer, str(number or ""), first_id))
     options = f"lowerdir={lower},upperdir={upper},workdir={work},metacopy=on,index=off,xino=auto"
     try:
         mounts.mount("overlay", ROOT, "overlay", MOUNT_FLAGS, options)
@@ -78,11 +84,37 @@ def mount_overlay(image: Path, first_id: int, attributes: Path | None, changes: 
         raise StartRefused(f"cannot mount an overlay on {image}: {error.strerror}; `dmesg` has the reason") from error
 
 
+def _attach(layer: Layer, suffix: str, first_id: int) -> list[str]:
+    """Make a layer's directories appear in the working directory, and return their names, topmost first."""
+    top, names = os.stat(layer.image), [f"image{suffix}"]
+    os.mkdir(names[0])
+    with closing_fd(os.open(names[0], os.O_PATH)) as target:
+        id_map = user_namespace(first_id, top.st_uid, top.st_gid)
+        bind_source(("/", str(layer.image).lstrip("/")), target, read_only=True, id_map=id_map)
+    if layer.attributes is not None:
+        names.insert(0, f"attributes{suffix}")
+        os.symlink(layer.attributes, names[0])
+        if (deletions := layer.attributes.with_name(DELETIONS)).exists():
+            names.append(f"{DELETIONS}{suffix}")
+            os.symlink(deletions, names[-1])
+    return names
+
+
+@contextlib.contextmanager
+def prepared_layers(cache: Path, image: Path, first_id: int) -> Iterator[list[Layer]]:
+    """Yield the image and the layers below it, topmost first. Raises StartRefused, OSError."""
+    with contextlib.ExitStack() as stack:
+        images = (image, *map(resolve_image, lower_layers(image)))
+        yield [Layer(one, stack.enter_context(attributes_layer(cache, one, first_id))) for one in images]
+
+
 @contextlib.contextmanager
 def attributes_layer(cache: Path, image: Path, first_id: int) -> Iterator[Path | None]:
     """Yield the image's attributes layer, building it if needed, or None if it needs none. Raises StartRefused."""
+    with _refusing_malformed():
+        deleted = read_layer_file(image).deleted
     try:
-        listing = os.lstat(image / ATTRIBUTES_FILE)
+        listing = os.lstat(image if deleted else image / ATTRIBUTES_FILE)
     except FileNotFoundError:
         listing = None
     if listing is None:
@@ -94,15 +126,30 @@ def attributes_layer(cache: Path, image: Path, first_id: int) -> Iterator[Path |
         layer.mkdir(parents=True, exist_ok=True)
         with locked_directory(entry):
             if not (layer / "complete").exists():
-                try:
+                with _refusing_malformed():
                     attributes = read_attributes(image)
-                except ImageMalformed as error:
-                    raise StartRefused(str(error)) from error
                 _unmount(layer)  # an interrupted build
                 mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700")
                 namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes))
+                _write_whiteouts(layer / DELETIONS, deleted)
                 (layer / "complete").touch()
         yield layer / "upper"
+
+
+@contextlib.contextmanager
+def _refusing_malformed() -> Iterator[None]:
+    try:
+        yield
+    except ImageMalformed as error:
+        raise StartRefused(str(error)) from error
+
+
+def _write_whiteouts(directory: Path, paths: Iterable[bytes]) -> None:
+    """The directory is new and gets no symlink, so untrusted relative paths stay inside it."""
+    for path in paths:
+        whiteout = directory / os.fsdecode(path)
+        whiteout.parent.mkdir(parents=True, exist_ok=True)
+        os.mknod(whiteout, stat.S_IFCHR, os.makedev(0, 0))
 
 
 def _build_layer(layer: Path, image: Path, first_id: int, attributes: Mapping[bytes, Attributes]) -> None:
@@ -123,7 +170,8 @@ def _build_layer(layer: Path, image: Path, first_id: int, attributes: Mapping[by
 
 def drop_unused_layers(cache: Path, images_in_use: Iterable[str]) -> None:
     """Free the cached layers of all other images. Does nothing while a container is starting."""
-    keep = set(map(_image_key, images_in_use))
+    images = set(map(Path, images_in_use))
+    keep = {_image_key(os.path.realpath(layer)) for image in images for layer in (image, *lower_layers(image))}
     with contextlib.suppress(OSError), locked_directory(cache, fcntl.LOCK_EX | fcntl.LOCK_NB):
         for entry in cache.iterdir():
             if entry.name.partition(".")[0] not in keep:

@@ -12,11 +12,13 @@ import functools
 import os
 import posixpath
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from manor.container.plan import Mount, Source
+from manor.delivery.attributes import ATTRIBUTES_FILE
+from manor.delivery.layers import LAYER_FILE
 from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
@@ -33,7 +35,7 @@ from manor.lithos.formats.container import (
 from manor.lithos.instance.data_volumes import prepare_volume
 from manor.lithos.instance.disk_layer import mount_disk_layer
 from manor.lithos.instance.host import CONTROLLERS
-from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, mount_overlay
+from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
 from manor.lithos.instance.plan import HOSTS, Prepared, device_mounts, volume_mount
 from manor.lithos.log import log
@@ -41,6 +43,7 @@ from manor.lithos.network.hosts_file import COPIED
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
 
+LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}")  # each describes one layer, not the root
 SHM: Final = "/dev/shm"
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 BYTES_PER_INODE: Final = 4096
@@ -51,7 +54,12 @@ _master_cgroups = functools.cache(cgroups.groups_of)
 
 
 def assemble_rootfs(
-    instance: Instance, prepared: Prepared, attributes: Path | None, cgroup: str, layout: cgroups.Layout
+    instance: Instance,
+    prepared: Prepared,
+    attributes: Path | None,
+    cgroup: str,
+    layout: cgroups.Layout,
+    below: Sequence[Layer] = (),
 ) -> list[Mount]:
     """Mount everything and return the mounts of the launch plan. Call it in a private mount namespace."""
     stage, first_id, size = prepared.files / "mounts", instance.identity.uid_map[0].outside, instance.writable_root_size
@@ -59,12 +67,12 @@ def assemble_rootfs(
     mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
     os.chdir(stage)
     os.umask(0o022)  # of this thread only
-    mount_overlay(prepared.image, first_id, attributes, _mount_changes(instance, stage))
+    mount_overlay(prepared.image, first_id, attributes, _mount_changes(instance, stage), below)
     shm: Mount = ("tmpfs", None, SHM, 0o1777, SHM_BYTES)
     with closing_fd(os.open(ROOT, os.O_PATH)) as fd, contextlib.ExitStack() as opened:
         root = _Root(fd, first_id)
         root.make_system_directories()
-        for path in instance.container.hidden_files:
+        for path in (*instance.container.hidden_files, *(LISTINGS if below else ())):
             root.hide(path)
         in_image = {}
         for volume in instance.volumes:  # before any mount hides a part of the image

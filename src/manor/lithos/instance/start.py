@@ -35,7 +35,7 @@ from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.anonymous_volumes import adopt_volumes, follow_adoptions
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.hostname import hostname_of, write_hostname
-from manor.lithos.instance.image_layers import attributes_layer, resolve_image
+from manor.lithos.instance.image_layers import prepared_layers, resolve_image
 from manor.lithos.instance.late_log import open_placeholder
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.name_resolution import write_name_resolution
@@ -189,10 +189,12 @@ def _launch(
         return launch_container(plan, stdio, around)
     first_id = instance.identity.uid_map[0].outside
     around.users = user_namespace(first_id)
-    with attributes_layer(host.places.layers, prepared.image, first_id) as attributes:
+    with prepared_layers(host.places.layers, prepared.image, first_id) as (top, *below):
 
         def assemble_and_launch() -> Container:
-            plan["mounts"] = assemble_rootfs(instance, prepared, attributes, request.record.cgroup, host.layout)
+            plan["mounts"] = assemble_rootfs(
+                instance, prepared, top.attributes, request.record.cgroup, host.layout, below
+            )
             return launch_container(plan, stdio, around)
 
         if not request.owns_thread:

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from manor.container.launch import open_source
+from manor.delivery.errors import ImageMalformed
+from manor.delivery.layers import locate, missing_layers, read_layer_file
 from manor.kernel.process import kernel_version
 from manor.kernel.rooted_paths import open_inside, stat_inside
 from manor.lithos.formats.container import (
@@ -44,6 +46,9 @@ def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
 
     Missing host directories are errors only if it is to start now: they may come with the first start of a database.
     """
+    if problem := _layers_problem(instance):
+        yield container((), problem)
+        return
     if instance.limits.own_ids:  # missing directories are created in the overlay
         yield from _own_ids_findings(instance)
     for needed in () if instance.limits.own_ids else NEEDED_DIRECTORIES:
@@ -64,6 +69,18 @@ def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
             yield container(option, f"the image has no regular file `{path}` to replace; create it in the image")
     yield from _workdir_findings(instance)
     yield from _executable_findings(instance)
+
+
+def _layers_problem(instance: Instance) -> str | None:
+    try:
+        if not read_layer_file(instance.image).below:
+            return None
+    except ImageMalformed as error:
+        return str(error)
+    if not instance.limits.own_ids:
+        return "the image is layered; set `own-ids: true` in the sandbox"
+    missing = missing_layers(instance.image)
+    return f"the image's layer {missing[0]} does not exist; deliver it, or deploy again" if missing else None
 
 
 def _own_ids_findings(instance: Instance) -> Iterator[Finding]:
@@ -94,9 +111,9 @@ def _elf_machine(image: Path, path: str) -> int:
     """Return `e_machine` of an executable, or of its interpreter if it is a script; 0 if unknown."""
     for _ in range(2):
         try:
-            if not stat.S_ISREG(stat_inside(image, path).st_mode):
+            if not stat.S_ISREG(stat_inside(*(place := locate(image, path))).st_mode):
                 break
-            with open(open_inside(image, path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
+            with open(open_inside(*place, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
                 head = file.read(256) or b""
         except OSError:  # `_executable_findings` reports it
             break
@@ -112,7 +129,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
     path = ("volumes", volume.mount_point)
     if isinstance(volume.volume, ImagePath):
         try:
-            stat_inside(instance.image, volume.volume.path)
+            stat_inside(*locate(instance.image, volume.volume.path))
         except OSError as error:
             yield container(path, f"`{volume.volume.path}`: {error.strerror} in the image; add it when building")
     if volume.host is not None and not isinstance(volume.volume, DataVolume):
@@ -163,7 +180,7 @@ def _executable_findings(instance: Instance) -> Iterator[Finding]:
     if volume_above(instance.volumes, path, or_at=True) is not None:
         return
     try:
-        found = stat_inside(instance.image, path)
+        found = stat_inside(*locate(instance.image, path))
     except OSError as error:
         yield container("executable", f"`{path}`: {error.strerror} in the image; name a program that is there")
         return

@@ -63,14 +63,14 @@ def require(images: Images, names: Iterable[str], check: BuildPolicy) -> dict[st
     for name in wanted:
         images.check_name(name)
     if check is BuildPolicy.NO_CHECK:
-        return {name: images.current(name) for name in wanted}
+        return {name: images.current(name).require_whole() for name in wanted}
     missing = [name for name in wanted if images.find(name) is None]
     if missing and check is BuildPolicy.NO_BUILD:
         name = missing[0]
         raise NeedsBuild(f"container `{name}` needs a build ({images.why(name)}); run `vagga _build {name}`")
     if missing:
         build(images, missing)
-    found = {name: images.must_find(name) for name in wanted}
+    found = {name: images.must_find(name).require_whole() for name in wanted}
     images.versions.files.save()
     for image in found.values():
         images.store.point(image)
@@ -108,7 +108,7 @@ def build(
     found = {name: images.must_find(name) for name in names}
     for name, image in found.items():
         store.point(image)
-        if built.get(name) is not None and is_deployment(name):
+        if built.get(name) is not None and is_deployment(name) and not containers[name].layered:
             _warn_of_deployment(images, image)
         on_ready(image)
     if replaced := [image for name, image in before.items() if image is not None and image != store.current(name)]:

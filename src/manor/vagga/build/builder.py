@@ -29,6 +29,7 @@ from manor.vagga.errors import PreparationError, StepFailed, UnknownVersion, des
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import (
     Layer,
+    Merged,
     commit_layer,
     find_step_layers,
     flatten,
@@ -37,6 +38,7 @@ from manor.vagga.image_store.layers import (
     mark_synced,
     merge,
 )
+from manor.vagga.image_store.shared_layers import store_shared_layers, write_description, write_layer
 from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, exclusive_lock, storage_problem, write_json
 from manor.vagga.project.config import Container
 from manor.vagga.redaction import redact_data
@@ -91,6 +93,7 @@ class Progress:
     timings: list[str] = field(default_factory=list)
     reused: int = 0
     made: int = 0
+    inherited: int = 0  # how many of `layers` come from `!Container`
 
     def add(self, layers: list[Layer]) -> None:
         self.layers += layers
@@ -184,11 +187,12 @@ class Builder:
         image = self._order.image_of(name)
         meta = image.meta()
         self._done.made_from[name] = meta.identity
-        if not self._done.layers and any(step.name == "Container" for step in self._order.container.setup[:1]):
+        if not self._done.layers and self._order.container.is_derived:
             store = self._order.store
             layers = [layer for layer_name in meta.layers if (layer := get_layer(store, layer_name, use=True))]
             whole = len(layers) == len(meta.layers) <= INHERITED_MAX
-            self._done.layers = layers if whole else [image_as_layer(image)]
+            self._done.layers = layers if whole else [image_as_layer(image.require_whole())]
+            self._done.inherited = len(self._done.layers)
             self._done.state, self._done.below = meta.state, meta.identity
         return meta.identity
 
@@ -283,10 +287,8 @@ class Builder:
 
     def _commit(self, version: str, place: Path) -> str:
         order, done = self._order, self._done
-        merged = merge(done.layers)
-        flatten(merged, place / "root")
+        merged, below = self._write_root(place / "root")
         text = merged.text()
-        (place / "files").write_text(text)
         last = done.layers[-1]
         if (last.directory / LISTS).is_dir():
             for file in sorted((last.directory / LISTS).iterdir()):
@@ -296,13 +298,11 @@ class Builder:
             made_from=done.made_from, ids=order.ids,
             layers=[layer.directory.name for layer in done.layers], epoch=done.state.epoch_or_default,
             started_at=self._began, seconds=time.time() - self._began, size=merged.size, files=len(merged.entries),
-            state=done.state,
+            state=done.state, below=below,
         )  # fmt: skip
-        write_json(place / "meta.json", meta)
+        write_description(place, meta, text)
         write_json(place / "recipe.json", redact_data(msgspec.to_builtins(done.recipe)))
         (place / "timings.log").write_text("".join(done.timings))
-        for name, text in zip(("uid_map", "gid_map"), order.ids, strict=True):
-            (place / name).write_text(text)
         (place / LAST_USE).touch()
         image = order.store.commit(place, meta, order.key_of(version, done.made_from))
         mark_synced(layer for layer in done.layers if layer.directory.parent == order.store.layers)
@@ -311,6 +311,18 @@ class Builder:
             counts = f"{done.reused} steps cached, {done.made} run"
             print(f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}", file=sys.stderr, flush=True)
         return image.directory.name
+
+    def _write_root(self, root: Path) -> tuple[Merged, tuple[str, ...]]:
+        """Return the index of the image's own files, and the shared layers that have the rest."""
+        order, layers = self._order, self._done.layers
+        split = self._done.inherited or len(layers)
+        own = layers[split:]
+        # lithos reads configs from the topmost layer. They are elsewhere if the base has a symlink at /config.
+        if order.container.layered and (not own or any("config" in layer.entries() for layer in own)):
+            below = store_shared_layers(order.store, layers[:split], order.ids)
+            return write_layer(own, below, root), below
+        flatten(merged := merge(layers), root)
+        return merged, ()
 
     def _guest(self, number: int, counted: RecipeStep | None, log: BinaryIO) -> BuildRoot:
         order = self._order
@@ -323,7 +335,7 @@ class Builder:
             log=log,
             counted=counted.counts if counted else {},
             fetch=lambda: self._ask(number),
-            image_of=lambda name: order.image_of(name).root,
+            image_of=lambda name: order.image_of(name).require_whole().root,
             refresh_before=order.refresh_before,
             is_empty=not self._done.layers,
             force=order.force,

@@ -65,7 +65,8 @@ class Versions:
     def begin(self, name: str) -> str:
         """Return the start of the chain. It covers the requested id ranges, not the user's actual maps."""
         container = self._containers[name]
-        return digest([FORMAT, parse_ranges(container.uids), parse_ranges(container.gids)])
+        layered = ["layered"] * (container.layered and container.is_derived)  # as a base, a whole image serves too
+        return digest([FORMAT, parse_ranges(container.uids), parse_ranges(container.gids), *layered])
 
     def count(self, before: str, step: Step) -> RecipeStep:
         """Extend the chain by one step."""

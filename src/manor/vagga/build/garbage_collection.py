@@ -22,7 +22,15 @@ from manor.vagga.errors import PreparationError, warn
 from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.layers import get_layer
 from manor.vagga.image_store.sparse import size_of
-from manor.vagga.image_store.store import LAST_USE, Image, is_in_use, locked, rename_for_deletion
+from manor.vagga.image_store.store import (
+    LAST_USE,
+    SHARED_LAYER,
+    Image,
+    ImageMeta,
+    is_in_use,
+    locked,
+    rename_for_deletion,
+)
 from manor.vagga.settings import LAYERS_MAX_BYTES
 
 if TYPE_CHECKING:
@@ -70,12 +78,13 @@ def remove_images(images: Images, doomed: Iterable[Image]) -> list[Image]:
 
 def unused_layers(images: Images, without: set[Path]) -> list[Path]:
     """List the layers that no running build and no image uses, ignoring the images in `without`."""
-    layers = images.store.layers
-    names = os.listdir(layers) if layers.is_dir() else []
-    free = [name for name in sorted(names) if name[0] != "." and not is_in_use(layers / name)]
+    store = images.store
+    shared = [image.directory for image in store.images() if image.name == SHARED_LAYER]
+    free = [path for path in (*_below(store.layers), *shared) if path.name[0] != "." and not is_in_use(path)]
     # In this order, because a build releases its layers only after it has committed its image.
-    needed = {layer for image in images.store.images() if image.directory not in without for layer in _layers(image)}
-    return [layers / name for name in free if name not in needed]
+    kept = _descriptions(image for image in store.images() if image.directory not in without)
+    needed = {name for meta in kept for name in (*meta.layers, *meta.below)}
+    return [path for path in free if path.name not in needed]
 
 
 def evict_layers(images: Images) -> None:
@@ -86,11 +95,13 @@ def evict_layers(images: Images) -> None:
     if most == 0 or not layers.is_dir():
         return
     aged = sorted((path for path in layers.iterdir() if path.name[0] != "."), key=_used_at, reverse=True)
+    # A layered image cannot stand in for its layers, and shares their files.
+    needed = {name for meta in _descriptions(images.store.images()) if meta.below for name in meta.layers}
     total, doomed = 0, []
     for path in aged:
         layer = get_layer(images.store, path.name)
         total += layer.size if layer else 0
-        if total > most and not is_in_use(path):
+        if total > most and path.name not in needed and not is_in_use(path):
             doomed.append(path)
     if doomed:
         remove_paths(images, doomed)
@@ -177,7 +188,7 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
 def _old(images: Images) -> Iterator[tuple[Path, str]]:
     for image in images.store.images():
         current = images.store.current(image.name)
-        if current is None or current.directory != image.directory:
+        if image.name != SHARED_LAYER and (current is None or current.directory != image.directory):
             yield image.directory, "no link points to it"
 
 
@@ -190,7 +201,7 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
         if kept := found or images.store.current(name):  # in doubt, keep the current image
             wanted.add(kept.directory)
     for image in images.store.images():
-        if image.directory not in wanted:
+        if image.name != SHARED_LAYER and image.directory not in wanted:
             yield image.directory, "the configuration does not want it"
     for path in images.store.leftovers(recent=True):
         yield path, "left by an interrupted build"
@@ -253,8 +264,7 @@ def _used_at(path: Path) -> float:
     return 0.0
 
 
-def _layers(image: Image) -> list[str]:
-    try:
-        return image.meta().layers
-    except (OSError, ValueError):
-        return []
+def _descriptions(images: Iterable[Image]) -> Iterator[ImageMeta]:
+    for image in images:
+        with contextlib.suppress(OSError, ValueError):
+            yield image.meta()

@@ -64,11 +64,20 @@ class Images:
             made_from[other] = image.meta().identity
         try:
             image = self.store.find(name, image_key(self.maps(name), self.versions.version(name), made_from))
-            if image is not None:
-                self._held.append(lock_in_use(str(image.last_use)))
+            if image is None or not self._is_usable(image):
+                return None
+            self._held.append(lock_in_use(str(image.last_use)))
             return image
         except (UnknownVersion, FileNotFoundError):
             return None
+
+    def _is_usable(self, image: Image) -> bool:
+        meta, store = image.meta(), self.store
+        if not self.project.containers[image.name].layered:
+            return not meta.below
+        return all(
+            (store.layers / name).is_dir() or (store.roots / name).is_dir() for name in (*meta.layers, *meta.below)
+        )
 
     def why(self, name: str) -> str:
         """Say briefly why `find` has no result."""

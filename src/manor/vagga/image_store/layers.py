@@ -86,6 +86,11 @@ class Layer:
         """Read the layer's index, sorted by path."""
         return read_entries(self.directory / "files")
 
+    def hiding_paths(self) -> list[str]:
+        """The paths that hide those of lower layers: whiteouts and opaque directories."""
+        with open(self.directory / "files", encoding="utf-8") as lines:
+            return [_unescaped(line.split()[-1]) for line in lines if line[0] in "wo"]
+
 
 def image_as_layer(image: Image) -> Layer:
     """Use an image as a single layer, when its own layers are evicted or too many."""

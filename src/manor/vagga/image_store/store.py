@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from manor.container.plan import Mount, Source
 
 SHORT: Final = 8  # digits of a version or identity shown to users
+SHARED_LAYER: Final = "shared.layer"  # in place of a container's name; see `shared_layers.py`
 LAST_USE: Final = "last_use"
 STAGE: Final = "stage"  # an empty directory that private mount namespaces use as a mount point
 LEFT_BEHIND_S: Final = 60.0  # a younger temporary directory may not be locked yet
@@ -52,6 +53,7 @@ class ImageMeta(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     files: int
     state: BuildState
+    below: tuple[str, ...] = ()  # the shared layers that have the rest of its files
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,14 @@ class Image:
 
     def meta(self) -> ImageMeta:
         return msgspec.json.decode((self.directory / "meta.json").read_bytes(), type=ImageMeta)
+
+    def require_whole(self) -> Image:
+        """Return the image, if `root` has all of its files. Raises PreparationError."""
+        if self.meta().below:
+            raise PreparationError(
+                f"container `{self.name}` is `layered`, so it can only be deployed; remove that option"
+            )
+        return self
 
 
 class Store:
@@ -174,8 +184,9 @@ class Store:
         sync_file_system(unfinished)
         # Equal files can still differ in their id maps, or in the state that derived containers inherit.
         variant = hashlib.sha256(msgspec.json.encode(_essence(meta), order="deterministic")).hexdigest()
+        digits = 2 * SHORT if meta.name == SHARED_LAYER else SHORT  # a cluster collects many more of those
         for suffix in ("", meta.identity[SHORT : 2 * SHORT], variant[:SHORT], secrets.token_hex(SHORT)):
-            image = Image(meta.name, self.roots / f"{meta.name}.{meta.identity[:SHORT]}{suffix}")
+            image = Image(meta.name, self.roots / f"{meta.name}.{meta.identity[:digits]}{suffix}")
             try:
                 os.rename(unfinished, image.directory)
             except OSError:
@@ -184,7 +195,8 @@ class Store:
                 existing = _meta(image)
                 if existing is None or _essence(existing) != _essence(meta):
                     continue
-                for name in ("recipe.json", "meta.json") if existing.version != meta.version else ():
+                is_current = (existing.version, existing.layers) == (meta.version, meta.layers)
+                for name in () if is_current else ("recipe.json", "meta.json"):
                     os.replace(unfinished / name, self.own(image.directory) / name)
             break
         replace_link(self.versions / f"{meta.name}.{key}", f"../.roots/{image.directory.name}")

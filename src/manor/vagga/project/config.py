@@ -51,6 +51,11 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[InsidePath, AnyVolume] = {}
     auto_clean: bool = False
     default_shell: tuple[str, ...] = ("/bin/sh", "-c", CMDLINE, "--")
+    layered: bool = False
+
+    @property
+    def is_derived(self) -> bool:
+        return any(step.name == "Container" for step in self.setup[:1])
 
     def __problems__(self) -> Problems:
         for option, ranges in (("uids", self.uids), ("gids", self.gids)):

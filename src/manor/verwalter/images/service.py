@@ -34,13 +34,12 @@ class ImageService:
     def __init__(self, node: Node, reports: Reports, peers: Peers, deployer: Deployer, options: Options) -> None:
         store, client = ImageStore(options, lambda: self.reporter), PeerClient(node, peers)
         fetcher = Fetcher(node, client, store, options)
-        self.receiver, self.releases = store.receiver, store.releases
+        self.receiver, self.releases, self.published = store.receiver, store.releases, store.published
         self._store, self._errors = store, node.errors
         self._api = DeliveryApi(node, reports, client, store, fetcher)
         self._catch_up = CatchUp(node, reports, client, store, fetcher)
         self._collector = GarbageCollector(node, store, deployer, options)
         self._rsync = RsyncDaemon(node, store, options)
-        self._schedule_changed = asyncio.Event()
 
     def routes(self, way: Forwarding) -> tuple[Route, ...]:
         return self._api.routes(way)
@@ -48,19 +47,19 @@ class ImageService:
     def want(self, envelope: Envelope) -> None:
         """Adopt a new schedule."""
         self._store.scheduled = scheduled_images(envelope.data)
-        self._schedule_changed.set()
+        self._store.changed.set()
 
     async def share(self) -> None:
         """Serve objects to other nodes, until cancelled."""
         await self._rsync.run()
 
     async def run(self) -> None:
-        """Catch up and collect garbage, periodically and after each new schedule, until cancelled."""
+        """Catch up and collect garbage, periodically and after each new schedule or image, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MAINTAIN_EVERY_S):
-                    await self._schedule_changed.wait()
-            self._schedule_changed.clear()
+                    await self._store.changed.wait()
+            self._store.changed.clear()
             with self._reporting("expiry"):  # separately: on a full disk, the next step fails
                 await asyncio.to_thread(self._collector.expire_deliveries)
             with self._reporting("upkeep"):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
+from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.releases import Releases
 from manor.verwalter.render.node_report import Reporter
@@ -30,6 +32,8 @@ class ImageStore:
         self.receiver = Receiver(self.place, self.state_dir)
         self.releases = Releases(options.config_dir / "runtime")
         self.scheduled: Mapping[str, list[str]] = {}  # sandbox -> image names
+        self.changed = asyncio.Event()  # the schedule, or the images: one that has arrived may lack layers
+        self.published = asyncio.Event()  # a release was stored
 
     @property
     def sandboxes(self) -> Mapping[str, Place]:
@@ -41,14 +45,16 @@ class ImageStore:
         return None if lithos is None else lithos.place(sandbox)
 
     def missing(self) -> list[tuple[str, str]]:
-        """The sandbox and name of each scheduled image that is not here."""
-        return [
-            (sandbox, name)
-            for sandbox, names in self.scheduled.items()
-            if (place := self.place(sandbox)) is not None
-            for name in names
-            if not (place.image_dir / name).exists()
-        ]
+        """The sandbox and name of each scheduled image that is not here, and of the layers that the others lack."""
+        found = []
+        for sandbox, names in self.scheduled.items():
+            if (place := self.place(sandbox)) is None:
+                continue
+            for image in (place.image_dir / name for name in names):
+                paths = missing_layers(image) if image.exists() else [image]
+                found += [(sandbox, os.path.relpath(path, place.image_dir)) for path in paths]
+        return list(dict.fromkeys(found))
 
     def report_change(self) -> None:
+        self.changed.set()
         self._reporter().look_at_images_soon()

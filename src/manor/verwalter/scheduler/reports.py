@@ -10,7 +10,7 @@ import msgspec
 from manor.config.errors import ManorError
 
 REPORT_BYTES_MAX: Final = 256 * 1024
-CONTAINER_FORMAT: Final = 2  # of container configs; 2 has the options that give Compose services Docker's behaviour
+CONTAINER_FORMAT: Final = 3  # 2 has the options that give Compose services Docker's behaviour, and 3 layered images
 INGRESS_FORMAT: Final = 2  # 2 has routes in the long form
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 
@@ -86,6 +86,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
     routes_generation: int = 0  # of the service map that its lithos has applied
     ingress_format: int = 1  # the newest INGRESS_FORMAT that it serves
+    prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:
