@@ -9,6 +9,7 @@ from manor.lithos.formats.state import Ending, Record
 from manor.lithos.validation.results import ResolvedProbe
 
 FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
+FIRST_CONNECTS_S: Final = 0.02  # likewise for `tcp`, which costs a closed port nothing
 
 
 def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool) -> float:
@@ -17,7 +18,8 @@ def probe_interval_s(settled: ResolvedProbe, uptime_s: float, *, starting: bool)
     if starting and uptime_s < probe.start_period:
         return probe.start_interval
     if starting and probe.interval is None:
-        return min(settled.interval_s, max(FIRST_PROBES_S, uptime_s / 10))
+        first_s = FIRST_PROBES_S if probe.tcp is None else FIRST_CONNECTS_S
+        return min(settled.interval_s, max(first_s, uptime_s / 10))
     return settled.interval_s
 
 

@@ -14,7 +14,7 @@ from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
 from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
-from manor.lithos.validation.results import Address, Broken, Instance, ResolvedProbe
+from manor.lithos.validation.results import Address, Broken, DesiredState, Instance, ResolvedProbe
 from manor.lithos.validation.sandbox_changes import describe_pending
 
 ALL_ADDRESSES: Final = ("0.0.0.0", "::")
@@ -97,6 +97,10 @@ class Slot:
     @property
     def alive(self) -> bool:
         return self.phase in ALIVE
+
+    def is_as_in(self, wanted: DesiredState) -> bool:
+        name = str(self.name)
+        return (self.instance, self.broken) == (wanted.instances.get(name), wanted.broken.get(name))
 
     def is_due(self, now: float) -> bool:
         """Whether it has no container, and may get one now."""

@@ -1,7 +1,7 @@
 """The supervisor: decides when to start, health-check, stop and restart instances. It does no I/O.
 
-The desired state is fixed, because the master re-executes to reload its config. Each instance has a slot that follows
-the state machine in `slots.py`. An adopted container enters it through `Found` and is then treated like any other.
+Each instance has a slot that follows the state machine in `slots.py`. An adopted container enters it through `Found`
+and is then treated like any other. `reconfigure` adopts the containers of changed instances in the same way.
 
 The caller first reports every record of this boot. It then performs the returned actions, reports results to `receive`,
 and calls `tick` by `next_tick_at`. Times are CLOCK_BOOTTIME seconds. Container ids are unique, so a replacement need
@@ -88,12 +88,7 @@ class Supervisor:
         self._removals: dict[str, str] = {}  # containers that have ended and are not removed yet: id -> name
         self._slots: dict[str, Slot] = {}
         for text in sorted({*wanted.instances, *wanted.broken}, key=InstanceName.parse):
-            slot = Slot(InstanceName.parse(text), now, wanted.instances.get(text), wanted.broken.get(text))
-            slot.error = None if slot.broken is None else slot.broken.reason
-            self._remember(slot, (earlier or {}).get(text))
-            slot.final_exit = self.final_exits.get(text)
-            slot.ever_ready = slot.final_exit is not None and slot.final_exit.error is None
-            self._slots[text] = slot
+            self._slots[text] = self._new_slot(text, (earlier or {}).get(text), now)
         self._agenda = Agenda(self._slots)
         self._removal_counts: Counter[str] = Counter()  # by name
         self._start_queue: list[tuple[float, InstanceName]] = []  # a heap: oldest first, or crash loops starve the rest
@@ -106,6 +101,40 @@ class Supervisor:
         self._never_ready: dict[str, set[str]] = {}  # configured entry -> instances
         for text, slot in self._slots.items():
             self._never_ready.setdefault(slot.name.entry, set()).add(text)
+
+    def _new_slot(self, name: str, before: InstanceStatus | None, now: float) -> Slot:
+        slot = Slot(InstanceName.parse(name), now, self._wanted.instances.get(name), self._wanted.broken.get(name))
+        slot.error = None if slot.broken is None else slot.broken.reason
+        self._remember(slot, before)
+        slot.final_exit = self.final_exits.get(name)
+        slot.ever_ready = slot.final_exit is not None and slot.final_exit.error is None
+        return slot
+
+    def can_reconfigure(self, wanted: DesiredState) -> bool:
+        """Whether no start in progress is affected. A reload would wait for those."""
+        is_leaving = self.stopping or self._holding_until is not None
+        return not is_leaving and all(slot.is_as_in(wanted) for slot in self._launching.values())
+
+    def reconfigure(self, wanted: DesiredState, now: float) -> Actions:
+        """Take a new desired state, if `can_reconfigure` allows it. The next tick stops and starts containers."""
+        self._wanted, self._began_at = wanted, now
+        exits = {name: one for name, one in self.final_exits.items() if self._still_holds(name, one)}
+        actions: Actions = [] if exits == self.final_exits else [e.WriteFinalExits(dict(exits))]
+        self.final_exits, self._start_queue, self._never_ready = exits, [], {}
+        self._dependents.clear()
+        for name in sorted({*self._slots, *wanted.instances, *wanted.broken}, key=InstanceName.parse):
+            old = self._slots.get(name)
+            if old is None or not old.is_as_in(wanted):
+                before = None if old is None else old.status(now, self._to_epoch_s, self._output)
+                self._slots[name] = self._new_slot(name, before, now)
+                if old is not None and old.record is not None:
+                    actions += self._found(self._slots[name], old.record, now, heard=True)
+            slot = self._slots[name]
+            if slot.instance is not None or slot.broken is not None:
+                self._never_ready.setdefault(slot.name.entry, set()).add(name)
+            self._agenda.touch(name)
+            self._reindex(slot)
+        return actions
 
     def _still_holds(self, name: str, final_exit: FinalExit) -> bool:
         if (instance := self._wanted.instances.get(name)) is not None:

@@ -107,7 +107,15 @@ def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Mach
         wait_until(lambda: (status := machine.status()) and machine.master and status.master == machine.master.pid)
     assert watcher.seen == {"shop/api.0": ["ready"], "shop/web.0": ["ready"]}
     document = json.loads((machine.run_dir / "status.json").read_text())
-    assert list(document) == ["version", "written", "boot_id", "master", "instances", "routes_generation"]
+    assert list(document) == [
+        "version",
+        "written",
+        "boot_id",
+        "master",
+        "instances",
+        "routes_generation",
+        "prepared_images",
+    ]
     fields = ["name", "image", "config", "state", "since", "pid", "restarts", "ports", "address", "overlay_address"]
     fields += ["listening", "output", "error", "next_start", "oom_kills", "exit_status", "pending", "waits_for"]
     assert all(list(one) == fields for one in document["instances"])

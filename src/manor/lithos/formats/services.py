@@ -110,6 +110,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         tunnel_port: the node port that carries the overlay network.
         generation: grows when an instance is taken out of use.
         confirmed_generation: every living node has applied this one or a later one.
+        upcoming_images: sandbox -> the images that its services are about to be restarted with.
     """
 
     version: Literal[1]
@@ -120,6 +121,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tunnel_port: _NodePort | None = None
     generation: int = 0
     confirmed_generation: int = 0
+    upcoming_images: dict[_SandboxName, tuple[str, ...]] = {}
 
     def __post_init__(self) -> None:
         subnets = [node.subnet for node in self.nodes.values() if node.subnet is not None]

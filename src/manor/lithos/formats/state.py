@@ -289,6 +289,7 @@ class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):
     master: int
     instances: tuple[InstanceStatus, ...]
     routes_generation: int = 0  # of the service map in force
+    prepared_images: list[str] | None = None  # `SANDBOX/IMAGE`, of its `upcoming_images`
 
 
 def read_status(path: Path) -> MasterStatus | None:

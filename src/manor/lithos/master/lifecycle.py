@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -33,6 +35,7 @@ from manor.lithos.master.lock import MasterLock
 from manor.lithos.master.loop import Master, Outcome
 from manor.lithos.master.publish import Metrics, append_config
 from manor.lithos.master.reserve import SpaceReserve
+from manor.lithos.master.threads import in_thread
 from manor.lithos.network.bridge import make_bridge, remove_bridge
 from manor.lithos.network.router import Router
 from manor.lithos.validation.machine_config import Configured, read_configured, wanted
@@ -50,7 +53,7 @@ class MasterProcess:
         process.set_child_subreaper()
         process.set_name(PROCESS_NAME)
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-        self._places = places
+        self._places, self._installation = places, _installation()
         self._host = prepare(config, places)
         SpaceReserve(places.runtime).balance()
         open_log(config, places.logs, level=log_level, to_stderr=log_stderr, is_master=True)
@@ -71,7 +74,7 @@ class MasterProcess:
     def live(self) -> bool:
         """Supervise; False after a clean stop, True when the process is to execute itself again."""
         host = self._host
-        configured = read_configured(self._places)
+        configured = self._configured = read_configured(self._places)
         _log_problems(configured, self._places)
         for address in self._sockets.find_inherited():
             log.info("Inherited the socket %s", address)
@@ -80,10 +83,14 @@ class MasterProcess:
         records, leftovers = self._take_over()
         aims = wanted(configured, [record for record in records if record.boot_id == process.boot_id()])
         self._clear_groups(groups, aims)
-        drop_unused_layers(self._places.layers, (record.image for record in records))
         grow_descriptor_table(1024 + 4 * len(aims.instances))
         self._make_ready(configured, aims)
-        metrics = Metrics(self._places.metrics, sum(len(one.entries) for one in configured.sandboxes.values()))
+        if _has_bridge(configured):
+            try:
+                make_bridge(host.config)
+            except Fatal as error:
+                log.error("%s", error)  # starts that need it fail, and say so
+        metrics = self._metrics = Metrics(self._places.metrics, _count_entries(configured))
         master = Master(
             host,
             aims,
@@ -93,7 +100,12 @@ class MasterProcess:
             earlier=self._earlier(),
             bridged=_has_bridge(configured),
             check_restart=self._check_restart,
+            reconfigure=self._reconfigure,
+            sandboxes={
+                name: one.document.value for name, one in configured.sandboxes.items() if one.document and one.processes
+            },
         )
+        drop_unused_layers(self._places.layers, [*master.images_needed(), *(record.image for record in records)])
         if self._compiler.is_alive():
             self._compiler.join()
         outcome = asyncio.run(master.run(records, leftovers))
@@ -129,8 +141,43 @@ class MasterProcess:
             raise Fatal(f"{what}; stop lithos and start it, or change it back")
         find_programs()
 
+    async def _reconfigure(self, master: Master) -> bool:
+        """Apply changed processes files, which is all that a deployment needs. False if a reload has more to do."""
+        if (found := await in_thread(self._read_changed_processes)) is None:
+            return False
+        configured, records = found
+        aims = wanted(configured, records)
+        self._make_ready(configured, aims)
+        await in_thread(
+            partial(
+                drop_unused_layers,
+                self._places.layers,
+                [*master.images_needed(), *(record.image for record in records)],
+            )
+        )
+        _log_problems(configured, self._places)
+        if not master.take(aims):
+            return False
+        self._configured = configured
+        in_use = {InstanceName.parse(name).cgroup for name in (*aims.instances, *aims.broken)}  # or about to be
+        self._clear_groups(self._groups() - in_use, aims)
+        notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        notify("READY=1")
+        return True
+
+    def _read_changed_processes(self) -> tuple[Configured, list[Record]] | None:
+        if (
+            _installation() != self._installation
+            or read_master_config(self._places.config_file)[0] != self._host.config
+        ):
+            return None
+        configured, records = read_configured(self._places), RecordStore(self._places.records).read_all()[0]
+        if _count_entries(configured) > self._metrics.entries_max or any(map(_is_abandoned, records)):
+            return None
+        return (configured, records) if configured.differs_only_in_processes(self._configured) else None
+
     def _make_ready(self, configured: Configured, aims: DesiredState) -> None:
-        """Set up networking, and import lazy modules now so that a package upgrade cannot mix two versions."""
+        """Import lazy modules now, so that a package upgrade cannot mix two versions."""
         import manor.container.plan
 
         entries = [entry for one in configured.sandboxes.values() for entry in one.entries.values()]
@@ -139,15 +186,10 @@ class MasterProcess:
 
             assert pyrage
         instances = aims.instances.values()
-        if any(one.limits.seccomp_profile == "default" for one in instances):
+        if self._compiler.ident is None and any(one.limits.seccomp_profile == "default" for one in instances):
             self._compiler.start()
         if any(probe and probe.probe.http for one in instances for probe in (one.readiness, one.health)):
             import manor.lithos.instance.http_check
-        if _has_bridge(configured):
-            try:
-                make_bridge(self._host.config)
-            except Fatal as error:
-                log.error("%s", error)  # starts that need it fail, and say so
         assert manor.container.plan
 
     def _earlier(self) -> dict[str, InstanceStatus]:
@@ -188,10 +230,7 @@ class MasterProcess:
                 yield msgspec.structs.replace(record, state="ended")
             elif record.owner == "master":
                 yield record if record.init_pid is not None else _completed(record, self._host)
-            elif not any(
-                is_alive(*one)
-                for one in ((record.init_pid, record.init_start_time), (record.owner_pid, record.owner_start_time))
-            ):
+            elif _is_abandoned(record):
                 kill_leftovers(record, self._host)
                 yield msgspec.structs.replace(record, state="ended")
 
@@ -213,6 +252,22 @@ class MasterProcess:
                     cgroups.kill_all(path, at=self._host.layout)
                 if name not in configured and not aims.keeps(name.partition(":")[0]):
                     cgroups.remove(path, at=self._host.layout)
+
+
+def _installation() -> tuple[int, int]:
+    """Changes when the package is upgraded."""
+    status = os.stat(__file__)
+    return status.st_ino, status.st_ctime_ns
+
+
+def _count_entries(configured: Configured) -> int:
+    return sum(len(sandbox.entries) for sandbox in configured.sandboxes.values())
+
+
+def _is_abandoned(record: Record) -> bool:
+    """Whether it is what a killed lithos_cmd has left."""
+    processes = (record.init_pid, record.init_start_time), (record.owner_pid, record.owner_start_time)
+    return record.owner != "master" and not any(is_alive(*one) for one in processes)
 
 
 def _compile_default_filter(directory: Path) -> None:

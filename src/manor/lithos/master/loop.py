@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -52,6 +52,7 @@ from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS
 from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.master.notify_reader import NotifyReader
+from manor.lithos.master.preparation import ImagePreparer
 from manor.lithos.master.publish import WRITE_AGAIN_S, Metrics, StatusPublisher
 from manor.lithos.master.reserve import SpaceReserve
 from manor.lithos.master.service_map import CachedServiceMap
@@ -96,8 +97,17 @@ class Master:
         earlier: dict[str, InstanceStatus],
         bridged: bool,
         check_restart: Callable[[], None],
+        reconfigure: Callable[[Master], Awaitable[bool]] | None = None,
+        sandboxes: Mapping[str, SandboxConfig] = {},
     ) -> None:
-        """`bridged`: some sandbox uses the bridge. `check_restart`: raises if a reload would fail."""
+        """
+        Args:
+            bridged: some sandbox uses the bridge.
+            check_restart: raises if a reload would fail.
+            reconfigure: does a reload without leaving the loop, or returns False.
+            sandboxes: those that have a processes file.
+        """
+        self._reconfigure = reconfigure
         self._host = host
         self._metrics = metrics
         self._sockets = sockets
@@ -111,6 +121,7 @@ class Master:
         boot_id = process.boot_id()
         self._network = NetworkWatcher(host.config, host.places)
         self._services = CachedServiceMap(Path(host.config.services_file))
+        self._preparer = ImagePreparer(host, self._services, sandboxes)
         final_exits = _stored_final_exits(host.places.final_exits)
         self._supervisor = Supervisor(
             wanted,
@@ -130,7 +141,13 @@ class Master:
             self._write_final_exits(self._supervisor.final_exits)
         self._wanted = wanted
         self._meters: dict[str, CpuMeter] = {}  # by sandbox, because its starts wait for each other's layers
-        self._status = StatusPublisher(host.places.status_file, boot_id, self._look, lambda: self._network.generation)
+        self._status = StatusPublisher(
+            host.places.status_file,
+            boot_id,
+            self._look,
+            lambda: self._network.generation,
+            lambda: self._preparer.prepared,
+        )
         self._pidfds: dict[str, int] = {}  # of the inits, by container
         self._draining: set[str] = set()  # the containers whose connections are watched
         self._launching: set[asyncio.Future[Any]] = set()
@@ -166,7 +183,8 @@ class Master:
         self._advance()
         self._update_sockets()
         self._spawn("", self._clear(leftovers))
-        self._spawn("", self._network.run(self._with_child, self._status.touch))
+        self._spawn("", self._network.run(self._with_child, self._network_changed))
+        self._spawn("", self._preparer.run(self._with_child, self._status.touch))
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
@@ -190,6 +208,14 @@ class Master:
             return Outcome.STOPPED
         return Outcome.RESTART
 
+    def _network_changed(self) -> None:
+        """An update waits for a route, or for the end of an instance. While many start, the rate limit holds."""
+        if self._supervisor.has_converged:
+            self._status.hurry()
+        else:
+            self._status.touch()
+        self._preparer.changed.set()
+
     async def _wait_ended(self) -> None:
         """Wait for shutdown or reload. A stop signal may cancel a reload until the moment that this returns."""
         while not (self._supervisor.finished or self._supervisor.may_leave(process.boottime())):
@@ -211,18 +237,44 @@ class Master:
             self._spawn("", self._restart())
 
     async def _restart(self) -> None:
-        """Reload: wait for starts in progress, then leave the loop. Containers keep running."""
+        """Reload: reconfigure, or else wait for starts in progress and leave the loop. Containers keep running."""
         requests = self._restart_requests
         try:
             await in_thread(self._check_restart)
         except Exception as error:
             log.error("Restart refused, going on as before: %s", error)
-            self._restart_wanted = False
-            if self._restart_requests != requests:  # the config may have been fixed during the check
-                self._want_restart()
-            return
-        if not self._supervisor.stopping:
-            self._feed(e.Hold())
+        else:
+            if not await self._try_to_reconfigure():
+                if not self._supervisor.stopping:
+                    self._feed(e.Hold())
+                return
+        self._restart_wanted = False
+        if self._restart_requests != requests:  # the config may have changed since it was read
+            self._want_restart()
+
+    async def _try_to_reconfigure(self) -> bool:
+        try:
+            return self._reconfigure is not None and await self._reconfigure(self)
+        except Exception as error:  # a new master starts from the records
+            self._report_error("", error)
+            return False
+
+    def take(self, wanted: DesiredState) -> bool:
+        """Supervise other instances in the same sandboxes. False if that has to wait for starts in progress."""
+        if not self._supervisor.can_reconfigure(wanted):
+            return False
+        self._wanted, self._converged = wanted, False
+        self._reserve = SpaceReserve(self._host.places.runtime, len(wanted.instances))
+        self._metrics.count_start()
+        self._perform(self._supervisor.reconfigure(wanted, process.boottime()))
+        self._advance()
+        self._update_sockets()
+        return True
+
+    def images_needed(self) -> list[str]:
+        """The paths of the images that instances may be started with."""
+        configured = (instance.image for instance in self._wanted.instances.values())
+        return list(map(str, {*configured, *(image for _, image in self._preparer.announced())}))
 
     async def _repeat(self, every_s: float, assignment: str) -> None:
         while True:

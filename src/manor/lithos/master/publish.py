@@ -33,12 +33,14 @@ class StatusPublisher:
         boot_id: str,
         look: Callable[[], tuple[InstanceStatus, ...]],
         routes_generation: Callable[[], int] = int,
+        prepared_images: Callable[[], list[str]] = list,
     ) -> None:
         self._path = path
         self._boot_id = boot_id
         self._look = look
         self._routes_generation = routes_generation
-        self._written: tuple[tuple[InstanceStatus, ...], int] | None = None
+        self._prepared_images = prepared_images
+        self._written: tuple[tuple[InstanceStatus, ...], int, list[str]] | None = None
         self._last_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
         self._failed = False
@@ -60,13 +62,18 @@ class StatusPublisher:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        statuses, generation = self._look(), self._routes_generation()
-        if (statuses, generation) == self._written:
+        content = statuses, generation, prepared = self._look(), self._routes_generation(), self._prepared_images()
+        if content == self._written:
             return
-        self._last_at, self._written = asyncio.get_running_loop().time(), (statuses, generation)
+        self._last_at, self._written = asyncio.get_running_loop().time(), content
         now = time.time_ns() // 1_000_000
         status = MasterStatus(
-            written=now, boot_id=self._boot_id, master=os.getpid(), instances=statuses, routes_generation=generation
+            written=now,
+            boot_id=self._boot_id,
+            master=os.getpid(),
+            instances=statuses,
+            routes_generation=generation,
+            prepared_images=prepared,
         )
         try:
             write_whole(self._path, msgspec.json.encode(status) + b"\n")
@@ -95,12 +102,14 @@ class Metrics:
     """
 
     def __init__(self, directory: Path, entries: int = 0) -> None:
+        self.entries_max = max(METRICS_BYTES // ENTRY_BYTES, 2 * entries)  # an update runs two entries for each
         try:
             for kind in ("counter", "gauge_livesum"):
-                _allocate(directory / f"{kind}_{os.getpid()}.db", max(METRICS_BYTES, entries * ENTRY_BYTES))
+                _allocate(directory / f"{kind}_{os.getpid()}.db", self.entries_max * ENTRY_BYTES)
         except OSError as error:
             log.error("there are no metrics until the next restart: %s: %s", directory, error.strerror)
             os.environ.pop(MULTIPROC_DIR, None)
+            self.entries_max = 0
         from prometheus_client import CollectorRegistry, Counter, Gauge, multiprocess
 
         merge: Any = multiprocess.MultiProcessCollector.merge

@@ -25,6 +25,7 @@ from manor.lithos.network.routing import Routes
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
 INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it cannot be watched
 DRAIN_POLL_S: Final = 0.1
+LISTENER_POLL_S: Final = 0.05  # while an instance gets no traffic until it opens a port
 BATCH_S: Final = 0.02  # between two updates
 _WRITTEN_OR_REMOVED: Final = 0x8 | 0x40 | 0x80 | 0x200  # sys/inotify.h: CLOSE_WRITE, MOVED_FROM, MOVED_TO, DELETE
 
@@ -116,8 +117,12 @@ class NetworkWatcher:
     async def _wait(self, *, poll: bool) -> None:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
             idle_s = INGRESS_POLL_S if self._routes.frontends else None
+            if self._routes.held_back and self._error is None:
+                idle_s = LISTENER_POLL_S
+            elif poll or self._routes.overlay_addresses:
+                idle_s = POLL_INTERVAL_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL_S if poll or self._routes.overlay_addresses else idle_s):
+                async with asyncio.timeout(idle_s):
                     await self._wake.wait()
             if self._routes.frontends and self._router.ingress_stamp() != self._ingress_stamp:
                 break

@@ -64,6 +64,19 @@ class Configured:
     sandboxes: dict[str, ConfiguredSandbox] = field(default_factory=dict)
     error: Problem | None = None
 
+    def differs_only_in_processes(self, other: Configured) -> bool:
+        """Whether both have the same valid sandboxes and processes files, and the entries of some file differ."""
+        if any(side.error or any(one.errors for one in side.sandboxes.values()) for side in (self, other)):
+            return False
+        ours, theirs = self._values(), other._values()
+        return ours != theirs and ours[0] == theirs[0] and ours[1].keys() == theirs[1].keys()
+
+    def _values(self) -> tuple[dict[str, SandboxConfig], dict[str, ProcessesConfig]]:
+        return (
+            {name: one.document.value for name, one in self.sandboxes.items() if one.document},
+            {name: one.processes.value for name, one in self.sandboxes.items() if one.processes},
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class Alternate:
