@@ -113,7 +113,11 @@ def test_the_first_schedule_waits_for_reports_even_if_the_leader_was_too_busy_to
 def test_followers_share_a_listing_of_releases_until_one_is_added(tmp_path, monkeypatch):
     monkeypatch.setattr("manor.verwalter.images.routes.LISTING_CACHED_S", 3600)
     api = DeliveryApi(
-        leader().node, None, SimpleNamespace(keys=None), SimpleNamespace(releases=Releases(tmp_path)), None
+        leader().node,
+        None,
+        SimpleNamespace(keys=None),
+        SimpleNamespace(releases=Releases(tmp_path), published=asyncio.Event()),
+        None,
     )
     assert api._list_releases(request()).body is api._list_releases(request()).body
     asyncio.run(api._put_release(replace(request(b"{}"), parameters={"role": "site", "version": "v1"})))

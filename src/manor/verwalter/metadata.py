@@ -50,6 +50,7 @@ class SkippedFile(msgspec.Struct, frozen=True, kw_only=True):
 class Tree:
     values: dict[str, Any]
     troubles: tuple[SkippedFile, ...]
+    parsed: dict[bytes, Any] = field(default_factory=dict, compare=False, repr=False)  # by the digest of a file
 
 
 @dataclass(slots=True)
@@ -57,16 +58,18 @@ class _Reading:
     root: Path
     troubles: list[SkippedFile] = field(default_factory=list)
     files: int = 0
+    known: dict[bytes, Any] = field(default_factory=dict)
+    parsed: dict[bytes, Any] = field(default_factory=dict)
 
     def complain(self, path: Path, message: str) -> None:
         name = str(path.relative_to(self.root)).encode(errors="backslashreplace").decode()
         self.troubles.append(SkippedFile(path=name, message=message))
 
 
-def read_tree(root: Path) -> Tree:
-    """All files below `root`; a missing directory is an empty tree."""
-    reading = _Reading(root)
-    return Tree(_read_directory(root, reading, depth=0), tuple(reading.troubles))
+def read_tree(root: Path, earlier: Tree | None = None) -> Tree:
+    """All files below `root`; a missing directory is an empty tree. Those of an `earlier` one are not parsed again."""
+    reading = _Reading(root, known={} if earlier is None else earlier.parsed)
+    return Tree(_read_directory(root, reading, depth=0), tuple(reading.troubles), reading.parsed)
 
 
 def _read_directory(directory: Path, reading: _Reading, depth: int) -> dict[str, Any]:
@@ -102,7 +105,7 @@ def _read_directory(directory: Path, reading: _Reading, depth: int) -> dict[str,
             if reading.files > FILES_MAX:
                 continue
             try:
-                key, value = name.removesuffix(SUFFIX), _read_file(path)
+                key, value = name.removesuffix(SUFFIX), _read_file(path, reading)
             except (ConfigError, OSError) as error:
                 reading.complain(path, str(error).splitlines()[0])
                 continue
@@ -115,12 +118,14 @@ def _read_directory(directory: Path, reading: _Reading, depth: int) -> dict[str,
     return values
 
 
-def _read_file(path: Path) -> Any:
+def _read_file(path: Path, reading: _Reading) -> Any:
     with path.open("rb") as file:
         content = file.read(FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
         raise OSError(f"larger than {FILE_BYTES_MAX // 1024**2} MiB")
-    return load_data(content, path.name)
+    digest = hashlib.blake2b(os.fsencode(path) + b"\0" + content, digest_size=16).digest()
+    reading.parsed[digest] = reading.known[digest] if digest in reading.known else load_data(content, path.name)
+    return reading.parsed[digest]
 
 
 # Watching.

@@ -117,6 +117,7 @@ class Daemon:
         self.errors = Errors()
         self.errors.set("config", warning, "security")
         self._secrets = secrets
+        self._reading_runtime = asyncio.Lock()
         self.ingress = IngressPublisher(
             options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
         )
@@ -319,6 +320,7 @@ class Daemon:
         yield "sharing", self.delivered.share()
         yield "loop watch", service_manager.LoopWatchdog().run()
         yield "runtime", watch(config_dir / "runtime", self._read_runtime)
+        yield "releases", self._read_published()
         yield "machine", watch(config_dir / "machine", self._read_machine)
         yield "templates", watch(config_dir / "templates", self._templates_changed)
         for limits in (config_dir / "sandbox", Path(self.options.settings.lithos.master).parent / "sandboxes"):
@@ -418,9 +420,16 @@ class Daemon:
         else:
             self.errors.set("config", None, "settings")
 
+    async def _read_published(self) -> None:
+        """A release from the API is complete, so it need not wait until the directory has been quiet."""
+        while await self.delivered.published.wait():
+            self.delivered.published.clear()
+            await self._read_runtime()
+
     async def _read_runtime(self) -> None:
-        tree = await asyncio.to_thread(read_tree, self.options.config_dir / "runtime")
-        self.rounds.runtime = tree
+        async with self._reading_runtime:  # or an earlier reading could finish last
+            directory = self.options.config_dir / "runtime"
+            tree = self.rounds.runtime = await asyncio.to_thread(read_tree, directory, self.rounds.runtime)
         first = f"{tree.troubles[0].path}: {tree.troubles[0].message}" if tree.troubles else None
         more = f" (and {len(tree.troubles) - 1} more)" if len(tree.troubles) > 1 else ""
         self.errors.set("runtime", None if first is None else f"{first}{more}")

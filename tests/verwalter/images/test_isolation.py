@@ -15,7 +15,13 @@ from manor.verwalter.render.node_report import LocalLithos
 
 def test_a_limited_token_declares_and_reads_only_its_roles(tmp_path):
     node = SimpleNamespace(membership=None, cluster_keys=None, identity=SimpleNamespace(hostname="n1"))
-    api = DeliveryApi(node, None, SimpleNamespace(keys=None), SimpleNamespace(releases=Releases(tmp_path)), None)
+    api = DeliveryApi(
+        node,
+        None,
+        SimpleNamespace(keys=None),
+        SimpleNamespace(releases=Releases(tmp_path), published=asyncio.Event()),
+        None,
+    )
 
     def call(handler, role):
         body, token = b"daemons: {web: {image: a}}\nrole: {version: latest}", Identity("ci", "deployer", ("shop*",))

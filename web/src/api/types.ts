@@ -339,6 +339,7 @@ export type NodeReport = {
   container_format?: number
   routes_generation?: number
   ingress_format?: number
+  prepared_images?: Array<string> | null
 }
 
 export type Ok = {

@@ -188,6 +188,7 @@ class DeliveryApi:
                     raise
                 errors[self._node.identity.hostname] = DiskFailed(str(problem))
         self._listing_expires = float("-inf")
+        self._store.published.set()
         return {
             **({"majority": True} if needs_majority else {}),
             "nodes": {host: str(errors.get(host, "ready")) for host in sorted({self._node.identity.hostname, *others})},

@@ -24,6 +24,7 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 import msgspec
 
 from manor.config.units import Check, Length, Mode
+from manor.kernel import pidfds
 from manor.kernel.files import UNFINISHED, sync_directory, write_whole
 from manor.verwalter.render.errors import CommandFailed
 from manor.verwalter.render.limits import Limits
@@ -31,6 +32,7 @@ from manor.verwalter.render.limits import Limits
 CHILD_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SUDO: Final = ("/usr/bin/sudo", "-n")
 WATCHED_BYTES_MAX: Final = 1 << 30  # of a directory that a condition looks at
+POLL_S_MAX: Final = 86_400.0  # poll(2) takes no timeout of many days
 LAST_WORDS: Final = 4  # lines of a program that failed
 LAST_WORDS_BYTES: Final = 1_000
 
@@ -111,7 +113,7 @@ class Task:
                     group=account.pw_gid if account is not None else None,
                     extra_groups=os.getgrouplist(account.pw_name, account.pw_gid) if account is not None else None,
                 )
-            status = process.wait(self.timeout_s)
+            status = _wait(process, self.timeout_s)
         except (OSError, ValueError) as error:
             raise CommandFailed(f"`{shown}`: {getattr(error, 'strerror', None) or error}") from error
         except subprocess.TimeoutExpired as error:
@@ -148,6 +150,17 @@ def _sigterm_deferred() -> Iterator[None]:
         signal.signal(signal.SIGTERM, handler)
         if received:
             signal.raise_signal(signal.SIGTERM)
+
+
+def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> int:
+    """`Popen.wait` with a timeout polls, and notices the exit up to 50 ms late."""
+    pidfd = pidfds.open_pidfd(process.pid)
+    try:
+        return process.wait(
+            None if pidfds.wait_readable(pidfd, min(timeout_s, POLL_S_MAX)) else max(0, timeout_s - POLL_S_MAX)
+        )
+    finally:
+        os.close(pidfd)
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

@@ -19,6 +19,7 @@ import msgspec
 
 from manor import VERSION
 from manor.config.errors import ConfigError
+from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place
 from manor.kernel.inotify import Watches
 from manor.lithos import process_config as lithos
@@ -50,6 +51,7 @@ IMAGES_EVERY_S: Final = 5.0
 MAKE_EVERY_S: Final = 1.0  # a report, when nothing seems to have happened
 REPORT_EVERY_S: Final = 30.0
 BETWEEN_S: Final = 0.2
+BETWEEN_PER_NODE_S: Final = 0.01  # the leader of a small cluster can take more
 RETRY_MAX_S: Final = 3.0
 SEND_WITHIN_S: Final = 3.0
 IMAGE_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -118,8 +120,9 @@ def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
 
 
 def images_of(place: Place) -> list[str]:
-    """Names of images, sorted; an image is a directory as many levels deep as its names are long."""
-    return sorted(_directories(place.image_dir, place.levels))[:IMAGES_MAX]
+    """Names of the images that have all their layers, sorted. An image is a directory `place.levels` deep."""
+    names = sorted(_directories(place.image_dir, place.levels))[:IMAGES_MAX]
+    return [name for name in names if not missing_layers(place.image_dir / name)]
 
 
 def _directories(directory: Path, levels: int) -> Iterator[str]:
@@ -234,7 +237,7 @@ class Reporter:
         is_told = False
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(look_every_s if is_told else min(look_every_s, BETWEEN_S)):
+                async with asyncio.timeout(look_every_s if is_told else min(look_every_s, self._between_s)):
                     await self.woken.wait()
             now, status = time.monotonic(), self._status_stamp
             if now - self._images_at >= IMAGES_EVERY_S:
@@ -250,6 +253,12 @@ class Reporter:
                 if self._reports.put(report, report.at):
                     self._wake_round("report")
             is_told = await self._tell_leader(report, essence)
+
+    @property
+    def _between_s(self) -> float:
+        return (
+            BETWEEN_S if self._failures else min(BETWEEN_S, BETWEEN_PER_NODE_S * (1 + len(self._node.membership.known)))
+        )
 
     def _report(self) -> NodeReport:
         node, deployer = self._node, self._deployer
@@ -274,6 +283,7 @@ class Reporter:
             sandboxes=self._sandboxes,
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             routes_generation=0 if status is None else status.routes_generation,
+            prepared_images=None if status is None else status.prepared_images,
             instances=None
             if self.lithos is None
             else {
@@ -348,7 +358,7 @@ class Reporter:
             log.warning("lithos.status_unreadable reason=%s", error)
 
     async def _tell_leader(self, report: NodeReport, essence: bytes) -> bool:
-        """Send the report if it is due, at most five times a second. False if it must be retried."""
+        """Send the report if it is due and the rate limit allows it. False if it must be retried."""
         node, now = self._node, time.monotonic()
         leader = node.election.leader
         address = None if node.is_leader else node.api_address(leader)
@@ -357,7 +367,7 @@ class Reporter:
             return True
         due = leader != self._sent_to or essence != self._sent or now - self._sent_at >= REPORT_EVERY_S
         due |= report.schedule not in (None, self._sent_schedule)  # a download in progress is not worth a report
-        if not due or now - self._sent_at < BETWEEN_S or (leader == self._retry[0] and now < self._retry[1]):
+        if not due or now - self._sent_at < self._between_s or (leader == self._retry[0] and now < self._retry[1]):
             return not due
         self._sent_at = now
         body = msgspec.json.encode(msgspec.structs.replace(report, at=node.outside.wall_ms()))

@@ -47,6 +47,7 @@ from manor.verwalter.scheduler.worker import as_json
 log = logging.getLogger(__name__)
 
 TOGETHER_S: Final = 0.05  # triggers within this time share a round
+TOGETHER_PER_NODE_S: Final = 0.005  # a small cluster has fewer of them to wait for
 PAUSE: Final = 2.0  # times as long as the round took: so rounds take at most a third of the time
 BURST_S: Final = 2.0  # of pauses may be owed, so that a change in a quiet cluster never waits
 ACKNOWLEDGEMENT_S: Final = 0.003  # per node: about the time that the leader needs to serve it a schedule
@@ -226,7 +227,8 @@ class Rounds:
     def wake(self, reason: str, *, after_s: float = 0.0) -> None:
         """Something happened that a round should see."""
         if self.leadership is not None:
-            at = time.monotonic() + TOGETHER_S + after_s
+            together_s = min(TOGETHER_S, TOGETHER_PER_NODE_S * (1 + len(self.node.membership.known)))
+            at = time.monotonic() + together_s + after_s
             if at < self.leadership.times.reasons.get(reason, float("inf")) or self.leadership.number == 0:
                 self._woken.set()  # not for every report: each wake-up checks all nodes
             self.leadership.times.wake(reason, at)

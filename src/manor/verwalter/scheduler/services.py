@@ -67,6 +67,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     """
     declared: dict[str, _Declared] = {}
     networks: dict[str, tuple[str, ...]] = {}
+    upcoming: dict[str, tuple[str, ...]] = {}
     errors: dict[str, str] = {}
     for role, part in sorted((data.get("roles") or {}).items()):
         sandbox = part.get("sandbox", role)
@@ -78,6 +79,9 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
             with contextlib.suppress(ValueError):  # a template variable of the same name
                 if joined := _host_names(part.get("networks") or ()):
                     networks[sandbox] = tuple(sorted({*networks.get(sandbox, ()), *joined}))
+            with contextlib.suppress(ValueError):
+                if images := msgspec.convert(part.get("upcoming_images", ()), tuple[str, ...]):
+                    upcoming[sandbox] = upcoming.get(sandbox, ()) + images
     if not declared and not errors:
         return {}
     parents = _previous_maps(document.get("parents") or ())
@@ -134,6 +138,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         tunnel_port=node_ports.get(TUNNEL),
         generation=generation,
         confirmed_generation=confirmed,
+        upcoming_images=upcoming,
     )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     routes, refused = grant((route for name in services for route in declared[name].routes), held)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +38,7 @@ class Node:
     former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
     architecture: str = ""  # empty if it reports none
+    prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -100,6 +101,7 @@ def read_nodes(
             former_ids=tuple(value.get("former_ids", ())),
             container_format=report.get("container_format", CONTAINER_FORMAT),
             architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
+            prepared_images=report.get("prepared_images"),
         )
     return result
 

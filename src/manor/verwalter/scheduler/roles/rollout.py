@@ -17,6 +17,7 @@ from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.declaration import Step
 from manor.verwalter.scheduler.roles.pacing import Order, update_order
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
+from manor.verwalter.scheduler.roles.preparation import awaits_preparation
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
@@ -162,6 +163,9 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
         return False
     reached = True
     for daemon in itertools.filterfalse(this.is_unchanged, daemons or this.role.daemons):
+        if awaits_preparation(this, daemon):
+            reached = False
+            continue
         at_once = update_order(this, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
         limit = 0 if at_once and share < 100 else part(units(this, daemon), share)
         if daemon not in this.state.slots[update.shrinking].daemons:  # nothing to compare a canary with; others need it

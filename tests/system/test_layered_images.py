@@ -1,0 +1,153 @@
+"""A layered image from vagga, through delivery, to lithos. The whole image of the same steps says what is right."""
+
+import json
+import os
+import random
+import shutil
+
+import pytest
+
+from manor.delivery.batches import read_batch
+from manor.delivery.layers import locate
+from manor.delivery.manifest import build
+from manor.delivery.receiver import Place, Receiver
+from manor.delivery.source import find_source, shared_layers
+from manor.delivery.upload import object_opener, wanted_ranges
+from manor.kernel.rooted_paths import read_inside
+from manor.verwalter.render.node_report import images_of
+from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
+from tests.lithos.machine import BIN, wait_until
+from tests.vagga.conftest import project  # noqa: F401 (fixtures)
+from tests.vagga.oci_images import busybox_layer, write_layout
+
+pytestmark = pytest.mark.system
+
+PATHS = [f"/t/{'/'.join(name)}" for name in ("a", "b", "c", "aa", "ab", "ba", "bb", "ca", "aaa", "aab", "bab")]
+LISTING = "ls -A /; find /t | sort | xargs stat -c '%N %F %a %u:%g'; find /t -type f | sort | xargs cat"
+CONFIG = json.dumps({"kind": "Command", "writable-root": True, "executable": "/bin/sh", "arguments": ["-c", LISTING]})
+
+
+def random_steps(seed):
+    """Most steps add enough files to end a shared layer."""
+    chance = random.Random(seed)
+    changes = (
+        "rm -rf {0}", "mkdir -p {0}", "rm -rf {0}; mkdir -p {0}", "mkdir -p {0}; rm -rf {0}; echo {2} > {0}",
+        "mkdir -p {0}; echo {2} > {0}/{2}", "rm -rf {0}; ln -s {1} {0}", "chown -h {2}:7 {0}", "chmod 750 {0}",
+        "ln -s ../..{1} {0}",
+    )  # fmt: skip
+    for step in range(9):
+        script = [chance.choice(changes).format(*chance.sample(PATHS, 2), chance.randrange(999)) for _ in range(9)]
+        filler = [f"mkdir -p /f/{step}; cd /f/{step}; touch $(seq 800)"] * (step % 3 > 0)
+        yield f"!Sh {json.dumps('; '.join(['set +e', *script, *filler, 'true']))}"
+
+
+def configure(folder, steps, setting=""):
+    base = ", ".join(
+        ["!Image { reference: 'oci:image', lithos-config: false }", "!Sh busybox --install -s /bin", *steps]
+    )
+    own = f"!Text {json.dumps({'/config/job.yaml': CONFIG + setting})}"
+    folder.config(f"""
+        containers:
+          base: {{ layered: true, auto-clean: true, setup: [{base}] }}
+          web: {{ layered: true, auto-clean: true, setup: [!Container base, {own}] }}
+          worker: {{ layered: true, auto-clean: true, setup: [!Container base, {own}, !Text {{ /worker: "" }}] }}
+          whole: {{ setup: [!Container base, {own}] }}
+    """)
+
+
+@pytest.fixture
+def folder(project):  # noqa: F811
+    write_layout(project.root / "image", [busybox_layer()])
+    return project
+
+
+@pytest.fixture
+def node(machine):  # noqa: F811
+    machine.default_sandbox()
+    return machine
+
+
+def deliver(node, folder, container):
+    receiver = Receiver(lambda _: Place(node.images / "shop"), node.root / "delivery")
+    for name, root in (shared_layers(folder.image(container)) | {container: folder.image(container)}).items():
+        source = find_source(root)
+        manifest, _ = build(root, uid_map=source.uid_map, gid_map=source.gid_map)
+        if ranges := wanted_ranges(manifest, receiver.begin("shop", name, manifest.text)):
+            receiver.write("shop", name, manifest.id, read_batch(ranges, object_opener(root, manifest, None)))
+        receiver.commit("shop", name, manifest.id)
+    return node.images / "shop" / container
+
+
+def run(node, image):
+    node.processes({"job": {"kind": "Command", "image": image, "config": "/config/job.yaml"}})
+    return node.run("lithos_cmd", "--master", node.config, "--tee", "shop", "job")
+
+
+def content(image, path):
+    try:
+        return read_inside(*locate(image, path), 100)
+    except OSError as error:
+        return error.errno
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_container_sees_the_same_as_in_the_whole_image(folder, node, seed):
+    configure(folder, list(random_steps(seed)))
+    folder.out("_build", "web", "whole")
+    assert len(shared_layers(folder.image("web"))) >= 6
+    layered, whole = deliver(node, folder, "web"), deliver(node, folder, "whole")
+    expected, found = run(node, "whole"), run(node, "web")
+    assert (expected.returncode, found.returncode) == (0, 0), found.stderr
+    assert found.stdout == expected.stdout.replace(".manor-attributes\n", "")
+    paths = [*PATHS, *(f"/{path.relative_to(whole)}" for path in (whole / "t").rglob("*"))]
+    assert {path: content(layered, path) for path in paths} == {path: content(whole, path) for path in paths}
+
+
+def test_a_change_makes_only_its_own_layer_and_old_ones_are_collected(folder):
+    def layers(code, setting=""):
+        configure(folder, ["!Sh mkdir /f; cd /f; touch $(seq 800)", f"!Text {{ /code: {code} }}"], setting)
+        folder.out("_build", "web", "worker")
+        found = shared_layers(folder.image("web"))
+        assert found == shared_layers(folder.image("worker"))
+        assert sorted(found) == [name for name in folder.roots if name.startswith("shared.layer.")]
+        assert not {"f", "code", "bin"} & set(os.listdir(folder.image("web")))
+        return list(found.values())
+
+    large, code = layers("one")
+    assert layers("one", setting="\n") == [large, code]
+    kept, changed = layers("two")
+    assert (kept, (changed / "code").read_text(), (changed / "f").exists()) == (large, "two", False)
+    folder.out("_clean", "--old", "--unused")
+    assert kept.exists() and changed.exists()
+    shutil.rmtree(changed.parent)
+    assert layers("two") == [kept, changed]
+    assert b"is `layered`, so it can only be deployed" in folder.run("_run", "web", "true").stderr
+
+
+def test_a_symlink_at_config_gives_a_whole_image(folder):
+    configure(folder, ["!Sh mkdir /settings; ln -s /settings /config"])
+    folder.out("_build", "web")
+    assert read_inside(folder.image("web"), "/config/job.yaml", 1000).decode() == CONFIG
+
+
+def test_a_node_prepares_keeps_and_requires_the_layers(folder, node):
+    configure(folder, ["!Sh mkdir /t; touch /t/x; chown 5 /t/x"])
+    folder.out("_build", "web")
+    directory, lowest = deliver(node, folder, "web").parent, next(iter(shared_layers(folder.image("web"))))
+    services = node.root / "services.json"
+    services.write_text(json.dumps({"version": 1, "upcoming_images": {"shop": ["web", "absent", "../shop/web"]}}))
+    node.write_master(**{"services-file": str(services)})
+    node.processes({"job": {"kind": "Command", "image": "web", "config": "/config/job.yaml"}})
+    node.start(program=("unshare", "--net", BIN / "lithos_tree"))
+    wait_until(lambda: (status := node.status()) and status.prepared_images == ["shop/web"])
+    assert len(list(node.run_dir.glob("layers/*/tmpfs/upper/t/x"))) == 1
+
+    (directory / "unused").mkdir()
+    assert node.run("lithos_clean", "-C", node.config, "--unused").stdout == f'"{directory}/unused"\n'
+    assert "web" in images_of(Place(directory))
+    (directory / lowest).rename(node.root / "elsewhere")
+    assert "web" not in images_of(Place(directory))
+    assert f"{lowest} does not exist" in run(node, "web").stderr
+    (directory / lowest).symlink_to(node.root / "elsewhere")
+    os.lchown(directory / lowest, 1000, 1000)
+    assert "is a symlink that root does not own" in run(node, "web").stderr
