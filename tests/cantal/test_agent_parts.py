@@ -100,11 +100,11 @@ def test_a_damaged_list_of_peers_is_no_reason_to_stop(tmp_path: Path, content: b
     assert membership.records_of(membership.read(file)) == []
 
 
-def _membership(keys: PurposeKeys | None = None) -> Membership:
+def _membership(keys: PurposeKeys | None = None, file: Path | None = None) -> Membership:
     return Membership(
         open_socket(ipaddress.ip_address("127.0.0.1"), 0), cluster="c", machine_id=bytes(15) + b"\1", port=1,
         host_name="h", node_name="n", own_addresses=lambda: ("10.0.0.1:1",), numbers=DEFAULTS, keys=keys,
-        file=None, scan_age_ms=lambda: 0, on_failure=lambda error: pytest.fail(repr(error)),
+        file=file, scan_age_ms=lambda: 0, on_failure=lambda error: pytest.fail(repr(error)),
     )  # fmt: skip
 
 
@@ -183,3 +183,24 @@ def test_a_bad_agent_yaml_is_placed_and_the_old_one_kept(tmp_path: Path, text: s
     read = agent_config.read_directory(tmp_path, before)
     assert expected in read.problems[0]
     assert read.agent == before.agent
+
+
+def test_a_new_peer_is_saved_without_waiting_for_the_periodic_save(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(membership, "SAVE_EVERY_S", 86_400)
+    file = tmp_path / "peers.json"
+
+    async def scenario() -> None:
+        agent = _membership(file=file)
+        monkeypatch.setattr(agent.shell, "_send", lambda target, datagram: None)
+        running = asyncio.create_task(agent.run([]))
+        for number in (2, 3):
+            record = Record(bytes(15) + bytes([number]), 9, (f"127.0.0.{number}:1",), "host", "node", 1, "1")
+            entries = (Entry(record, rank_of(9, State.ALIVE)),)
+            packet = Packet("c", record.id, 9, 1, News(), records=entries)
+            agent.shell.perform(agent.core.receive(packet, record.addresses[0], asyncio.get_running_loop().time()))
+            async with asyncio.timeout(30):
+                while record not in membership.records_of(membership.read(file)):
+                    await asyncio.sleep(0.02)
+        running.cancel()
+
+    asyncio.run(scenario())

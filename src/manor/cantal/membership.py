@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import logging
 import random
@@ -25,7 +26,7 @@ from manor.cantal.fanout.cluster import Member
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.members import Directory, Members
-from manor.cantal.gossip.messages import AVAILABLE, STATE_MASK, Direction, Record, State
+from manor.cantal.gossip.messages import AVAILABLE, STATE_MASK, Direction, MemberChanged, Record, State
 from manor.cantal.gossip.observations import Observation
 from manor.cantal.gossip.settings import MEMBERS_MAX, TEXT_BYTES_MAX, GossipSettings
 from manor.cantal.gossip.suspicion import Link
@@ -37,6 +38,7 @@ log = logging.getLogger(__name__)
 
 ADDRESSES_EVERY_S: Final = 60.0
 SAVE_EVERY_S: Final = 60.0
+SAVE_PAUSE_PER_MEMBER_S: Final = 0.005  # bounds the cost of saving while a large cluster forms
 UNCONFIRMED_IS_DOWN_S: Final = 120.0
 JOIN_TRIES: Final = 10
 JOIN_AGAIN_S: Final = 3.0
@@ -139,12 +141,23 @@ class Membership:
             self.shell.perform(self.core.set_addresses(self._own_addresses(), asyncio.get_running_loop().time()))
 
     async def _keep_peers(self) -> None:
-        saved = b""
+        """Save a new peer at once: after a power loss, it may be the only one left to rejoin through."""
+        saved, joined = b"", asyncio.Event()
+
+        def note_join(change: MemberChanged) -> None:
+            if change.before is None or change.before >= State.LEFT:
+                joined.set()
+
+        self.shell.listen(note_join)
         while True:
-            await asyncio.sleep(SAVE_EVERY_S / 2 if saved else 5.0)  # save early the first time, in case of a restart
+            joined.clear()
             content = snapshot(self.core)
             if content != saved and await asyncio.to_thread(self._save, content):
                 saved = content
+            await asyncio.sleep(SAVE_PAUSE_PER_MEMBER_S * len(self.core.members))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SAVE_EVERY_S / 2):
+                    await joined.wait()
 
     def _save(self, content: bytes) -> bool:
         if self._file is None:

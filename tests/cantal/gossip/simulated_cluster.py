@@ -127,6 +127,7 @@ class World:
         self.log: list[tuple[float, int, Action]] = []
         self.wrongly_dead: list[tuple[float, int, bytes]] = []
         self.keep_log = True
+        self.sealed = False  # whether the nodes that start have a cluster key
         self._living: set[bytes] = set()
         self._ids: dict[int, bytes] = {}
 
@@ -158,6 +159,7 @@ class World:
             rng=random.Random(self.rng.random()),
             numbers=self.numbers,
             members=members if members is not None else Members(self.directory),
+            sealed=self.sealed,
         )
         node = self.nodes[number] = Node(self, number, core)
         self._living.add(core.record.id)

@@ -209,6 +209,23 @@ def test_s9_two_clusters_on_one_network_never_meet(what: str) -> None:
         assert refused
 
 
+@pytest.mark.parametrize("sealed", [True, False])
+def test_a_removed_node_that_knows_no_survivor_is_found_if_it_has_the_key(sealed: bool) -> None:
+    world = World(seed=1)
+    world.sealed = sealed
+    world.start_converged_apart(3)
+    survivor, lost = world.nodes[0], [world.kill(1), world.kill(2)]
+    world.run_until(lambda: all(world.dead_everywhere(node.id) for node in lost), within=30)
+    for node in lost:
+        survivor.perform(survivor.core.remove(node.id, world.clock.now))
+    world.run(60)
+
+    world.start(1).core.restore([lost[1].core.record], [lost[1].address], world.clock.now)
+    world.run(30)
+    assert world.all_know_all() == sealed
+    assert survivor.state_of(lost[1].id) is State.REMOVED
+
+
 def test_s10_packets_that_come_twice_late_and_out_of_order() -> None:
     world = World(seed=10, weather=LinkConditions(delay_s=(0.0, 1.0), duplication=0.1))
     world.keep_log = False

@@ -210,9 +210,18 @@ class FailureDetector:
             self._trying.pop(probe.address, None)
 
     def try_gone(self, turn: Step) -> None:
-        """Ping a random dead member, which heals network partitions."""
+        """Ping a random dead member, which heals network partitions.
+
+        With a cluster key, also ping a removed one: if it boots, all peers that it saved may be gone. Without a key,
+        its address could belong to another cluster of the same name by now.
+        """
+        self._try_one_of((State.UNCONFIRMED, State.DEAD), turn)
+        if self._node.sealed:
+            self._try_one_of((State.REMOVED,), turn)
+
+    def _try_one_of(self, states: tuple[State, ...], turn: Step) -> None:
         members = self._node.members
-        candidates = [slot for slot in members.gone if members.ranks[slot] & STATE_MASK < State.LEFT]
+        candidates = [slot for slot in members.gone if members.ranks[slot] & STATE_MASK in states]
         if candidates:
             slot = candidates[int(self._node.rng.random() * len(candidates))]
             self.try_member(members.directory.ids[slot], turn)
