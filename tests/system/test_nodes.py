@@ -37,12 +37,14 @@ class Operator(Computer):
         (self.directory / "compose.yaml").write_text(COMPOSE)
 
     def wait_for_nodes(self, **expected):
-        def states():
-            return {
-                node["name"]: node["state"] for node in json.loads(self.manor("node", "--json", status=None).stdout)
-            }
+        def check():
+            done = self.manor("node", "--json", status=None)
+            states = {node["name"]: node["state"] for node in json.loads(done.stdout or "[]")}
+            if states != expected:
+                raise ValueError(f"the states are {states} {done.stderr}")  # the timeout quotes it
+            return True
 
-        wait_until(f"nodes {expected}", lambda: states() == expected, within_s=WITHIN_S)
+        wait_until(f"nodes {expected}", check, within_s=WITHIN_S)
 
     def database(self, script):
         def attempt():
@@ -170,8 +172,13 @@ def reinstall(operator):
     """
     cluster.run("node2", "sh", "-ec", script)
     assert "node2: rejoining" in operator.manor("setup", "node2").stdout
-    assert counted_by_node4(cluster) == 2
-    assert "share a host name" not in operator.manor("status", status=None).stdout
+
+    def is_replaced():
+        """Setup waits for the leader; the follower may take a moment longer."""
+        report = operator.manor("status", status=None).stdout
+        return counted_by_node4(cluster) == 2 and "share a host name" not in report
+
+    wait_until("both nodes to drop the old id", is_replaced, within_s=WITHIN_S)
     assert operator.database("cat /data/row") == "july\n"
 
 
