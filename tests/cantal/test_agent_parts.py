@@ -20,6 +20,7 @@ from manor.cantal.gossip.suspicion import Link, MemberStates
 from manor.cantal.gossip.transport import open_socket
 from manor.cantal.membership import Membership
 from manor.trust.keys import ClusterKeys, PurposeKeys
+from tests.cantal.agent_runner import wait_until
 
 
 @pytest.mark.parametrize(
@@ -189,6 +190,9 @@ def test_a_new_peer_is_saved_without_waiting_for_the_periodic_save(tmp_path: Pat
     monkeypatch.setattr(membership, "SAVE_EVERY_S", 86_400)
     file = tmp_path / "peers.json"
 
+    def saved() -> list[Record]:
+        return membership.records_of(membership.read(file))
+
     async def scenario() -> None:
         agent = _membership(file=file)
         monkeypatch.setattr(agent.shell, "_send", lambda target, datagram: None)
@@ -198,9 +202,7 @@ def test_a_new_peer_is_saved_without_waiting_for_the_periodic_save(tmp_path: Pat
             entries = (Entry(record, rank_of(9, State.ALIVE)),)
             packet = Packet("c", record.id, 9, 1, News(), records=entries)
             agent.shell.perform(agent.core.receive(packet, record.addresses[0], asyncio.get_running_loop().time()))
-            async with asyncio.timeout(30):
-                while record not in membership.records_of(membership.read(file)):
-                    await asyncio.sleep(0.02)
+            await asyncio.to_thread(wait_until, lambda peer=record: peer in saved())
         running.cancel()
 
     asyncio.run(scenario())
