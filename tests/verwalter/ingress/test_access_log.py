@@ -4,6 +4,7 @@ import time
 
 from manor.lithos.process_config import OutputReader
 from manor.verwalter.ingress.access_log import KEEP_S, AccessLog
+from manor.verwalter.ingress.metrics import parse_lines
 
 
 def test_logs_are_bounded_and_a_follower_misses_nothing(tmp_path):
@@ -18,3 +19,12 @@ def test_logs_are_bounded_and_a_follower_misses_nothing(tmp_path):
     assert len(list(tmp_path.glob("*/*"))) == 8
     log.expire(time.time() + KEEP_S + 60)
     assert not list(tmp_path.glob("*/*"))
+
+
+def test_lines_are_counted_and_grouped_by_service_in_order():
+    lines = b"a/web 200 0.1\tone\nb/web 200 0.1\ttwo\na/web 404 0.1\tthree\na/web 200 0.1\tfour\n"
+    counts = {b"a/web 200 0.1": 2, b"b/web 200 0.1": 1, b"a/web 404 0.1": 1}
+    texts = {b"a/web": [b"one", b"three", b"four"], b"b/web": [b"two"]}
+    assert parse_lines(lines + b"a/web 200 0.1\tfi") == (counts, texts, b"a/web 200 0.1\tfi")
+    assert parse_lines(b"old/web 200 0.1\n" + lines) == (counts | {b"old/web 200 0.1": 1}, texts, b"")
+    assert parse_lines(b"a/w") == ({}, {}, b"a/w")

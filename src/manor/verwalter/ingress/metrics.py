@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import bisect
 import collections
 import contextlib
 import fcntl
+import functools
 import os
 import time
 from collections.abc import Mapping
@@ -12,10 +14,11 @@ from typing import Final
 
 from prometheus_client import Counter, Histogram
 
-from manor.verwalter.ingress.access_log import AccessLog
+from manor.verwalter.ingress.access_log import AccessLog, Batch
 
 PIPE_BYTES: Final = 2**20
 BATCH_S: Final = 0.02
+BATCH_S_MAX: Final = 0.1
 BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 
 
@@ -28,30 +31,41 @@ def count_requests(pipe: int, versions: Mapping[str, str] = {}, access_log: Acce
     name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon", "version"]
     requests = Counter("manor_ingress_requests", "HTTP requests by status code.", [*labels, "code"])
     durations, rest = Histogram(name, "Duration of HTTP requests.", labels, buckets=BUCKETS_S), b""
+    counter_of, histogram_of = functools.cache(requests.labels), functools.cache(durations.labels)
     pause_s = 0.0
     with contextlib.suppress(OSError):  # the pause needs a pipe that does not fill meanwhile
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         pause_s = BATCH_S
     while block := os.read(pipe, PIPE_BYTES):
-        *lines, rest = (rest + block).split(b"\n")
+        counts, batch, rest = parse_lines(rest + block)
         if access_log is not None:
-            access_log.submit(_by_service(lines))
-        for line, count in collections.Counter([line.partition(b"\t")[0] for line in lines]).items():
+            access_log.submit(batch)
+        for line, count in counts.items():
             with contextlib.suppress(ValueError, OSError):  # nginx would block if this thread ended
                 service, code, seconds = line.decode().split()
                 values = *service.split("/"), versions.get(service, "")
-                requests.labels(*values, code).inc(count)
+                counter_of(*values, code).inc(count)
                 if code != "101":  # the lifetime of a WebSocket is no latency
-                    histogram = durations.labels(*values)  # `observe` takes no count
+                    histogram = histogram_of(*values)  # `observe` takes no count
                     histogram._sum.inc(float(seconds) * count)
-                    histogram._buckets[sum(float(seconds) > bound for bound in BUCKETS_S)].inc(count)
+                    histogram._buckets[bisect.bisect_left(BUCKETS_S, float(seconds))].inc(count)
+        if pause_s:  # much of the cost is per batch, so wait for a third of the pipe to fill
+            pause_s = max(BATCH_S, min(BATCH_S_MAX, pause_s * PIPE_BYTES / 3 / len(block)))
         time.sleep(pause_s)
 
 
-def _by_service(lines: list[bytes]) -> dict[bytes, list[bytes]]:
-    texts: dict[bytes, list[bytes]] = collections.defaultdict(list)
-    for line in lines:
-        head, _, text = line.partition(b"\t")
-        if text:  # the workers of an older release send none
-            texts[head.partition(b" ")[0]].append(text)
-    return texts
+def parse_lines(block: bytes) -> tuple[Mapping[bytes, int], Batch, bytes]:
+    """Split lines `HEAD<tab>TEXT`. Returns the count of each head, the texts by service, and an unfinished line."""
+    end = block.rfind(b"\n") + 1
+    lines = block[:end]
+    fields = lines.replace(b"\t", b"\n").split(b"\n")[:-1]  # nginx escapes both within a text
+    if len(fields) != 2 * lines.count(b"\n"):  # the workers of an older release send no text
+        fields = [field for line in lines.splitlines() for field in line.partition(b"\t")[::2]]
+    heads, texts = fields[::2], fields[1::2]
+    counts = collections.Counter(heads)
+    by_service: dict[bytes, list[bytes]] = {}
+    texts_of = {head: by_service.setdefault(head.partition(b" ")[0], []) for head in counts}
+    for head, text in zip(heads, texts, strict=True):
+        if text:
+            texts_of[head].append(text)
+    return counts, {service: found for service, found in by_service.items() if found}, block[end:]
