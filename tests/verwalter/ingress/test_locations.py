@@ -22,8 +22,14 @@ from tests.verwalter.ingress.nginx import Ingress
 
 APPLICATION = """
 import http.server
+silent = []
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
+        if self.path == "/silent":
+            silent.append(self)
+            return self.rfile.read()
+        if self.path == "/count":
+            return self.wfile.write(b"HTTP/1.0 200 OK\\r\\n\\r\\n%d" % len(silent))
         self.send_response(502 if self.path == "/fail" else 200)
         self.send_header("X-Own", "application")
         self.end_headers()
@@ -62,7 +68,8 @@ SHOP = routes(
     {"path": "/office", "allow": ["192.0.2.0/24"]},
     {"path": "/local", "allow": ["127.0.0.1"]},
     {"path": "/down", "port": 8001},
-    {"domain": "*.shop.test"},
+    {"path": "/silent", "timeout": 1},
+    {"domain": "*.shop.test", "hsts": True, "headers": {"strict-transport-security": "max-age=1"}},
     {"domain": "www.shop.test", "redirect": "shop.test"},
     {"domain": "staff.shop.test", "path": "/tools", "basic-auth": USERS},
 )
@@ -97,6 +104,9 @@ def test_paths_redirects_headers_and_limits(ingress):
     assert ingress.request("shop.test", body=b"x" * 11)[0] == 413
     headers = response_headers(ingress, "shop.test")
     assert (headers.get_all("X-Own"), headers["Strict-Transport-Security"]) == (["route"], "max-age=31536000")
+    assert response_headers(ingress, "a.shop.test").get_all("Strict-Transport-Security") == ["max-age=1"]
+    assert ingress.request("shop.test", "/silent")[0] == 504
+    assert ingress.request("shop.test", "/count") == (200, "1")
 
 
 def test_a_protected_route_has_no_way_around(ingress):

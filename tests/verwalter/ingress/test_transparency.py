@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import queue
 import socket
 import ssl
 import subprocess
@@ -27,6 +28,8 @@ CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -no
 COOKIES = [f"part{number}={'x' * 3800}" for number in range(6)]
 WAYS = [["http://127.0.0.2:8000"], ["--http1.1", "https://shop.test"], ["--http2", "https://shop.test"]]
 UPLOADS_BEGUN = threading.Semaphore(0)
+POLLS = queue.Queue()  # an event for each waiting request, which releases it
+DOWNLOAD = bytes(range(256)) * 100_000  # more than the sockets buffer
 CDN = """daemon off; pid cdn.pid; events {} http { access_log off; server {
     listen 127.0.0.1:8443 ssl; ssl_certificate cdn.crt; ssl_certificate_key cdn.crt;
     location / {
@@ -52,6 +55,11 @@ class Application(BaseHTTPRequestHandler):
         if self.path == "/events":
             self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n")
             self.rfile.read()  # until the client leaves
+            return
+        if self.path == "/poll":
+            POLLS.put(released := threading.Event())
+            released.wait(PATIENCE_S)
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + DOWNLOAD)
             return
         if self.path == "/hints":
             self.wfile.write(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
@@ -157,6 +165,22 @@ def test_a_slow_upload_reaches_the_application_as_it_is_sent(site):
         client.stdin.write(b"\nend\n")
         client.stdin.close()
         assert client.stdout.read() == b"received"
+
+
+def test_a_long_poll_and_a_stalled_download_outlast_reloads(site):
+    def reload(thumbprint):
+        site.serve(ROUTES, certificates={"shop.test": site.pem}, thumbprint=thumbprint)
+        wait_until(lambda: site.request("shop.test", "/.well-known/acme-challenge/a") == (200, f"a.{thumbprint}"))
+
+    site.start()
+    clients = [site.spawn(*site.command(*options, f"{url}/poll"), stdout=subprocess.PIPE) for *options, url in WAYS]
+    polls = [POLLS.get(timeout=PATIENCE_S) for _ in clients]
+    reload("waiting")
+    for poll in polls:
+        poll.set()
+    assert all(client.stdout.peek(1) for client in clients)
+    reload("downloading")
+    assert all(client.stdout.read() == DOWNLOAD for client in clients)
 
 
 def test_grpc_streams_in_both_directions_and_keeps_its_status(site):

@@ -15,7 +15,7 @@ from typing import Final
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.route_options import RouteOptions
 from manor.verwalter.ingress.routes import Route
-from manor.verwalter.ingress.upstreams import Upstreams
+from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams
 
 FILE_PREFIX: Final = "location-"
 
@@ -138,10 +138,14 @@ def _limits(options: RouteOptions) -> Iterator[str]:
     if options.timeout is not None:
         for name in ("proxy_read", "proxy_send", "grpc_read", "grpc_send"):
             yield f"{name}_timeout {round(options.timeout * 1000)}ms;"
+        for module in ("proxy", "grpc"):  # or a request that timed out would be sent again
+            yield f"{module}_next_upstream_timeout {round(min(options.timeout, RETRY_WITHIN_S) * 1000)}ms;"
 
 
 def _response_headers(options: RouteOptions) -> Iterator[str]:
-    headers = ({"Strict-Transport-Security": "max-age=31536000"} if options.hsts else {}) | options.headers
+    headers = options.headers
+    if options.hsts and "strict-transport-security" not in map(str.lower, headers):
+        headers = {"Strict-Transport-Security": "max-age=31536000"} | headers
     if headers:
         yield "proxy_headers_hash_bucket_size 256;"
     for name, value in headers.items():

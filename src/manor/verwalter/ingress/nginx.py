@@ -15,8 +15,8 @@ from manor.verwalter.ingress.locations import domain_locations, http_definitions
 from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
 from manor.verwalter.ingress.proxies import client_directives
 from manor.verwalter.ingress.routes import Route
+from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
 from manor.verwalter.ingress.upstreams import TRIES as TRIES
-from manor.verwalter.ingress.upstreams import Upstreams, servers
 
 PLAN_FILE: Final = "plan.json"
 STATUS_FILE: Final = "status.json"
@@ -99,7 +99,7 @@ proxy_headers_hash_max_size 2048;
         "read_timeout 24h",
         "send_timeout 24h",
         "socket_keepalive on",
-        "next_upstream_timeout 10s",
+        f"next_upstream_timeout {RETRY_WITHIN_S}s",
         "pass_header Server",
         "ignore_headers X-Accel-Redirect X-Accel-Limit-Rate X-Accel-Buffering X-Accel-Charset",
     )

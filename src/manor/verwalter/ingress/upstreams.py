@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
+RETRY_WITHIN_S: Final = 10
 # Reused connections end well within the drain delay, and before a server's own idle timeout.
 _KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
 _HEADERS: Final = {
