@@ -46,6 +46,7 @@ def test_routes_hide_the_password_and_change_no_image(tmp_path):
         ("basic-auth: null", "not a mapping of users"),
         ("basic-auth: {admin: '${UNSET:-}'}", "set its variable"),
         (f"basic-auth: {{admin: '$$2y$$12$${'a' * 53}'}}", "too slow"),
+        ("redirect: https://A.test/", "redirects to itself"),
         ("alow: []", "allow"),
     ],
 )
@@ -135,3 +136,22 @@ def test_a_restriction_that_cannot_be_translated_is_an_error(tmp_path, labels):
         Compiled(tmp_path, labelled(*labels))
     deployed = Compiled(tmp_path, labelled(*labels) + "    x-manor: {domains: [b.test]}")
     assert deployed.role["daemons"]["web"].keys() & {"domains", "routes"} == {"domains"}
+
+
+@pytest.mark.parametrize(
+    ("labels", "message"),
+    [
+        ([f"{RULE} && Host(`b.test`)"], "no request can match"),
+        ([RULE, "routers.typo.tls=true"], "has no `rule`"),
+        ([RULE, "routers.a.middlewares=m", "middlewares.m.stripprefix.prefix=/a"], "use only `prefixes`"),
+    ],
+)
+def test_a_mistake_in_a_label_is_named(tmp_path, labels, message):
+    with pytest.raises(ConfigError, match=f"compose.yaml:5:.*{message}"):
+        Compiled(tmp_path, labelled(*labels))
+
+
+def test_labels_without_effect_get_a_warning(tmp_path):
+    assert "`web` gets no route" in Compiled(tmp_path, labelled("services.a.loadbalancer.server.port=80")).warnings
+    text = labelled(RULE, "routers.a.middlewares=sso@file") + "    x-manor: {domains: [a.test]}"
+    assert "do not protect this service" in Compiled(tmp_path, text).warnings

@@ -37,7 +37,15 @@ def long_routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
             for problem in error.problems:
                 unknown = [key for key in entry if key.replace("-", "_") not in DeclaredRoute.__struct_fields__]
                 service.error((*path, *(problem.path or unknown)[:1]), problem.text)
+        else:
+            if _redirects_to_itself(found[path]):
+                service.error((*path, "redirect"), "the route redirects to itself; name another domain, or remove it")
     return found
+
+
+def _redirects_to_itself(route: DeclaredRoute) -> bool:
+    target = (route.redirect or "").rpartition("://")[2].rstrip("/")
+    return target.lower() == route.domain.lower() and not (route.strip_path and route.path != "/")
 
 
 def as_written(route: DeclaredRoute) -> Data:

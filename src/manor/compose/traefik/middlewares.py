@@ -75,6 +75,7 @@ def apply(kind: str, written: Options, match: Match, route: Data, warn: Callable
         _refuse_others(kind, options, "sourcerange")
         route["allow"] = items(options.get("sourcerange", ""))
     elif kind == "stripprefix" and "strip-path" not in route:
+        _refuse_others(kind, options, "prefixes", "forceslash")
         _strip(items(options.get("prefixes", "")), match, route)
     elif kind == "buffering":
         route["max-body-size"] = options.get("maxrequestbodybytes", "0")

@@ -82,7 +82,18 @@ class Routers:
                 continue
             found += routes
             secure += [] if self._is_plain(router) else [route.match for route in routes]
+        self._warn_of_default_rules()
         return [route for route in found if not self._is_shadowed(route, found)]
+
+    def _warn_of_default_rules(self) -> None:
+        """Traefik makes up a router for a container that has none."""
+        routers = self._sections["routers"].values()
+        owners = {self._config.service, *(router.owner for router in routers)}
+        named = {router.options.get("service", "").partition("@")[0].lower() for router in routers}
+        for name, section in self._sections["services"].items():
+            if section.owner not in owners and name not in named:
+                cause = f"`{section.owner}` gets no route, since Traefik's default rule is not translated"
+                self._diagnostics.warn(section.at, f"{cause}; add a router with a `rule`")
 
     def _entry_points(self, router: Section) -> list[str]:
         return items(router.options.get("entrypoints", "").lower()) or list(self._config.public_ports)

@@ -29,11 +29,15 @@ class Match(NamedTuple):
 def parse_rule(rule: str) -> list[Match]:
     """Return the rule's alternatives. Raises Untranslatable."""
     tokens = _TOKEN.findall(rule)[::-1]
+    if not tokens:
+        raise Untranslatable("the router has no `rule`; add one such as Host(`example.com`), or check its name")
     if tokens.count("(") > 50:
         raise Untranslatable("the rule has too many parentheses; split the router")
     matches = _any_of(tokens)
     if tokens:
         raise Untranslatable("cannot read the rule; write one such as Host(`example.com`) && PathPrefix(`/api`)")
+    if not matches:
+        raise Untranslatable("no request can match this rule; join alternatives with `||`, not `&&`")
     if not all(match.host for match in matches):
         raise Untranslatable("a route needs a domain; add Host(`example.com`) to each alternative of the rule")
     return list(dict.fromkeys(matches))
