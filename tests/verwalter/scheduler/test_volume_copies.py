@@ -40,6 +40,22 @@ def test_the_schedule_names_the_volumes_that_off_site_backups_leave_out(play, di
     assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == {"site/data"}
 
 
+def test_the_users_of_a_volume_wait_until_its_dump_is_loaded(play, disks):
+    settle(play)
+    assert "was created meanwhile" in volume_action(play, "pin_volume_for_dump", node="n2")["error"]
+    answer_to(play, role="site", action="remove")
+    after(play, 1)
+    assert volume_action(play, "forget_volume")["ok"]
+    disks["n2"].clear()
+    assert volume_action(play, "pin_volume_for_dump", node="n1")["ok"]
+    deploy(play, "v2")
+    assert "is being restored from a dump on n1" in role(after(play, 10))["unplaced_reasons"]["db"]
+    assert not database(play)
+    disks["n1"].add("data")
+    settle(play)
+    assert [host for host, _ in database(play)] == ["n1"]
+
+
 def test_a_copy_that_is_left_of_a_deleted_volume_is_not_used(play, disks):
     settle(play)
     answer_to(play, role="site", action="remove")

@@ -197,6 +197,7 @@ class VolumePin(_Fixed, frozen=True, kw_only=True):
     stored_by: list[str] = []  # until then: the nodes that have
     exists: bool = False  # the node has reported it
     arriving: bool = False  # its data was put there, and the node has not reported it yet
+    awaits_dump: bool = False  # restored before its service was deployed; its node creates it from a dump
     empty_on: list[str] = []  # nodes that had no copy after the last possible write; see `volume_copies.py`
     lock: VolumeLock | None = None
     backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another

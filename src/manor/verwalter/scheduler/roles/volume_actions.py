@@ -29,6 +29,7 @@ ACTIONS: Final = (
     "forget_volume",
     "promote_volume",
     "pin_volume",
+    "pin_volume_for_dump",
 )
 
 
@@ -48,6 +49,12 @@ class VolumeActions:
             return self._promote(key, host)
         if name == "pin_volume":
             return self._pin(key, host)
+        if name == "pin_volume_for_dump":
+            if pin is not None and not pin.awaits_dump:
+                raise ActionRefused(f"{key} was created meanwhile; repeat the command")
+            message = self._pin(key, host)
+            self.pins[key] = replace(self.pins[key], awaits_dump=True)
+            return message
         if pin is None:
             raise ActionRefused(f"unknown volume `{key}`")
         if host and host not in self.nodes:

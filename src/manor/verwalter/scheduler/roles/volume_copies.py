@@ -54,7 +54,7 @@ def _follow(key: str, pin: VolumePin, nodes: Mapping[str, Node], now: int) -> Vo
     node = nodes.get(pin.host)
     is_alive = node is not None and node.state == "alive"
     if node is not None and has_copy(node, key):
-        pin = replace(pin, confirmed=True, stored_by=[], exists=True, arriving=False)
+        pin = replace(pin, confirmed=True, stored_by=[], exists=True, arriving=False, awaits_dump=False)
         if is_alive and pin.lock is None:  # it may be written to from now on
             return replace(pin, empty_on=[])
     elif pin.arriving and not is_alive:  # it failed before its report; if it returns without the data, that is a loss

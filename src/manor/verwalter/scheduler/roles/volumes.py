@@ -65,6 +65,8 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
     if is_gone(key, pin, this.nodes):
         remedy = f"repeat an interrupted `manor volumes move`, or restore it with {load}"
         return waiting("gone", f"was on {pin.host} and is gone; {remedy}")
+    if pin.awaits_dump:
+        return waiting("locked", f"is being restored from a dump on {pin.host}")
     return None
 
 
