@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.backup import databases, paused_copy, restore, stored, take
+from manor.backup import databases, dumps, paused_copy, restore, stored, take
 from manor.backup.inside import Ended
 from manor.backup.model import BackupFailed, ServiceNotDeployed
 from manor.verwalter.volume_files import Volume
@@ -52,7 +52,7 @@ def store(node, dump):  # noqa: F811
 
 @pytest.mark.system
 @pytest.mark.slow
-def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node):  # noqa: F811
+def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node, monkeypatch):  # noqa: F811
     with pytest.raises(ServiceNotDeployed, match="run `manor deploy`, then repeat"):
         restore.stage(node, store(node, b"row"), KEY, "transfer")
     deaf_server = config("exec busybox httpd -f -p 80", "true") + "pid-1: true\n"  # it discards its stop signal
@@ -65,6 +65,10 @@ def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node):  
         declare(node, ["/bin/sh", "-c", script])
         with pytest.raises(BackupFailed, match=message):
             take.back_up(node, KEY)
+    declare(node, ["/bin/sh", "-c", "exec busybox sleep 999"])
+    with monkeypatch.context() as patch, pytest.raises(BackupFailed, match="wrote nothing for 1 s"):
+        patch.setattr(dumps, "SILENCE_MAX_S", 1)
+        take.back_up(node, KEY)
     declare(node, ["/bin/sh", "-c", "busybox cat rows; echo $SECRET"])
     take.back_up(node, KEY)
     [snapshot] = node.restic().snapshots(KEY)

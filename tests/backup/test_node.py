@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from manor.backup import daemon, methods, paused_copy, restore, stored, take
+from manor.backup import daemon, databases, dumps, methods, paused_copy, redis, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.model import BackupFailed, Capture
 from manor.backup.restic import Restic
@@ -242,3 +242,20 @@ def test_a_database_without_its_log_is_not_called_consistent(tmp_path, name):
     (target.path / name).write_text("data")
     (target.path / "pg_wal").symlink_to("/wal")
     assert methods.capture(target, tmp_path).method == "live"
+
+
+def test_a_database_that_shares_its_volume_is_not_copied_live_nor_dumped_alone(tmp_path, monkeypatch):
+    target = make_node(tmp_path).target(KEY)
+    for name in ("db/global/pg_control", "db/pg_wal/1", ".psql_history", "redis/dump.rdb"):
+        (target.path / name).parent.mkdir(parents=True, exist_ok=True)
+        (target.path / name).write_text("data")
+    monkeypatch.setattr(redis, "find_server", lambda _: os.getpid())
+    monkeypatch.setattr(redis, "save", lambda *_: None)
+    assert methods.capture(target, tmp_path).method == "paused"
+
+    monkeypatch.setattr(dumps.inside, "containers_using", lambda _: ["its container"])
+    monkeypatch.setattr(databases, "processes", lambda *_: [1])
+    with pytest.raises(BackupFailed, match=r"a dump would leave out 'redis/dump\.rdb'"):
+        dumps.by_own_program(target, databases.find_servers(target.path), BackupFailed("method", "too busy"))
+    (target.path / "redis/dump.rdb").unlink()
+    assert dumps.file_beside(target.path, "db") is None

@@ -21,6 +21,7 @@ from manor.lithos.validation.results import Instance
 
 GZIP_MAGIC: Final = b"\x1f\x8b"
 HEAD_BYTES: Final = 1 << 16
+SILENCE_MAX_S: Final = 3600.0  # a dump that hangs holds up the backups of every project on its node
 TCP_LISTEN: Final = "0A"
 LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # as in /proc/net/tcp and tcp6
 
@@ -47,6 +48,8 @@ def by_own_program(target: Target, servers: Mapping[str, Server], reason: Backup
     container = next((record for record in containers if databases.processes(record, server)), None)
     if len(servers) > 1 or server.dump is None or container is None:
         raise reason
+    if (other := file_beside(target.path, next(iter(servers)))) is not None:
+        raise BackupFailed("method", f"{reason} (a dump would leave out {other!r}; move that to another volume)")
     words = shell(server.dump)
 
     def stream(sink: IO[bytes]) -> None:
@@ -56,6 +59,17 @@ def by_own_program(target: Target, servers: Mapping[str, Server], reason: Backup
             raise BackupFailed("method", f"{reason} (manor's own attempt: {error})") from error
 
     return Capture("dump", _daemon_of(target, container), stream)
+
+
+def file_beside(volume: Path, data_directory: str) -> str | None:
+    """A file outside a database's directory. The volume may be its user's home, so dotfiles at the top do not count."""
+    for directory, subdirectories, names, _ in os.fwalk(volume):
+        relative = os.path.relpath(directory, volume)
+        if relative == data_directory:
+            subdirectories.clear()
+        elif names := [name for name in names if relative != "." or not name.startswith(".")]:
+            return str(Path(relative, min(names)))
+    return None
 
 
 def _daemon_of(target: Target, container: Record) -> str:
@@ -72,7 +86,7 @@ def _dump(target: Target, container: Record, words: Sequence[str], sink: IO[byte
         while rest:
             rest = rest[sink.write(rest) :]
 
-    inside.run(target, container, words, write=write).require_success("the dump")
+    inside.run(target, container, words, write=write, silence_max_s=SILENCE_MAX_S).require_success("the dump")
     if head.startswith(GZIP_MAGIC) and head.endswith(bytes(8)) and len(head) < HEAD_BYTES:  # checksum and size are 0
         raise BackupFailed("method", "the dump is empty")
 

@@ -56,9 +56,18 @@ def run(
     source: Path = Path(os.devnull),
     write: Callable[[bytes], object] = len,
     within_s: float = TRANSFER_WITHIN_S,
+    silence_max_s: float = TRANSFER_WITHIN_S,
 ) -> Ended:
-    """The program reads `source`, and its output goes to `write`. It is killed with this process. Raises OSError."""
-    errors, deadline = bytearray(), time.monotonic() + within_s
+    """The program reads `source`, and its output goes to `write`. It is killed with this process. Raises OSError.
+
+    It fails after `silence_max_s` without output.
+    """
+    errors, deadline, output_at = bytearray(), time.monotonic() + within_s, time.monotonic()
+
+    def pass_output(block: bytes) -> None:
+        nonlocal output_at
+        write(block)
+        output_at = time.monotonic()
 
     def keep_errors(block: bytes) -> None:
         errors.extend(block)
@@ -69,7 +78,7 @@ def run(
         readers: dict[int, Callable[[bytes], object]] = {}
         with contextlib.ExitStack() as given:
             stdio = [given.enter_context(source.open("rb")).fileno()]
-            for consume in (write, keep_errors):
+            for consume in (pass_output, keep_errors):
                 reader, writer = os.pipe()
                 opened.callback(os.close, reader)
                 given.callback(os.close, writer)
@@ -79,6 +88,8 @@ def run(
             files = _places(target).files_of(container.id)
             connection = opened.enter_context(request_exec(files, words, [MAIN_ENVIRON], stdio))
         while time.monotonic() < deadline:
+            if time.monotonic() - output_at > silence_max_s:
+                raise BackupFailed("method", f"`{words[0]}` wrote nothing for {silence_max_s:.0f} s")
             ready = select.select([*readers, connection.fileno()], [], [], 1.0)[0]
             if ready == [connection.fileno()] and not select.select(list(readers), [], [], 0)[0]:
                 if not (status := connection.recv(ANSWER_BYTES_MAX)):

@@ -20,14 +20,14 @@ def capture(target: Target, work: Path) -> Capture:
     """Consistent copies of single files go to `work / "copies"`."""
     if (declared := dumps.by_declared_command(target)) is not None:
         return declared
-    if (pid := redis.find_server(target)) is not None:
-        if redis.has_append_only_file(pid):
-            return copy_volume(target, work)
+    has_append_only_file = False
+    if (pid := redis.find_server(target)) is not None and not (has_append_only_file := redis.has_append_only_file(pid)):
         redis.save(target, pid)
-        return copy_sqlite(target, work) or Capture("bgsave")
     containers = containers_using(target)
     if not (servers := without_fragments(target.path, find_servers(target.path), containers)):
-        return copy_sqlite(target, work) or Capture("live")
+        if has_append_only_file:
+            return copy_volume(target, work)
+        return copy_sqlite(target, work) or Capture("live" if pid is None else "bgsave")
     if parts := outside_parts(target.path, servers, containers):
         remedy = "volumes are copied one at a time, so keep the whole database in one"
         reason = BackupFailed("method", f"the database keeps {parts[0]} outside this volume; {remedy}")
