@@ -259,3 +259,32 @@ def test_a_database_that_shares_its_volume_is_not_copied_live_nor_dumped_alone(t
         dumps.by_own_program(target, databases.find_servers(target.path), BackupFailed("method", "too busy"))
     (target.path / "redis/dump.rdb").unlink()
     assert dumps.file_beside(target.path, "db") is None
+
+
+def test_a_backup_waits_for_a_swap_and_retention_is_repeated_when_locked_or_full(tmp_path, monkeypatch):
+    node, calls = make_node(tmp_path), []
+    configure(node, "old")
+    pins = {KEY: {"host": node.name, "ts": 1, "exists": True}}
+    node.schedule_file.write_bytes(msgspec.json.encode({"data": {"state": {"_cluster": {"volumes": pins}}}}))
+
+    def fail(cause):
+        calls.append(cause)
+        raise BackupFailed(cause, cause)
+
+    monkeypatch.setattr(take, "_take", lambda *_: fail("full"))
+    monkeypatch.setattr(daemon, "apply_retention", lambda *_: fail("locked"))
+    node.update_status(KEY, since=1)
+    volume = Volume(node.target(KEY).path)
+    with node.locked(KEY), volume.staging("transfer"):
+        assert restore.is_being_replaced(node, KEY)
+    daemon.take_due_backups(node)
+    assert calls == []
+
+    volume.activate("transfer")
+    daemon.take_due_backups(node)
+    node.update_status(KEY, last_attempt=2**62)
+    daemon.take_due_backups(node)
+    assert (calls, node.status(KEY).retention_failure) == (["full", "locked"], None)
+    monkeypatch.setattr(daemon, "now_ms", lambda: node.status(KEY).retention_retry)
+    daemon.take_due_backups(node)
+    assert node.status(KEY).retention_failure.cause == "locked"

@@ -11,8 +11,9 @@ from typing import Final
 import msgspec
 
 from manor.backup import drill
-from manor.backup.model import excluded_volumes, failure_of
+from manor.backup.model import BackupFailed, excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
+from manor.backup.restore import is_being_replaced
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus
@@ -41,30 +42,40 @@ def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
 
 
 def take_due_backups(node: Node) -> None:
-    schedule, taken = node.config().schedule, []
+    schedule, expiring = node.config().schedule, []
     for key in live_volumes(node):
         with _logging_errors(key):
             _notice_killed_backup(node, key)
-            if is_due(node.status(key), schedule, now_ms()):
-                print(f"{key}: saved as {back_up(node, key).id[:8]}", flush=True)
-                taken.append(key)
+            status = node.status(key)
+            if is_due(status, schedule, now_ms()) and not is_being_replaced(node, key):
+                try:
+                    print(f"{key}: saved as {back_up(node, key).id[:8]}", flush=True)
+                except BackupFailed as error:
+                    if error.cause == "full":  # or a shorter retention could never free space
+                        expiring.append(key)
+                    raise
+                expiring.append(key)
+            elif status.retention_retry is not None and status.retention_retry <= now_ms():
+                expiring.append(key)
     with _logging_errors("retention"):
-        expire_backups(node, taken)
+        expire_backups(node, expiring)
 
 
 def expire_backups(node: Node, keys: list[str]) -> None:
-    """A failure stays in the volumes' status until retention succeeds after their next backup."""
-    failure = None
+    """This needs the repository to itself. Other nodes back up at the same time, so a first lock is no problem."""
+    failure, retry = None, None
+    unfinished = any(node.status(key).retention_retry for key in keys)
     try:
-        unfinished = any(node.status(key).retention_failure for key in keys)
         if [key for key in keys if apply_retention(node, key)] or unfinished:
             node.restic().run_unlocking(["prune", "--quiet"])
     except (ManorError, OSError) as error:
-        failure = failure_of(error)
+        retry = now_ms() + RETRY_AFTER_MS
+        if unfinished or failure_of(error).cause != "locked":
+            failure = failure_of(error)
         raise
     finally:
         for key in keys:
-            node.update_status(key, retention_failure=failure)
+            node.update_status(key, retention_failure=failure, retention_retry=retry)
 
 
 def publish_due_times(node: Node) -> None:

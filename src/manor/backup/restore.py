@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
+from typing import Final
 
 from manor.backup import dumps, isolated, stored
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import STORED, Restored, Snapshot
 from manor.backup.node import Node
+from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.verwalter.volume_files import Volume
+
+SWAP_WITHIN_S: Final = 3600.0  # then staged content counts as abandoned
 
 
 def fetch(node: Node, snapshot: Snapshot, scratch: Path) -> Restored:
@@ -37,6 +42,18 @@ def _move_copies(copies: Path, data: Path) -> None:
                 os.rename(os.path.join(directory, name), name, dst_dir_fd=parent)
         finally:
             os.close(parent)
+
+
+def is_being_replaced(node: Node, key: str) -> bool:
+    """Whether a restore may be under way. A backup mounts the volume, which would stop a project's swap halfway."""
+    try:
+        with node.locked(key, wait=False):
+            staging = Volume(node.target(key).path).hidden(".incoming")
+            return (staging / "data").exists() and time.time() - (staging / "complete").stat().st_mtime < SWAP_WITHIN_S
+    except BlockingIOError:
+        return True
+    except (ManorError, OSError):  # nothing is staged, or the backup will report the error
+        return False
 
 
 def stage(node: Node, snapshot: Snapshot, key: str, transfer: str) -> None:

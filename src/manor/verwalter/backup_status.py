@@ -32,6 +32,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     running_since: int | None = None
     failure: BackupFailure | None = None  # of the last attempt
     retention_failure: BackupFailure | None = None  # of deleting its expired backups
+    retention_retry: int | None = None  # when to try that again
     last_good: int | None = None
     snapshot: str | None = None
     method: str | None = None
