@@ -101,7 +101,6 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
         wait_until("a scheduled backup", lambda: json.loads(manor("backup", "list", "--json")) or None, within_s=180)
         check_deploy_rights(cluster, old, token, key)
         cluster.kill_node(old)
-        cluster.run(new, "sh", "-c", "rm -f /home/store/backups/locks/*")  # a dead node's would last for 30 minutes
 
         user = Deployer(cluster, tmp_path / "new", None)
         manor("setup", new)
@@ -113,6 +112,8 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
         manor("backup", "restore", "shop", "-p", "staging")
         manor("deploy", "-p", "staging")
         assert in_db("touch /data/writable; cat /data/note", "staging") == "first"
+
+        cluster.run(new, "sh", "-c", "rm -f /home/store/backups/locks/*")  # a dead node's would last for 30 minutes
 
         # Deploy, then restore: the backup of the new, empty volume does not count.
         manor("deploy")

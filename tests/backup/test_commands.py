@@ -51,6 +51,10 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     with pytest.raises(ManorError, match=f"nothing was deployed, because the backup of {KEY} failed"):
         back_up_roles(transfer, ["shop"])
 
+    node.config_file.unlink()
+    inventory.volumes["logs/spool"] = VolumeInfo("logs/spool", copies=["a"], users=["logs/agent"])
+    assert lacking() == ["none of logs/spool", "none of blog/data, shop/data"]
+
 
 def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch):
     holder, target = make_node(tmp_path / "a", "a"), make_node(tmp_path / "b", "b")

@@ -11,9 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from manor.backup import daemon, databases, dumps, methods, paused_copy, redis, restore, stored, take
+from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy, redis, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.model import BackupFailed, Capture
+from manor.backup.protocol import Request
 from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
@@ -288,3 +289,15 @@ def test_a_backup_waits_for_a_swap_and_retention_is_repeated_when_locked_or_full
     monkeypatch.setattr(daemon, "now_ms", lambda: node.status(KEY).retention_retry)
     daemon.take_due_backups(node)
     assert node.status(KEY).retention_failure.cause == "locked"
+
+
+@pytest.mark.slow
+def test_a_repository_that_a_lost_node_has_locked_can_be_enabled_and_restored_from(node, tmp_path):
+    snapshot = take.back_up(node, KEY)
+    environment = {"RESTIC_REPOSITORY": str(tmp_path / "repository"), "RESTIC_PASSWORD": "recovery", "PATH": os.defpath}
+    words = ["restic", "--no-cache", "key", "passwd"]  # it waits for its input, with an exclusive lock
+    with subprocess.Popen(words, stdin=subprocess.PIPE, env=environment) as run:
+        wait_until("its lock", lambda: any(tmp_path.glob(f"repository/locks/{'?' * 64}")), within_s=120)
+        assert on_node.perform(node, Request(operation="check")).unwritable.cause == "locked"
+        restore.stage(node, snapshot, KEY, "transfer")
+        run.kill()

@@ -7,9 +7,10 @@ import sys
 import msgspec
 
 from manor.backup import drill, methods, restore, stored, take
-from manor.backup.model import failure_of
+from manor.backup.model import BackupFailed, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
+from manor.backup.restic import Restic
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import read_backup_status
 
@@ -19,16 +20,14 @@ def perform(node: Node, request: Request) -> Response:
         case "init":
             node.restic(request.repository).run(["init"])
         case "check":
-            restic = node.restic(request.repository)
-            found = restic.repository_id()
-            restic.run_unlocking(["snapshots", "--quiet", "--latest=1"])  # its lock proves write access
-            return Response(id=found)
+            return _check(node.restic(request.repository))
         case "list-stored":
             return Response(snapshots=stored.list_stored(node))
         case "list" if node.config_file.exists():
             return Response(id=node.config().cluster, snapshots=node.restic().snapshots())
         case "status":
-            return Response(status=read_backup_status(node.status_file))
+            cluster = node.config().cluster if node.config_file.exists() else ""
+            return Response(id=cluster, status=read_backup_status(node.status_file))
         case "back-up" if not methods.is_excluded(node.target(request.volume)):
             return Response(snapshots=[take.back_up(node, request.volume)])
         case "stage" if request.snapshot is not None:
@@ -39,6 +38,18 @@ def perform(node: Node, request: Request) -> Response:
         case "mark-restored":
             node.update_status(request.volume, restored=True)
     return Response()
+
+
+def _check(restic: Restic) -> Response:
+    """A lost cluster may have left the repository locked or full, which must not keep its successor from restoring."""
+    found = restic.repository_id()
+    try:
+        restic.run(["snapshots", "--quiet", "--latest=1"])  # its lock proves write access
+    except BackupFailed as error:
+        if error.cause not in ("locked", "full"):
+            raise
+        return Response(id=found, unwritable=failure_of(error))
+    return Response(id=found)
 
 
 def main() -> None:

@@ -21,6 +21,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 class Response(msgspec.Struct, frozen=True, kw_only=True):
     failure: BackupFailure | None = None
-    id: str = ""  # of the repository after `check`, of the cluster after `list`, if backups are enabled
+    unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
+    id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
     snapshots: list[Snapshot] = []
     status: NodeBackups = NodeBackups()

@@ -105,11 +105,13 @@ def enable(context: Context) -> None:
     in_parallel(lambda remote: install_restic(remote, context.display), remotes)
     repository = _open_or_create(remotes[0], repository)
     try:
-        found = in_parallel(lambda remote: call(remote, Request(operation="check", repository=repository)).id, remotes)
+        found = in_parallel(lambda remote: call(remote, Request(operation="check", repository=repository)), remotes)
     except BackupFailed as error:
         raise ManorError(f"{error}; every node must reach the same repository, so backups are unchanged") from error
-    if len(set(found)) > 1:
+    if len({response.id for response in found}) > 1:
         raise ManorError(f"the nodes have different repositories at {repository.location}; share one between them")
+    if unwritable := next((response.unwritable for response in found if response.unwritable), None):
+        context.warn(f"you can restore, but not back up yet: {unwritable.text}")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
     config = BackupConfig(repository=repository, cluster=record.id, schedule=schedule, keep=keep)
     _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))

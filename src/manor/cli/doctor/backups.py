@@ -22,12 +22,16 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
     except ManorError:
         return  # `check_problems` reports it
     volumes = [volume for volume in inventory.volumes.values() if not volume.backups and volume.name not in excluded]
+    if unpinned := sorted(volume.name for volume in volumes if volume.node is None and volume.users):
+        remedy = "a volume that exists on each node is not backed up; `x-manor: { backup: false }` accepts that"
+        yield Finding("backups", Verdict.WARNING, f"none of {', '.join(unpinned)}; {remedy}")
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         try:
-            statuses = nodes.call(node, Request(operation="status")).status.volumes
+            response = nodes.call(node, Request(operation="status"))
         except ManorError as error:
             yield Finding(f"{node}: backups", Verdict.WARNING, f"unknown: {error}")
             continue
+        statuses = response.status.volumes if response.id else {}  # they outlive `manor backup disable`
         saved = {key for key, status in statuses.items() if status.last_good is not None}
         if lacking := sorted({volume.name for volume in volumes if volume.node == node} - saved):
             remedy = "run `manor backup enable REPOSITORY` once, then `manor backup now`"
