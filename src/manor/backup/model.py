@@ -115,11 +115,21 @@ def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: i
     if own and others:
         since = min(snapshot.since for snapshot in own)
         restored_at = min((snapshot.time for snapshot in own if snapshot.restored), default=None)
-        if max(snapshot.time for snapshot in others) > since:  # two running clusters share the repository
-            others = [snapshot for snapshot in others if snapshot.time < since]
-        if others and restored_at is not None:
-            own = [snapshot for snapshot in own if snapshot.time >= restored_at]
-        elif others and now - since < RECOVERY_WITHIN_MS and len(others) + len(own) == len(snapshots):
-            own = []
+        # A cluster that went on after this one began only shares the repository.
+        neighbours = {snapshot.cluster for snapshot in others if snapshot.time > since}
+        others = [snapshot for snapshot in others if snapshot.cluster not in neighbours]
+        if others and (restored_at or now) - since < RECOVERY_WITHIN_MS:
+            own = [snapshot for snapshot in own if restored_at is not None and snapshot.time >= restored_at]
     candidates = (snapshot for snapshot in (*own, *others) if snapshot.time <= at)
     return max(candidates, key=lambda snapshot: snapshot.time, default=None)
+
+
+def rival_clusters(snapshots: Sequence[Snapshot], chosen: Snapshot, cluster: str) -> set[str]:
+    """The further clusters that backed up a volume at about the time of `chosen`, if that is not this cluster's own.
+
+    Nothing tells the lost cluster from a rehearsal of its recovery, a failed attempt or a staging cluster.
+    """
+    if chosen.cluster == cluster:
+        return set()
+    near = (snapshot for snapshot in snapshots if abs(snapshot.time - chosen.time) < RECOVERY_WITHIN_MS)
+    return {snapshot.cluster for snapshot in near} - {cluster, chosen.cluster}

@@ -10,7 +10,7 @@ from manor.backup.config import NOT_ENABLED
 from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request, Response
 from manor.cli.backup_enable import disable, enable, enable_arguments
-from manor.cli.backup_nodes import BackupNodes, is_selected, short_id
+from manor.cli.backup_nodes import THIS_CLUSTER, BackupNodes, is_selected, short_id
 from manor.cli.backup_restore import format_time, parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.cli.volume_transfer import Transfer
@@ -51,7 +51,7 @@ def _list(context: Context) -> None:
             format_time(one.time),
             one.method,
             short_id(one),
-            "this" if one.cluster == listing.id else "another",
+            THIS_CLUSTER if one.cluster == listing.id else one.cluster[:8],
         ]
         for one in snapshots
     ]
@@ -114,6 +114,7 @@ def _restore_arguments(parser: Parser) -> None:
     text = "use the newest backup up to this time: `yesterday`, `3h ago`, `2026-12-24 18:00`"
     which.add_argument("--at", metavar="TIME", type=parse_time, help=text)
     which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
+    parser.add_argument("--from-cluster", metavar="ID", help="use only this CLUSTER of `manor backup list`")
     parser.add_argument("--node", help="the node for volumes that have no live one")
     _stored_argument(parser)
 

@@ -18,6 +18,7 @@ from manor.provision.remote import Remote
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import Inventory, take_inventory
 
+THIS_CLUSTER: Final = "this"  # in place of its id
 _CALL: Final = """
 [ -e /lib/systemd/system/manor-backup.service ] || { echo 'has an older release; run `manor setup`' >&2; exit 1; }
 exec /usr/lib/manor/bin/python3 -Im manor.backup.on_node

@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 
 from manor.backup.config import NOT_ENABLED
-from manor.backup.model import BackupFailed, Snapshot, choose_snapshot
+from manor.backup.model import BackupFailed, Snapshot, choose_snapshot, excluded_volumes, rival_clusters
 from manor.backup.protocol import Request, Response
-from manor.cli.backup_nodes import BackupNodes, is_selected, short_id
+from manor.cli.backup_nodes import THIS_CLUSTER, BackupNodes, is_selected, short_id
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.scaling import POLL_S, is_stuck
@@ -70,27 +70,52 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
 
 def _choose(nodes: BackupNodes, name: str, options: argparse.Namespace) -> dict[str, Snapshot]:
     """The snapshot for each volume to restore into."""
-    listing, now = Response() if options.stored else nodes.list_snapshots(), int(time.time() * 1000)
+    listing = Response() if options.stored else nodes.list_snapshots()
     snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
     off_site, pins = {snapshot.volume for snapshot in snapshots}, nodes.transfer.pins()
     if not off_site or any(pin.backups and is_selected(key, name) for key, pin in pins.items() if key not in off_site):
         stored = [one for one in nodes.list_stored(name) if one.volume not in off_site]
         # Of a file's two copies, the first wins: that on the volume's own node.
         snapshots += sorted(stored, key=lambda one: one.volume not in pins or pins[one.volume].host != one.node)
-    if options.snapshot:
+    if options.from_cluster is not None:
+        wanted = listing.id if options.from_cluster == THIS_CLUSTER else options.from_cluster
+        snapshots = [snapshot for snapshot in snapshots if wanted in (snapshot.cluster, snapshot.cluster[:8])]
+    if options.snapshot is not None:
         snapshots = [snapshot for snapshot in snapshots if snapshot.id.startswith(options.snapshot)]
-    chosen = {}
-    for key in sorted({snapshot.volume for snapshot in snapshots}):
-        of_volume = [snapshot for snapshot in snapshots if snapshot.volume == key]
+        if len({snapshot.id for snapshot in snapshots}) > 1:
+            raise ManorError(f"several snapshots begin with `{options.snapshot}`; see `manor backup list`")
+    chosen, say, excluded = {}, nodes.transfer.say, excluded_volumes(nodes.transfer.schedule())
+    keys = {snapshot.volume for snapshot in snapshots}
+    if snapshots and options.snapshot is None:
+        keys |= {key for key in pins if is_selected(key, name) and key not in excluded}
+    for key in sorted(keys):
         project, _, volume = key.partition("/")
-        latest = max(snapshot.time for snapshot in of_volume) if options.at is None else options.at
-        if snapshot := choose_snapshot(of_volume, listing.id, latest, now):
+        if key in excluded and key in off_site and key != name and options.snapshot is None:
+            say(f"warning: {key} is no longer backed up, and is left as it is; name it to restore it")
+        elif snapshot := _choose_one([one for one in snapshots if one.volume == key], listing.id, options.at, say):
             chosen[f"{options.project_name or project}/{volume}"] = snapshot
         else:
-            nodes.transfer.say(f"warning: {key} has no backup that old, and is left as it is")
+            say(f"warning: {key} has no backup{'' if options.at is None else ' that old'}, and is left as it is")
     if not chosen:
         remedy = "see `manor backup list`" if listing.id or options.stored else NOT_ENABLED
         raise ManorError(f"no backup of `{name}` matches; {remedy}")
+    return chosen
+
+
+def _choose_one(
+    snapshots: Sequence[Snapshot], cluster: str, at: int | None, say: Callable[[str], None]
+) -> Snapshot | None:
+    """Among the snapshots of one volume. Raises ManorError if only the operator can know the right cluster."""
+    at = max((snapshot.time for snapshot in snapshots), default=0) if at is None else at
+    if (chosen := choose_snapshot(snapshots, cluster, at, int(time.time() * 1000))) is None:
+        return None
+    if rivals := rival_clusters(snapshots, chosen, cluster):
+        names = ", ".join(sorted(name[:8] for name in (*rivals, chosen.cluster)))
+        remedy = "see `manor backup list`, and choose one with --from-cluster"
+        raise ManorError(f"{chosen.volume} was backed up by the clusters {names}; {remedy}")
+    if any(snapshot.cluster == cluster and chosen.time < snapshot.time <= at for snapshot in snapshots):
+        remedy = f"`--from-cluster {THIS_CLUSTER}` uses them"
+        say(f"warning: {chosen.volume} is new in this cluster, so its newer backups are passed over; {remedy}")
     return chosen
 
 
