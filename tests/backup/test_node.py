@@ -15,7 +15,7 @@ from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.model import BackupFailed, Capture
 from manor.backup.protocol import Request
-from manor.backup.restic import Restic
+from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.verwalter.backup_status import read_backup_status
@@ -301,3 +301,17 @@ def test_a_repository_that_a_lost_node_has_locked_can_be_enabled_and_restored_fr
         assert on_node.perform(node, Request(operation="check")).unwritable.cause == "locked"
         restore.stage(node, snapshot, KEY, "transfer")
         run.kill()
+
+
+def test_a_full_sftp_server_is_recognised_and_stack_traces_are_left_out():
+    retry = 'Save(<lock/64e2>) returned error, retrying after 552ms: Write: sftp: "Failure" (SSH_FX_FAILURE)\n'
+    trace = "main.main\n\tcmd/restic/main.go:98\nruntime.goexit\n\truntime/asm_amd64.s:1594\nunable to create lock\n"
+    assert classify(retry + trace).cause == "full"
+    assert str(classify(f"read-only file system\n{trace}")) == "restic: read-only file system; unable to create lock"
+
+
+def test_an_attempt_before_enable_leaves_no_problem(tmp_path):
+    node = make_node(tmp_path)
+    with pytest.raises(ManorError, match="not enabled"):
+        take.back_up(node, KEY)
+    assert node.status(KEY).failure is None

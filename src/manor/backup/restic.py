@@ -26,11 +26,13 @@ from manor.verwalter.backup_status import FailureCause
 QUERY_WITHIN_S: Final = 120.0
 LOCK_WITHIN_S: Final = 120.0
 SOME_FILES_UNREAD: Final = 3
+_STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
 # Before 0.17, restic exits with 1 whatever went wrong, so its messages are all there is. The first match counts.
 _CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
     ("wrong_key", "wrong password", "the recovery key does not open the repository"),
     ("locked", "already locked", "the repository is locked; an abandoned lock is removed after 30 minutes"),
     ("full", "no space left|quota|storage.*full", "the repository or this node's disk is full"),
+    ("full", "Write.*SSH_FX_FAILURE", "the SFTP server cannot write, and is probably full"),  # SFTP has no code for it
     (
         "credentials",
         "access denied|access key|signature|permission denied|host key verification",
@@ -53,7 +55,7 @@ class _Group(msgspec.Struct):
 
 
 def classify(errors: str) -> BackupFailed:
-    lines = errors.strip().splitlines() or ["no message"]
+    lines = _STACK_FRAME.sub("", errors).strip().splitlines() or ["no message"]
     for cause, pattern, text in _CAUSES:
         if found := re.search(pattern, errors, re.IGNORECASE):
             line = errors.split("\n")[errors.count("\n", 0, found.start())]

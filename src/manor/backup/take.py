@@ -27,6 +27,7 @@ from manor.kernel.rooted_paths import open_beneath_no_symlinks
 
 def back_up(node: Node, key: str) -> Snapshot:
     """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
+    node.config()  # an attempt before `enable` must not become a problem after it
     with node.locked(key) as directory:
         node.update_status(key, last_attempt=now_ms(), running_since=now_ms())
         work = directory / "work"
