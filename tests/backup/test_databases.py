@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.slow,
     pytest.mark.timeout(1200),
-    pytest.mark.skipif("MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="set MANOR_TEST_DATABASE_BACKUPS=1"),
+    pytest.mark.skipif("MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="run `make test-backups`"),
 ]
 
 COMPOSE = """\
@@ -139,7 +139,7 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
             return manor("exec", "db", "psql", "-U", "shop", "-Atc", statement).strip()
 
         def stored():
-            return [one["id"] for one in json.loads(manor("backup", "list", "--stored", "--json"))]
+            return [one["id"] for one in json.loads(manor("backup", "list", "shop", "--stored", "--json"))]
 
         manor("setup", first)
         manor("deploy")
@@ -156,13 +156,16 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         monkeypatch.setenv("VERSION", "2")
         assert re.search(r"shop/data: saved as \w+ \(command\)", manor("deploy", "--backup"))
         assert "db became healthy" in manor("backup", "drill")
-        assert "run `manor deploy`, then repeat" in manor("backup", "restore", "shop", "-p", "staging", status=1)
+        assert "loads it when you deploy" in manor("backup", "restore", "shop", "-p", "staging", "--node", second)
+        manor("deploy", "-p", "staging")
+        assert manor("exec", "staging/db", "psql", "-U", "shop", "-Atc", "select n from t").strip() == "2"
+        manor("remove", "staging")
 
         query("update t set n = 3")
         earlier = max(stored())
 
         def holder():
-            [volume] = json.loads(manor("volumes", "--json"))
+            [volume] = (one for one in json.loads(manor("volumes", "--json")) if one["name"] == "shop/data")
             newer = [one for one in stored() if one > earlier]  # the first may have begun before the update
             return next(
                 (one["hosts"][1] for one in volume["backups"] if one["hosts"][1:] and one["file"] in newer[1:]), None
@@ -175,4 +178,4 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         assert query("select n from t") == "2"
         manor("backup", "restore", "shop", "--stored", "--snapshot", [one for one in stored() if one > earlier][1])
         assert query("select n from t") == "3"
-        assert "(command)" in manor("backup", "now")
+        assert "(command)" in manor("backup", "now", "shop")

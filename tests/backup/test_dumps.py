@@ -10,9 +10,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.backup import databases, dumps, paused_copy, restore, stored, take
+from manor.backup import databases, deferred, dumps, paused_copy, restore, stored, take
 from manor.backup.inside import Ended
-from manor.backup.model import BackupFailed, ServiceNotDeployed
+from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
+from manor.verwalter.backup_status import read_backup_status
+from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.verwalter.volume_files import Volume
 from tests.backup.places import ROOT
 from tests.backup.test_methods import config, drill_result, node, start_service  # noqa: F401
@@ -21,9 +23,7 @@ from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 
-on_demand = pytest.mark.skipif(
-    "MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="set MANOR_TEST_DATABASE_BACKUPS=1"
-)
+on_demand = pytest.mark.skipif("MANOR_TEST_DATABASE_BACKUPS" not in os.environ, reason="run `make test-backups`")
 STAGE = """
 import sys
 from pathlib import Path
@@ -93,6 +93,23 @@ def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node, mo
     Volume(volume).activate("transfer")
     assert (volume / "rows").read_text() == "first\ns3cret\n"
     assert [line.split()[1] for line in (volume / "links").read_text().splitlines()] == ["lo:"]
+
+    # Restore, then deploy: the volume appears only with the dump in it.
+    Volume(volume).remove()
+    node.schedule_file.unlink()
+    with pytest.raises(DumpDeferred):
+        restore.stage(node, snapshot, KEY, "transfer", may_defer=True)
+    deferred.load_if_deployed(node, KEY)
+    declare(node, restore=["/bin/sh", "-c", "echo half > rows; exit 4"])
+    with pytest.raises(BackupFailed, match="status 4"):
+        deferred.load_if_deployed(node, KEY)
+    deferred.load_if_deployed(node, KEY)  # not repeated at once
+    assert not volume.exists()
+    assert "cannot be loaded" in describe_backup_errors(read_backup_status(node.status_file), 0)
+    declare(node, restore=["/bin/sh", "-c", "busybox cat >> rows"])
+    deferred.load_if_deployed(node, KEY)
+    assert (volume / "rows").read_text() == "first\ns3cret\n"
+    assert (node.status(KEY).restored, node.status(KEY).load_failure) == (True, None)
 
 
 def test_only_the_expected_errors_of_psql_pass():

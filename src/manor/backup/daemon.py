@@ -5,18 +5,18 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
 
 import msgspec
 
-from manor.backup import drill
+from manor.backup import deferred, drill
 from manor.backup.model import BackupFailed, excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import is_being_replaced
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus
+from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus, read_backup_status
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.cron import last_due, next_due
 from manor.verwalter.scheduler.roles.state import VolumePin
@@ -25,13 +25,27 @@ TICK_S: Final = 2.0
 RETRY_AFTER_MS: Final = 3_600_000
 
 
-def live_volumes(node: Node) -> list[str]:
-    """A stale copy is never backed up, nor a volume during a move or a restore."""
-    schedule = node.schedule()
+def _own_pins(node: Node, schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
+    """Without the volumes that are locked for a move or a restore."""
     pins = msgspec.convert(found_at(schedule, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
-    here = (key for key, pin in pins.items() if pin.host == node.name and pin.exists and pin.lock is None)
+    return {key: pin for key, pin in pins.items() if pin.host == node.name and pin.lock is None}
+
+
+def live_volumes(node: Node) -> list[str]:
+    """A stale copy is never backed up."""
+    schedule = node.schedule()
     excluded = excluded_volumes(schedule)
-    return [key for key in here if key not in excluded]
+    return [key for key, pin in _own_pins(node, schedule).items() if pin.exists and key not in excluded]
+
+
+def load_deferred_dumps(node: Node) -> None:
+    waiting = [key for key, pin in _own_pins(node, node.schedule()).items() if pin.awaits_dump]
+    for key, status in read_backup_status(node.status_file).volumes.items():
+        if status.load_failure is not None and key not in waiting:
+            node.update_status(key, load_failure=None)
+    for key in waiting:
+        with _logging_errors(key):
+            deferred.load_if_deployed(node, key)
 
 
 def is_due(status: VolumeBackupStatus, schedule: str, now: int) -> bool:
@@ -112,7 +126,12 @@ def _logging_errors(subject: str) -> Iterator[None]:
         print(f"<3>{subject}: {error}", file=sys.stderr, flush=True)  # priority `err` in the journal
 
 
-TASKS: Final[tuple[Callable[[Node], None], ...]] = (publish_due_times, take_due_backups, run_due_drill)
+TASKS: Final[tuple[Callable[[Node], None], ...]] = (
+    publish_due_times,
+    load_deferred_dumps,
+    take_due_backups,
+    run_due_drill,
+)
 
 
 def main() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +33,10 @@ class ServiceNotDeployed(ManorError):
     """A dump cannot be fed, because its service is not deployed."""
 
 
+class DumpDeferred(Exception):
+    """Nothing was staged: the node keeps the dump, and loads it when its service is deployed."""
+
+
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """One backup of one volume. Times are ms since 1970."""
 
@@ -45,6 +50,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     owner: tuple[int, int, int] = (0, 0, 0o755)  # uid, gid and mode of the volume's top directory
     since: int = 0  # when its node first saw the volume
     restored: bool = False  # the volume's content came from an earlier backup
+
+    def apply_owner(self, directory: Path) -> None:
+        uid, gid, mode = self.owner
+        os.chown(directory, uid, gid)
+        directory.chmod(mode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +78,18 @@ class Target:
         )
 
     def daemons(self) -> dict[str, Setup]:
-        """The deployed daemons that mount the volume, on any node."""
-        found: dict[str, Setup] = {}
+        """The deployed daemons that mount the volume, on any node; if there are none, those that an update adds."""
+        current: dict[str, Setup] = {}
+        incoming: dict[str, Setup] = {}
         for role in self._roles():
             state = found_at(self.schedule, "state", role)
-            daemons = found_at(state, "slots", str(found_at(state, "slot") or "a"), "daemons") or {}
-            found |= msgspec.convert(daemons, dict[str, Setup])
-        return {name: one for name, one in found.items() if self.name in (*one.volumes, *one.shipped_volumes)}
+            for slot in ("a", "b"):
+                daemons = msgspec.convert(found_at(state, "slots", slot, "daemons") or {}, dict[str, Setup])
+                found = current if slot == (found_at(state, "slot") or "a") else incoming
+                found |= {
+                    name: one for name, one in daemons.items() if self.name in (*one.volumes, *one.shipped_volumes)
+                }
+        return current or incoming
 
 
 @dataclass(frozen=True, slots=True)

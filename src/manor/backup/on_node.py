@@ -7,7 +7,7 @@ import sys
 import msgspec
 
 from manor.backup import drill, methods, restore, stored, take
-from manor.backup.model import BackupFailed, failure_of
+from manor.backup.model import BackupFailed, DumpDeferred, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
 from manor.backup.restic import Restic
@@ -31,7 +31,11 @@ def perform(node: Node, request: Request) -> Response:
         case "back-up" if not methods.is_excluded(node.target(request.volume)):
             return Response(snapshots=[take.back_up(node, request.volume)])
         case "stage" if request.snapshot is not None:
-            restore.stage(node, request.snapshot, request.volume, request.transfer)
+            may_defer = request.may_defer and node.config_file.exists()  # or no daemon runs that would load it
+            try:
+                restore.stage(node, request.snapshot, request.volume, request.transfer, may_defer=may_defer)
+            except DumpDeferred:
+                return Response(deferred=True)
         case "drill":
             drill.run_drill(node, request.volume)
             return Response(status=read_backup_status(node.status_file))

@@ -17,11 +17,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     volume: str = ""
     snapshot: Snapshot | None = None
     transfer: str = ""
+    may_defer: bool = False  # of `stage`: a dump may wait for its service to be deployed
 
 
 class Response(msgspec.Struct, frozen=True, kw_only=True):
     failure: BackupFailure | None = None
     unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
     id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
+    deferred: bool = False  # after `stage`
     snapshots: list[Snapshot] = []
     status: NodeBackups = NodeBackups()

@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 from typing import Final
 
-from manor.backup import dumps, isolated, stored
+from manor.backup import deferred, dumps, isolated, stored
 from manor.backup.config import TRANSFER_WITHIN_S
-from manor.backup.model import STORED, Restored, Snapshot
+from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot
 from manor.backup.node import Node
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
@@ -28,9 +28,7 @@ def fetch(node: Node, snapshot: Snapshot, scratch: Path) -> Restored:
     if dump.exists():
         data.mkdir()
     _move_copies(scratch / "copies", data)
-    uid, gid, mode = snapshot.owner
-    os.chown(data, uid, gid)
-    data.chmod(mode)
+    snapshot.apply_owner(data)
     return Restored(data, dump if dump.exists() else None, snapshot.method, snapshot.service)
 
 
@@ -56,8 +54,11 @@ def is_being_replaced(node: Node, key: str) -> bool:
         return False
 
 
-def stage(node: Node, snapshot: Snapshot, key: str, transfer: str) -> None:
-    """Prepare a snapshot as the next content of the volume `key`, which stays in use. Raises ManorError, OSError."""
+def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer: bool = False) -> None:
+    """Prepare a snapshot as the next content of the volume `key`, which stays in use. Raises ManorError, OSError.
+
+    With `may_defer`, the dump of a new volume whose service is not deployed is kept for later: see DumpDeferred.
+    """
     target = node.target(key)
     with node.locked(key), Volume(target.path).staging(transfer) as data:  # a running backup would block the swap
         scratch = data.with_name("snapshot")
@@ -69,8 +70,13 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str) -> None:
             else:
                 restored = fetch(node, snapshot, scratch)
             if restored.dump is not None:
+                if may_defer and not target.path.exists() and not isolated.services_writing(target):
+                    deferred.keep(target, snapshot, scratch)
+                    node.update_status(key, load_failure=None)
+                    raise DumpDeferred
                 dumps.feed(target, restored)
             remove_tree(data)
             restored.data.rename(data)
+            deferred.discard(target)
         finally:
             remove_tree(scratch)

@@ -24,7 +24,7 @@ def _nodes(context: Context) -> BackupNodes:
 def _now(context: Context) -> int:
     nodes, status = _nodes(context), 0
     name = context.options.name or context.options.project_name
-    keys = [key for key in sorted(nodes.transfer.pins()) if is_selected(key, name)]
+    keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
     if not keys:
         raise ManorError("there is no such volume to back up; see `manor volumes`")
     for key in keys:
@@ -59,11 +59,14 @@ def _list(context: Context) -> None:
     volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, name)]
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         statuses = nodes.call(node, Request(operation="status")).status.volumes
-        for volume in volumes:
-            if volume.node == node and (status := statuses.get(volume.name)) and status.failure:
-                context.warn(f"the last backup of {volume.name} failed: {status.failure.text}")
-            if volume.node == node and (status := statuses.get(volume.name)) and status.retention_failure:
-                context.warn(f"old backups of {volume.name} cannot be deleted: {status.retention_failure.text}")
+        for key in (volume.name for volume in volumes if volume.node == node and volume.name in statuses):
+            status = statuses[key]
+            if status.failure:
+                context.warn(f"the last backup of {key} failed: {status.failure.text}")
+            if status.retention_failure:
+                context.warn(f"old backups of {key} cannot be deleted: {status.retention_failure.text}")
+            if status.load_failure:
+                context.warn(f"the dump of {key} cannot be loaded: {status.load_failure.text}")
 
 
 def _drill(context: Context) -> int:

@@ -62,11 +62,14 @@ class BackupNodes:
         found = (one for node in nodes for one in self.call(node, Request(operation="list-stored")).snapshots)
         return [one for one in found if is_selected(one.volume, name)]
 
-    def stage(self, snapshot: Snapshot, key: str, node: str) -> None:
+    def stage(self, snapshot: Snapshot, key: str, node: str, *, may_defer: bool = False) -> Response:
         """Prepare a snapshot on `node` as the next content of the volume `key`."""
         if snapshot.method == STORED and snapshot.node != node:
             self._copy_stored(snapshot, node)
-        self.call(node, Request(operation="stage", volume=key, snapshot=snapshot, transfer=self.transfer.id))
+        request = Request(
+            operation="stage", volume=key, snapshot=snapshot, transfer=self.transfer.id, may_defer=may_defer
+        )
+        return self.call(node, request)
 
     def _copy_stored(self, snapshot: Snapshot, node: str) -> None:
         """Through this machine, because nodes have no SSH keys."""

@@ -47,22 +47,35 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             together = transfer.act("check_volume_move", key, node=host).split()
             if left := [other for other in together if other in pins and hosts.get(other, pins[other].host) != host]:
                 raise ManorError(f"{key} shares a service with {', '.join(left)}; restore the whole project")
+    deferred = []
     for key, snapshot in chosen.items():
+        is_new = key not in pins or (pins[key].awaits_dump and pins[key].host == hosts[key])
         transfer.say(f"{key}: preparing {short_id(snapshot)} of {format_time(snapshot.time)} on {hosts[key]}")
         try:
-            nodes.stage(snapshot, key, hosts[key])
+            if nodes.stage(snapshot, key, hosts[key], may_defer=is_new).deferred:
+                deferred.append(key)
         except BackupFailed as error:
             raise ManorError(f"nothing was changed: {error}") from error
-    for key in chosen.keys() - pins.keys():
+    for key in deferred:
+        transfer.act("pin_volume_for_dump", key, node=(host := hosts.pop(key)))
+        print(f"{key} is a dump; {host} loads it when you deploy, before its service starts")
+    for key in hosts.keys() - pins.keys():
         transfer.act("pin_volume", key, node=hosts[key])
-    with transfer.stopped(list(chosen), "`manor backup restore`"):
+    if hosts:
+        _swap(nodes, hosts, inventory)
+
+
+def _swap(nodes: BackupNodes, hosts: Mapping[str, str], inventory: Inventory) -> None:
+    """Replace the volumes with their staged content, and wait for their services."""
+    transfer = nodes.transfer
+    with transfer.stopped(list(hosts), "`manor backup restore`"):
         for key, host in hosts.items():
             if replaced := transfer.on_node(host, "activate", key):
                 transfer.say(f"the previous content is kept; to go back: manor volumes load {key} {host}:{replaced}")
             nodes.call(host, Request(operation="mark-restored", volume=key))
     for key, host in hosts.items():
         transfer.act("unlock_volume", key, node=host)
-    users = {user for key in chosen if key in inventory.volumes for user in inventory.volumes[key].users}
+    users = {user for key in hosts if key in inventory.volumes for user in inventory.volumes[key].users}
     wait_until_ready(transfer.agent, sorted(users))
     for key, host in hosts.items():
         print(f"{key} is restored on {host}")

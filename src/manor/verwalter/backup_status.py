@@ -25,6 +25,14 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     text: str  # what it proved, or why it failed
 
 
+class LoadFailure(msgspec.Struct, frozen=True, kw_only=True):
+    """Of a dump that was restored before its service was deployed."""
+
+    time: int
+    setup: str  # a hash of the service's configuration; another one is tried at once
+    text: str
+
+
 class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     since: int  # when this node first saw the volume
     restored: bool = False  # its content came from a backup
@@ -38,6 +46,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     method: str | None = None
     verified: str | None = None  # a snapshot that is known to restore; retention keeps it
     drill: Drill | None = None  # the last one
+    load_failure: LoadFailure | None = None
 
 
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):

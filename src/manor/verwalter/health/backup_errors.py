@@ -41,6 +41,9 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
             found.append(f"old backups of {key} cannot be deleted: {CAUSES[status.retention_failure.cause]}")
         if status is not None and status.drill is not None and status.drill.failed:
             found.append(f"the restore drill of {key} failed")
+    for key, status in sorted(backups.volumes.items()):
+        if status.load_failure is not None:
+            found.append(f"the dump of {key} cannot be loaded; `manor backup list` shows why")
     return "; ".join(found) or None
 
 
