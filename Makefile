@@ -3,7 +3,7 @@ ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= $(if $(CI),few,full)
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -44,6 +44,14 @@ test-install: setup
 test-targets:
 	@scripts/setup demo test targets
 	MANOR_TARGETS=1 .venv/bin/python -m pytest tests/packaging/targets tests/vagga/dockerfiles $(ARGS)
+
+# Backups of real databases, also to a real S3 server. Those that Debian lacks come from conda-forge.
+SERVERS = /var/cache/manor-tests/backup-servers
+test-backups:
+	@scripts/setup demo test slow
+	@scripts/install-backup-servers $(SERVERS)
+	MANOR_TEST_DATABASE_BACKUPS=1 MANOR_TEST_SERVERS=$(SERVERS) MANOR_TEST_WEED=$(SERVERS)/s3/bin/weed \
+		.venv/bin/python -m pytest -v -rP tests/backup $(ARGS)
 
 # Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
 chaos:
