@@ -146,7 +146,8 @@ def test_a_cluster_is_reached_by_its_name(
     ssh.write_text(
         f"#!{sys.executable}\nimport json, socket, sys\n"
         "text = json.dumps([sys.argv[1:], socket.socket(fileno=0).recv(65536).decode()])\n"
-        "sys.stdout.write(f'HTTP/1.1 200 OK\\r\\nConnection: close\\r\\nContent-Length: {len(text)}\\r\\n\\r\\n{text}')\n"
+        "sys.stdout.write(f'HTTP/1.1 200 OK\\r\\nConnection: close\\r\\n"
+        "Content-Length: {len(text)}\\r\\n\\r\\n{text}')\n"
     )
     ssh.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from manor.lithos.formats.state import Drain, Record
+from manor.lithos.network.listeners import tcp_tables
 from manor.lithos.network.routing import Routes
 
 _FIN_WAIT2, _TIME_WAIT, _LISTEN = "05", "06", "0A"  # include/net/tcp_states.h
@@ -63,7 +64,7 @@ def open_connections(record: Record, drain: Drain) -> set[Connection]:
 
 
 def _sockets(pid: str) -> Iterator[tuple[Connection, str]]:
-    for table in ("tcp", "tcp6"):
+    for table in tcp_tables(pid):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/net/{table}") as file:
             file.readline()
             for _, local, remote, state, _, _, _, _, _, inode, *_ in map(str.split, file):

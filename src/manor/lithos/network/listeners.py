@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import re
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.lithos.formats.field_types import InstanceName
@@ -60,7 +62,7 @@ def is_overdue(record: Record, now: float) -> bool:
 
 def is_listening(record: Record) -> bool:
     """Whether the container has a TCP port that others can connect to."""
-    for table in ("tcp", "tcp6"):
+    for table in tcp_tables(str(record.init_pid)):
         with contextlib.suppress(OSError), open(f"/proc/{record.init_pid}/net/{table}") as file:
             file.readline()
             for line in file:
@@ -70,6 +72,14 @@ def is_listening(record: Record) -> bool:
                 if not _is_loopback(local.partition(":")[0]):
                     return True
     return False
+
+
+def tcp_tables(pid: str) -> Iterator[str]:
+    """Those of a process's `tcp` and `tcp6` that list an open socket. Reading one scans all of the machine's."""
+    for table, counters in (("tcp", "sockstat"), ("tcp6", "sockstat6")):
+        with contextlib.suppress(OSError):
+            if not re.search(rb"(?m)^TCP6?: inuse 0\b", Path(f"/proc/{pid}/net/{counters}").read_bytes()):
+                yield table
 
 
 def _is_loopback(text: str) -> bool:

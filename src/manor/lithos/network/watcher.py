@@ -25,7 +25,7 @@ from manor.lithos.network.routing import Routes
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
 INGRESS_POLL_S: Final = 2.0  # its directory comes and goes with it, so it cannot be watched
 DRAIN_POLL_S: Final = 0.1
-LISTENER_POLL_S: Final = 0.05  # while an instance gets no traffic until it opens a port
+LISTENER_POLL_S: Final = 0.1  # while an instance gets no traffic until it opens a port
 BATCH_S: Final = 0.02  # between two updates
 _WRITTEN_OR_REMOVED: Final = 0x8 | 0x40 | 0x80 | 0x200  # sys/inotify.h: CLOSE_WRITE, MOVED_FROM, MOVED_TO, DELETE
 
