@@ -45,6 +45,14 @@ def test_an_update_shows_each_change_of_a_changed_service_once():
     assert (rollout.left, rollout.results) == ({}, {"shop": "v2, 3 of 3 ready"})
 
 
+def test_a_first_deployment_waits_for_a_long_restore_until_that_fails():
+    rollout = Rollout({"shop": "v1"}, 0)
+    role = {"version": "v1", "wanted": 1, "volume_waits": {"db": {"cause": "locked", "volume": "shop/data"}}}
+    assert not any(isinstance(event, Trouble) for now in (1, 1000, 2000) for event in observe(rollout, now, role))
+    failure = Problem(kind="verwalter_error", severity="warning", subject="backup", message="", remedy="", since=0)
+    assert observe(rollout, 3000, role, problems=[failure])[-1].is_final
+
+
 def test_a_crash_loop_is_explained_once_and_ends_with_that_services_output():
     rollout, events = Rollout({"shop": "v1"}, 0), []
     for restarts in range(3, 190):

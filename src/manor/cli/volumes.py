@@ -73,7 +73,9 @@ class Volumes:
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
-            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
+            print_rows(
+                ("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP IN CLUSTER"), [self._row(one) for one in volumes]
+            )
 
     def _row(self, volume: VolumeInfo) -> list[str]:
         nodes = [] if volume.node is None else [volume.node if volume.node in self._alive else f"{volume.node} (dead)"]

@@ -111,6 +111,8 @@ class Rollout:
         if (stage := (role.version, role.ready, role.waits_for)) not in followed.stages:
             followed.stages.add(stage)
             self._progressed_at = seen.now
+        if _is_being_restored(role, seen.problems):
+            self._progressed_at = seen.now
         problems = [one for one in seen.problems if one.role == name]
         state = summarize(role, followed.version, problems)
         overtaken = None
@@ -199,6 +201,12 @@ def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem
         if (problem.role == name and not is_symptom) or (problem.role is None and problem.severity == "critical"):
             found.append(f"{problem.message}; {problem.remedy}")
     return "".join(f"\n    {text}" for text in found[:PROBLEMS_MAX])
+
+
+def _is_being_restored(role: RoleInfo, problems: Sequence[Problem]) -> bool:
+    """Whether a service waits for its data, which can take hours, and no node reports that this has failed."""
+    has_failed = any((one.kind, one.subject) == (Kind.VERWALTER_ERROR, "backup") for one in problems)
+    return not has_failed and any(wait.cause == "locked" for wait in role.volume_waits.values())
 
 
 def _cause(problem: Problem) -> str:
