@@ -19,6 +19,7 @@ import pytest
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
 from manor.vagga.image_store.layers import normalize_layer, read_entries, walk_files
+from tests.vagga.oci_images import layer, write_layout
 from tests.vagga.projects import BUSY_PROGRAMS, ProjectFolder, copy_programs, make_tiny, processes_in, wait_for
 
 Tiny = Callable[..., ProjectFolder]
@@ -546,6 +547,23 @@ def test_auto_clean_applies_to_an_image_that_is_only_built_as_a_dependency(tiny:
     project.write("vagga.yaml", (project.root / "vagga.yaml").read_text().replace("/v: one", "/v: two"))
     project.out("_build", "app")
     assert len(project.roots) == 2 and (project.image("app") / "v").read_text() == "two"
+
+
+def test_auto_clean_catches_up_after_failures_and_deletes_superseded_pulls(project: ProjectFolder) -> None:
+    project.settings = "{}"  # a cache of its own
+    for tag in range(5):
+        write_layout(project.root / f"v{tag}", [layer(f"file{tag}")], Cmd=["/app"])
+        project.config(f"""
+            containers:
+              pinned: {{ setup: [!Image "oci:v0"] }}
+              app: {{ setup: [!Image "oci:v{tag}"], auto-clean: true }}
+              broken: {{ setup: [!Container app, !Sh "false"] }}
+        """)
+        fails = tag in (1, 2)
+        assert project.run("_build", "pinned", "broken" if fails else "app").returncode == (121 if fails else 0)
+    assert len(project.roots) == 2
+    pulled = b"".join(path.read_bytes() for path in project.root.glob(".vagga/.cache/images/*/*"))
+    assert [tag for tag in range(5) if b"file%d" % tag in pulled] == [0, 3, 4]
 
 
 def test_a_full_file_system_is_told_and_heals(project: ProjectFolder) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import os
+import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion, war
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Image, exclusive_lock
 from manor.vagga.inputs.downloads import Fetcher
+from manor.vagga.inputs.pulled_images import record_pulls, release_old_pulls
 from manor.vagga.project.config import build_order
 
 JOBS_MAX: Final = 4
@@ -92,7 +94,9 @@ def build(
     store.create()
     remove_paths(images, store.leftovers())
     order = build_order(list(names), containers)
-    before = {name: store.current(name) for name in order if containers[name].auto_clean}
+    started, auto_clean = time.time(), {name for name in order if containers[name].auto_clean}
+    # Not only the current ones: a run in which another container failed has left the images that it replaced.
+    before = [image for image in store.images() if image.name in auto_clean]
     needs = {name: {other for _, other in containers[name].built_from()} for name in order}
     stale: set[str] = set()
     for name in order:
@@ -111,9 +115,11 @@ def build(
         if built.get(name) is not None and is_deployment(name) and not containers[name].layered:
             _warn_of_deployment(images, image)
         on_ready(image)
-    if replaced := [image for name, image in before.items() if image is not None and image != store.current(name)]:
+    unlinked = (image for image in before if image != store.current(image.name))
+    if replaced := [image for image in unlinked if image != images.find(image.name)]:
         remove_images(images, replaced)
     if built:
+        remove_paths(images, release_old_pulls(store, auto_clean, started))
         evict_layers(images)
     return found
 
@@ -157,6 +163,7 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
             return directory
 
         with fetcher.held:
+            fetcher.held.callback(record_pulls, store, name, fetcher.used_images)
             directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
         image = Image(name, store.roots / directory)
         store.point(image)

@@ -108,6 +108,7 @@ class Fetcher:
         self._cache = cache
         self._builder = builder
         self.held = contextlib.ExitStack()  # the caller closes it after the build
+        self.used_images: set[str] = set()  # names of cache entries
 
     @cached_property
     def uses_docker(self) -> bool:
@@ -220,7 +221,9 @@ class Fetcher:
                     raise PreparationError(f"{text}; export or push the image again") from None
                 raise
 
-        return self.kept(f"images/{hashlib.sha256(' '.join([key, *options]).encode()).hexdigest()}", copy)
+        entry = self.kept(f"images/{hashlib.sha256(' '.join([key, *options]).encode()).hexdigest()}", copy)
+        self.used_images.add(entry.name)
+        return entry
 
     def _pull_with_docker(self, reference: str, architecture: str | None, to: Path) -> bool:
         """Return False if skopeo should try, which has logins and mirrors of its own."""
