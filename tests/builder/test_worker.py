@@ -92,7 +92,8 @@ def test_context_follows_dockerignore_and_leaves_out_private_files(tmp_path):
 def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
     first, second = tmp_path / "first", tmp_path / "second"
     write_layout(first / "base", [busybox_layer()])
-    (first / "Dockerfile").write_text("FROM oci:base\nRUN cat /proc/sys/kernel/random/uuid > /random\n")
+    steps = "RUN cat /proc/sys/kernel/random/uuid > /random\nRUN --mount=source=Dockerfile,target=/random true\n"
+    (first / "Dockerfile").write_text(f"FROM oci:base\n{steps}")
     with worker(tmp_path) as ask:
         sent, built, output = build(ask, first)
         assert built.images and "base/index.json" in sent, (built, output)

@@ -47,5 +47,7 @@ def observations(observed, config):
     """`observed`: the text of the image's /observed. `config`: the `config` of its OCI configuration."""
     found = dict(line.strip().split("\t") for line in observed.splitlines())
     found |= {f"ENV {entry.partition('=')[0]}": entry.partition("=")[2] for entry in config["Env"]}
-    found |= {f"LABEL {name}": value for name, value in config["Labels"].items() if name != "io.buildah.version"}
+    found |= {
+        f"LABEL {name}": value for name, value in (config.get("Labels") or {}).items() if name != "io.buildah.version"
+    }
     return found | {name: config.get(name) or None for name in SETTINGS}

@@ -2,13 +2,21 @@
 
 import json
 import os
+import re
+import subprocess
+import threading
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import pytest
 
 from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.oci_layout import host_architecture
+from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
 from tests.demo.docker import debian_13
+from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+from tests.vagga.oci_images import layer, write_layout
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -34,6 +42,39 @@ def test_files_owners_modes_and_settings_are_those_of_the_recording(build):
     root = build(args=ARGUMENTS | {"BASE": "oci:base"})
     config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
+
+
+@pytest.fixture
+def url(project):
+    handler = partial(SimpleHTTPRequestHandler, directory=project.root / "app")
+    with HTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.mark.skipif("MANOR_TARGETS" not in os.environ, reason="takes minutes: make test-targets")
+@pytest.mark.parametrize("name", cases.CASES)
+def test_a_case_has_dockers_result_or_is_refused_before_the_first_step(build, project, url, name):
+    step = {"context": "app", "text": cases.CASES[name], "args": ARGUMENTS | {"BASE": "oci:base", "URL": url}}
+    step["ssh"] = {"key": "key"}
+    cases.write_key(project.root / "key")
+    project.environ[VARIABLE] = BuildCredentials(ssh={"key": str(project.root / "key")}).encode()
+    project.config(f"containers: {{ c: {{ setup: [!Dockerfile {json.dumps(step)}] }} }}")
+    result, expected = project.run("_build", "c"), json.loads(cases.RECORDING.read_text())[name]
+    output = result.stderr.decode()
+    if expected == cases.FAILS:
+        assert result.returncode != 0 or name in cases.MAY_SUCCEED
+    elif result.returncode == 0:
+        root = project.image("c")
+        config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
+        archive = subprocess.run(["tar", "-c", "out"], cwd=root, capture_output=True).stdout
+        both = cases.describe_image(archive, config), expected
+        found, recorded = ({key: one[key] for key in one.keys() - cases.MAY_DIFFER.get(name, ())} for one in both)
+        assert found == recorded
+    else:
+        assert name in cases.MAY_BE_REFUSED and "STEP" not in output, output.splitlines()[-1]
+        assert re.search(r"Dockerfile:\d+:1: .*--builder docker", output)
 
 
 def test_flags_that_are_newer_than_the_recorded_engine_follow_a_changed_context(build, project):
@@ -72,26 +113,42 @@ def test_a_stage_on_the_builders_platform_knows_the_targets(build):
     """
     root = build(text=text, architecture=other)
     assert (root / "result").read_text() == f"{other} linux/{other} {host_architecture()}\n"
+    for architecture in (host_architecture(), other):  # the import refuses a cached image of the wrong one
+        build(text="FROM scratch\nCOPY one.txt /\n", architecture=architecture)
 
 
 def test_old_steps_are_deleted_while_those_of_every_current_stage_stay_cached(build, project):
     text = """\
         FROM oci:base AS slow
         RUN cat /proc/sys/kernel/random/uuid > /once
-        FROM scratch
+        FROM oci:v{}
         COPY --from=slow /once /once
         COPY --from=extra a.txt /
     """
     results, counts = set(), []
     for number in range(BUILDS_MAX + 2):
         project.write("extra/a.txt", str(number))
-        root = build(text=text, contexts={"extra": "extra"})
+        write_layout(project.root / f"v{number}", [layer(f"base{number}")])
+        root = build(text=text.format(number), contexts={"extra": "extra"})
         assert (root / "a.txt").read_text() == str(number)
         results.add((root / "once").read_text())
         [layers] = project.root.glob(".vagga/.cache/buildah/*/data/storage/overlay")
         counts.append(len(list(layers.glob("*/diff/a.txt"))))
     assert len(results) == 1
     assert counts == [*range(1, BUILDS_MAX + 1), BUILDS_KEPT, BUILDS_KEPT + 1]
+
+
+def test_a_mount_leaves_the_files_that_it_covered(build):
+    text = """\
+        FROM oci:base
+        COPY tree /app
+        RUN --mount=source=two.txt,target=/app/a.txt ["busybox", "grep", "two", "/app/a.txt"]
+        RUN --mount=source=one.txt,target=/app/a.txt --mount=type=cache,target=/app/sub cat /app/a.txt > /seen
+    """
+    root = build(text=text)
+    contents = [(root / name).read_text() for name in ("seen", "app/a.txt", "app/sub/b.md")]
+    assert contents == ["one.txt\n", "tree/a.txt\n", "tree/sub/b.md\n"]
+    assert not list(root.glob(".vagga*"))
 
 
 def test_holes_take_no_space_in_the_image_or_any_cache(build, project):

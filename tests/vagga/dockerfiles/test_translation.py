@@ -42,6 +42,14 @@ def translate(tmp_path):
         ("COPY --exclude=a outside /", "3:1: the symlink `outside` leads to no file of the build context"),
         ("COPY --parents outside/staged /", "3:1: the symlink `outside/staged`"),
         ("COPY --chmod=rwx file /", "3:1: `--chmod=rwx` is not a mode"),
+        ("ENV A=${B:?why}", "3:1: `B` needs a value (why)"),
+        ("RUN --mount=type=disk true", "3:1: `disk` is not a type of mount"),
+        ("RUN --mount=type=secret true", "3:1: the mount names no secret"),
+        ("ONBUILD FROM base", "3:1: `ONBUILD FROM` is not allowed"),
+        ("COPY --from=late a b\nFROM base AS late\nFROM 1", "3:1: the stage `late` is defined later"),
+        ("RUN --mount=type=cache,from=first,target=/a true\nCOPY --from=first /a /a", "4:1: reading a stage after"),
+        ("ADD --unpack=false file /", "3:1: `ADD --unpack`"),
+        ("ADD --exclude=a file /", "3:1: `ADD --exclude`"),
         ("COPY file", "3:1: COPY needs a source and a destination"),
         ("RUN --mount=from=first,target=/a,rw true\nCOPY --from=first /a /a", "4:1: reading a stage after"),
     ],
@@ -71,8 +79,25 @@ def test_quoted_text_stays_and_an_empty_instruction_goes(translate, text, expect
     assert translate(text)[0] == expected
 
 
+@pytest.mark.parametrize(
+    ("text", "ending"),
+    [
+        ("WORKDIR new", '"/srv/new/"]'),
+        ("WORKDIR new\nCOPY file .", "COPY file ."),
+        ("ARG APP=/other\nRUN true", 'ENV APP="/srv/app"'),
+        ("EXPOSE 53/UDP\nCOPY absent* /", "EXPOSE 53/udp"),
+        ("RUN --mount=Type=tmpfs,dst='a b',size=1m true", '"type=tmpfs,target=/srv/a b,tmpfs-size=1m" true'),
+        ("RUN --mount=type=secret,dst=/a/b,required true", "type=secret,target=/a/b,required=true,id=b true"),
+        ("ONBUILD RUN --mount=target=a,readonly true\nFROM 1", "RUN --mount=type=bind,target=/srv/a true"),
+        ('SHELL ["python", "-c"]\nRUN <<"1"\npass\n1', r'RUN ["python", "-c", "pass\n"]'),
+    ],
+)
+def test_what_buildah_would_misread_is_rewritten(translate, text, ending):
+    assert translate(text, (1, 33))[0].endswith(ending)
+
+
 def test_the_base_image_gives_the_directory_variables_and_volumes(translate):
-    line, volumes = translate("VOLUME $APP/media\nRUN --mount=type=cache,target=.cache true")
+    line, volumes = translate("VOLUME $APP/media\nRUN --mount=type=cache,target=.cache true", (1, 33))
     assert (line, volumes) == ("RUN --mount=type=cache,target=/srv/.cache true", {"/var/lib/db", "/srv/app/media"})
 
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol
 
 from manor.config.units import parse_duration
 from manor.vagga.errors import ConfigurationError
-from manor.vagga.inputs.dockerfile_words import expand
+from manor.vagga.inputs.dockerfile_words import MissingVariable, expand, split
 
 KEYWORDS: Final = (
     "ADD", "ARG", "CMD", "COPY", "ENTRYPOINT", "ENV", "EXPOSE", "FROM", "HEALTHCHECK", "LABEL", "MAINTAINER", "ONBUILD",
@@ -24,7 +24,9 @@ KEYWORDS: Final = (
 )  # fmt: skip
 _SOURCE: Final = re.compile(r"(?<=[-=,]from=)[^\s,]+")  # `--from=X`, `--mount=type=bind,from=X`
 _START_INTERVAL: Final = re.compile(r"--start-interval=(\S*)\s+")
-_HEREDOC: Final = re.compile(r"""'[^']*'|"[^"]*"|(?<![^\s0-9])<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
+_HEREDOC: Final = re.compile(r"""'[^']*'|"[^"]*"|(?<![^\s0-9])<<(-?)(["'\\]|(?=[A-Za-z_]))(\w[\w.-]*)\2?""")
+_INSTRUCTION: Final = re.compile(r"""(?i)\s*(ONBUILD\s+)?(\S*)\s*((?:--(?:"[^"]*"|'[^']*'|\S)++\s+)*)(.*)""")
+_BACKTICK: Final = re.compile(r"(?i)(?:[ \t]*#[ \t]*(?:syntax|check)[ \t]*=.*\n)*[ \t]*#[ \t]*escape[ \t]*=[ \t]*`")
 
 
 class BaseImage(NamedTuple):
@@ -42,6 +44,7 @@ class Instruction(NamedTuple):
     flags: str
     rest: str
     heredocs: list[str]
+    script: str | None = None  # of a RUN whose here-documents were inlined for a POSIX shell
 
 
 class Heredoc(NamedTuple):
@@ -56,12 +59,15 @@ class Rewriter(Protocol):
 
     def rewrite(self, one: Instruction) -> list[Instruction]: ...
 
+    def end_stage(self) -> list[Instruction]: ...
+
 
 @dataclass(slots=True)
 class _Stage:
     name: str
     base: BaseImage
     body: list[Instruction] = field(default_factory=list)
+    triggers: list[Instruction] = field(default_factory=list)  # ONBUILD; they start the body of each child stage
 
 
 @dataclass(slots=True)
@@ -115,13 +121,18 @@ class ParsedDockerfile:
 
     def __init__(self, text: str, file: str, target: str | None, args: Mapping[str, str]) -> None:
         self._file = file
-        self.escape = "`" if re.match(r"(?i)(?:#.*=.*\n){0,3}#\s*escape\s*=\s*`", text) else "\\"
+        self.escape = "`" if _BACKTICK.match(text) else "\\"
         self.given_args, self.global_args = dict(args), dict(args)
         self._preamble: list[Instruction] = []
         self._stages: list[_Stage] = []
         self._by_name: dict[str, int] = {}
-        for instruction in self._instructions(text):
-            self._add(instruction, args)
+        for instruction, is_trigger in self._instructions(text):
+            if not is_trigger:
+                self._add(instruction, args)
+            elif self._stages and instruction.keyword not in ("FROM", "ONBUILD", "MAINTAINER"):
+                self._stages[-1].triggers.append(instruction)
+            else:
+                raise self.error(instruction.line, f"`ONBUILD {instruction.keyword}` is not allowed here; remove it")
         if not self._stages:
             raise self.error(1, "there is no FROM instruction; add one")
         if target is not None and target.lower() not in self._by_name:
@@ -133,6 +144,8 @@ class ParsedDockerfile:
             for line, source in self._sources(self._stages[number]) if number in self._needed else ():
                 if self._is_stage(source.name, before=number):
                     self._needed.add(self._by_name[source.name.lower()])
+                elif line != self._stages[number].body[0].line and self._by_name.get(source.name.lower(), 0) > number:
+                    raise self.error(line, f"the stage `{source.name}` is defined later; move it above this one")
                 elif source.name != "scratch":
                     self.images[source] = line
         used = [one for number in sorted(self._needed) for one in self._stages[number].body]
@@ -152,7 +165,8 @@ class ParsedDockerfile:
         Older buildah leaves bind mounts out of its cache keys, so their `digest` is added as an ARG. It is called
         with a path of the context, or with None if the source is a stage or an image.
         """
-        lines = ["# escape=`"] * (self.escape == "`") + [f"ARG {one.rest}" for one in self._preamble]
+        lines = ["# escape=`"] * (self.escape == "`")
+        lines += [f"ARG {one.rest}" for one in self._preamble if rewriter is None]
         for number in sorted(self._needed):
 
             def rename(source: BaseImage, number: int = number) -> str:
@@ -170,7 +184,10 @@ class ParsedDockerfile:
                 one._replace(flags=_SOURCE.sub(lambda found: rename(BaseImage(self._expand(found[0]))), one.flags))
                 for one in stage.body[1:]
             ]
-            for one in body if rewriter is None else [new for old in body for new in rewriter.rewrite(old)]:
+            if rewriter is not None:
+                body = [new for old in body for new in rewriter.rewrite(old)]
+                body += rewriter.end_stage()
+            for one in body:
                 flags = re.sub(r"--link(=\w+)?\s+", "", one.flags)  # a caching hint that older buildah rejects
                 flags = _START_INTERVAL.sub("", flags)
                 if digests := [digest(source) for source in _bind_sources(flags)]:
@@ -223,7 +240,7 @@ class ParsedDockerfile:
         return states[max(self._needed)].copies
 
     def _add(self, instruction: Instruction, args: Mapping[str, str]) -> None:
-        line, keyword, flags, rest, _ = instruction
+        line, keyword, flags, rest = instruction[:4]
         if keyword == "FROM":
             found = re.fullmatch(r"(?i)(\S+)(?:\s+AS\s+(\S+))?", self._expand(rest))
             if found is None:
@@ -232,6 +249,9 @@ class ParsedDockerfile:
             stage = _Stage((found[2] or "").lower(), BaseImage(found[1], platform[1] if platform else None))
             self._by_name |= dict.fromkeys(filter(None, (stage.name, str(len(self._stages)))), len(self._stages))
             self._stages.append(stage)
+            base = self._base(len(self._stages) - 1)
+            stage.body = [instruction, *(self._stages[base].triggers if isinstance(base, int) else ())]
+            return
         if self._stages:
             self._stages[-1].body.append(instruction)
             return
@@ -239,8 +259,15 @@ class ParsedDockerfile:
             raise self.error(line, f"{keyword} comes before the first FROM; move it below")
         self._preamble.append(instruction)
         try:
-            for name, _, value in (word.partition("=") for word in shlex.split(rest, comments=True)):
-                self.global_args[name] = args.get(name, self._expand(value))
+            words = itertools.takewhile(lambda word: word[0] != "#", split(rest, self.escape))
+            for name, has_default, value in (word.partition("=") for word in words):
+                shlex.split(value)  # checks the quotes
+                if has_default and name not in args:
+                    self.global_args[name] = expand(value, self.global_args, self.escape, is_strict=True)
+                elif name not in args:
+                    self.global_args.pop(name, None)
+        except MissingVariable as error:
+            raise self.error(line, str(error)) from None
         except ValueError:
             raise self.error(line, "a quote is not closed; close it") from None
 
@@ -271,26 +298,28 @@ class ParsedDockerfile:
     def _expand(self, text: str, variables: Mapping[str, str] | None = None) -> str:
         return expand(text, self.global_args if variables is None else variables, self.escape)
 
-    def _instructions(self, text: str) -> Iterator[Instruction]:
+    def _instructions(self, text: str) -> Iterator[tuple[Instruction, bool]]:
+        """Yield each instruction, and whether ONBUILD precedes it."""
         lines = enumerate(re.split(r"\r\n|\n|\r", text), start=1)
         code = ((number, line.rstrip()) for number, line in lines if line.strip() and line.lstrip()[0] != "#")
         for number, line in code:
             parts = [line.lstrip()]
             while parts[-1].endswith(self.escape):
                 parts[-1:] = [parts[-1][:-1], next(code, (0, ""))[1]]
-            found = re.fullmatch(r"\s*(\S*)\s*((?:--\S+\s+)*)(.*)", "".join(parts))
+            found = _INSTRUCTION.fullmatch("".join(parts))
             assert found is not None
-            if (keyword := found[1].upper()) not in KEYWORDS:
-                raise self.error(number, f"unknown instruction {found[1][:20]!r}; is a `\\` missing on the line above?")
+            onbuild, word, flags, rest = found.groups()
+            if (keyword := word.upper()) not in KEYWORDS:
+                raise self.error(number, f"unknown instruction {word[:20]!r}; is a `\\` missing on the line above?")
             heredocs = []
-            for dash, _, end in _HEREDOC.findall(found[3]) if keyword in ("RUN", "COPY", "ADD") else ():
+            for dash, _, end in _HEREDOC.findall(rest) if keyword in ("RUN", "COPY", "ADD") else ():
                 while end:
                     if (following := next(lines, None)) is None:
                         raise self.error(number, f"the here-document does not end; add a line `{end}`")
                     heredocs.append(following[1])
                     if following[1].lstrip("\t" if dash else "") == end:
                         break
-            yield _inline_heredocs(Instruction(number, keyword, found[2], found[3].rstrip(), heredocs))
+            yield _inline_heredocs(Instruction(number, keyword, flags, rest.rstrip(), heredocs)), bool(onbuild)
 
     def error(self, line: int, text: str) -> ConfigurationError:
         return ConfigurationError(f"{self._file}:{line}:1: {text}")
@@ -316,7 +345,7 @@ def _go_duration(text: str) -> float:
 
 
 def _bind_sources(flags: str) -> Iterator[str | None]:
-    for mount in re.findall(r"--mount=(\S+)", flags.replace('"', "")):
+    for mount in (flag.partition("=")[2].replace('"', "") for flag in split(flags) if flag.startswith("--mount=")):
         options = dict(option.partition("=")[::2] for option in mount.split(","))
         if options.get("type", "bind") == "bind":
             yield None if "from" in options else options.get("source") or options.get("src") or "."
@@ -332,5 +361,6 @@ def _inline_heredocs(instruction: Instruction) -> Instruction:
         lines = [line.lstrip("\t" if whole[1] else "") for line in heredocs[:-1]]
         if lines and lines[0].startswith("#!"):
             return instruction
-    escaped = re.sub(r"[\\'\n<]", lambda found: f"\\{ord(found[0]):04o}", "\n".join(lines))
-    return instruction._replace(rest=f"eval \"$(printf %b '{escaped}')\"", heredocs=[])
+    script = "\n".join(lines)
+    escaped = re.sub(r"[\\'\n<]", lambda found: f"\\{ord(found[0]):04o}", script)
+    return instruction._replace(rest=f"eval \"$(printf %b '{escaped}')\"", heredocs=[], script=script)

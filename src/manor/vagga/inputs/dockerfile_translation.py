@@ -14,7 +14,9 @@ from typing import Final
 from manor.vagga.errors import ConfigurationError
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs import dockerfile_words as words
+from manor.vagga.inputs.dockerfile_mounts import BadMount, mount_options
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, Instruction, ParsedDockerfile, heredoc_files
+from manor.vagga.inputs.mount_guard import LINKS, TARGETS_KEPT_SINCE, link_script, redirect_mounts
 from manor.vagga.inputs.staged_context import CannotStage, StagedContext
 
 STAGED: Final = "vagga-staged"  # the name of the second context
@@ -25,14 +27,14 @@ PRIVATE_WRITES_SINCE: Final = (1, 39)  # before, writes to a bind mount change i
 ELSEWHERE: Final = "or use `--builder docker`"
 
 _FLAGS: Final = {
-    "ADD": ("chown", "chmod", "link", "checksum"),
+    "ADD": ("chown", "chmod", "link", "checksum", "keep-git-dir"),
     "COPY": ("chown", "chmod", "link", "from", "parents", "exclude"),
     "RUN": ("mount", "network", "security"),
     "HEALTHCHECK": ("interval", "timeout", "start-period", "start-interval", "retries"),
 }
-_TARGET: Final = ("target", "dst", "destination")
+_ROOT: Final = ("", "0", "root")
 _GIT_SOURCE: Final = re.compile(r"git@|(?:git|ssh)://|https?://.*\.git(?:[#?]|$)")
-_PATTERN_VARIABLE: Final = r"\$\{\w+(?:[#%/]|[-+?])(?:[^{}]|\{\w+\})*\}"
+_PATTERN_VARIABLE: Final = r"\$\{\w+(?:[#%/]|[-+]|:?\?)(?:[^{}]|\{\w+\})*\}"
 
 Flags = list[tuple[str, str]]
 
@@ -47,6 +49,9 @@ class _Scope:
     volumes: set[str]
     shell: list[str] | None = None
     arguments: dict[str, str] = field(default_factory=dict)
+    shadowed: dict[str, str] = field(default_factory=dict)  # the image's values of variables that a later ARG hides
+    is_workdir_pending: bool = False  # buildah has not created it yet
+    has_shell: bool = False  # a RUN has relied on one
 
     @property
     def variables(self) -> dict[str, str]:
@@ -73,6 +78,7 @@ class Translation:
         self._scopes: dict[int, _Scope] = {}
         self._scope = _Scope({}, "/", "", set())
         self._written_stages: set[str] = set()
+        self._cache_stages: set[str] = set()
 
     @property
     def volumes(self) -> set[str]:
@@ -88,117 +94,179 @@ class Translation:
                 config.variables, config.working_dir or "/", config.user or "", set(config.volumes or ()), config.shell
             )
         self._scopes[number] = self._scope
-        return [  # Docker passes them on to a stage that is built on another
-            f"ARG {name}" if name in self._parsed.given_args else f'ARG {name}="{self._escaped(value)}"'
-            for name, value in self._scope.arguments.items()
-        ]
+        if isinstance(base, BaseImage) and base.name == "scratch":
+            given = self._parsed.given_args
+            if (architecture := base.architecture or given.get("TARGETARCH")) != given.get("BUILDARCH"):
+                return [f"ARG VAGGA_FOR_{architecture}=1"]  # or buildah would reuse another architecture's steps
+        # Docker passes them on to a stage that is built on another.
+        return [f"ARG {self._argument(name)}" for name in self._scope.arguments]
+
+    def end_stage(self) -> list[Instruction]:
+        restored, self._scope.shadowed = self._scope.shadowed, {}
+        self._scope.environment |= restored
+        return [*self._create_workdir(), *(_env(name, value) for name, value in restored.items())]
 
     def rewrite(self, one: Instruction) -> list[Instruction]:
+        try:
+            return self._rewrite(one)
+        except (CannotStage, BadMount, words.MissingVariable) as error:
+            raise self._parsed.error(one.line, str(error)) from None
+
+    def _rewrite(self, one: Instruction) -> list[Instruction]:
         flags = [(name, value) for name, _, value in (flag[2:].partition("=") for flag in words.split(one.flags))]
         for name, _ in flags:
             if name not in _FLAGS.get(one.keyword, ()):
                 raise self._refuse(one, f"`{one.keyword} --{name}`", "remove it")
-        if one.keyword not in ("RUN", "CMD", "ENTRYPOINT", "HEALTHCHECK", "SHELL", "ONBUILD"):
+        if one.keyword not in ("RUN", "CMD", "ENTRYPOINT", "HEALTHCHECK", "SHELL"):
+            if self._parsed.escape == "`" and {"`", "\\"} & set(one.rest):
+                raise self._refuse(one, "a backtick or backslash here after `# escape`", "remove that directive")
             literal = partial(self._literal, one)
             one = one._replace(rest=words.replace_variables(one.rest, _PATTERN_VARIABLE, literal, self._parsed.escape))
         arguments = words.split(one.rest, self._parsed.escape)
-        try:
-            match one.keyword:
-                case "ARG":
-                    return self._declare(one, arguments)
-                case "ENV":
-                    self._set_environment(one, arguments)
-                case "USER":
-                    self._scope.user = self._expand(one.rest)
-                case "VOLUME":
-                    self._scope.volumes.update(map(self._expand, arguments))
-                    return []
-                case "EXPOSE":
-                    ports = [port for argument in arguments for port in self._expand(argument).split()]
-                    return [one._replace(rest=" ".join(map(_without_range, ports)))] if ports else []
-                case "SHELL":
-                    self._scope.shell = arguments
-                case "CMD" | "ENTRYPOINT" if self._scope.shell and words.json_form(one.rest) is None:
-                    return [one._replace(rest=json.dumps([*self._scope.shell, one.rest]))]
-                case "WORKDIR":
-                    return self._change_directory(one)
-                case "RUN":
-                    return [self._run(one, flags)]
-                case "COPY" | "ADD":
-                    return [self._copy(one, flags, arguments)]
-        except CannotStage as error:
-            raise self._parsed.error(one.line, str(error)) from None
+        match one.keyword:
+            case "ARG":
+                return [new for argument in arguments for new in self._declare(one._replace(rest=argument))]
+            case "ENV":
+                self._set_environment(one, arguments)
+            case "USER":
+                created = self._create_workdir()
+                self._scope.user = self._expand(one.rest)
+                return [*created, one]
+            case "VOLUME":
+                self._scope.volumes.update(map(self._expand, arguments))
+                return []
+            case "EXPOSE":
+                ports = [port for argument in arguments for port in self._expand(argument).lower().split()]
+                return [one._replace(rest=" ".join(map(_without_range, ports)))] if ports else []
+            case "SHELL":
+                self._scope.shell = arguments
+            case "CMD" | "ENTRYPOINT" if self._scope.shell and words.json_form(one.rest) is None:
+                return [one._replace(rest=json.dumps([*self._scope.shell, one.rest]))]
+            case "WORKDIR":
+                return self._change_directory(one)
+            case "RUN":
+                self._scope.is_workdir_pending = False
+                return self._run(one, flags)
+            case "COPY" | "ADD":
+                return self._add_files(one, flags, arguments)
         return [one]
 
-    def _declare(self, one: Instruction, arguments: list[str]) -> list[Instruction]:
-        for name, has_default, default in (argument.partition("=") for argument in arguments):
+    def _declare(self, one: Instruction) -> list[Instruction]:
+        """Takes a single variable, because older buildah reads only the first."""
+        scope, (name, has_default, default) = self._scope, one.rest.partition("=")
+        value = self._parsed.given_args.get(name)
+        if value is None:
             value = self._expand(default) if has_default else self._parsed.global_args.get(name)
-            if (value := self._parsed.given_args.get(name, value)) is not None:
-                self._scope.arguments[name] = value
-        return [one._replace(rest=argument) for argument in arguments]  # older buildah reads only the first
+        if value is None:
+            return [one]
+        scope.arguments[name] = value
+        if scope.environment.get(name, value) != value:  # in BuildKit it wins over an earlier ENV, during the build
+            scope.shadowed.setdefault(name, scope.environment[name])
+            scope.environment[name] = value
+            return [_env(name, value)]
+        return [one if has_default else one._replace(rest=self._argument(name))]
+
+    def _argument(self, name: str) -> str:
+        return name if name in self._parsed.given_args else f'{name}="{_escaped(self._scope.arguments[name])}"'
 
     def _set_environment(self, one: Instruction, arguments: list[str]) -> None:
         if arguments and "=" not in arguments[0]:  # ENV NAME VALUE
             arguments = [f"{arguments[0]}={one.rest.removeprefix(arguments[0]).lstrip()}"]
         pairs = (argument.partition("=") for argument in arguments)
-        self._scope.environment |= {self._expand(name): self._expand(value) for name, _, value in pairs}
+        for name, value in [(self._expand(name), self._expand(value)) for name, _, value in pairs]:
+            self._scope.environment[name] = value
+            self._scope.shadowed.pop(name, None)
 
     def _change_directory(self, one: Instruction) -> list[Instruction]:
-        """Docker creates the directory at once, for the current user."""
+        """Docker creates the directory at once, for the current user. For root, a later step usually does that."""
+        steps = self._create_workdir()
         self._scope.workdir = self._scope.absolute(self._expand(one.rest))
-        if self._scope.user in ("", "0", "root"):
-            return [one]
-        paths = self._paths(f"{self._staged.documents({})}/", f"{self._scope.workdir.rstrip('/')}/")
-        return [Instruction(one.line, "COPY", f"--from={STAGED} --chown={self._scope.user} ", paths, []), one]
+        self._scope.is_workdir_pending = self._scope.workdir != "/"
+        if self._scope.user not in _ROOT:
+            steps += self._create_workdir(self._scope.user)
+        return [*steps, one]
 
-    def _run(self, one: Instruction, flags: Flags) -> Instruction:
+    def _create_workdir(self, owner: str = "0") -> list[Instruction]:
+        if not self._scope.is_workdir_pending:
+            return []
+        self._scope.is_workdir_pending = False
+        paths = _paths(f"{self._staged.documents({})}/", f"{self._scope.workdir}/")
+        return [Instruction(0, "COPY", f"--from={STAGED} --chown={owner} ", paths, [])]
+
+    def _run(self, one: Instruction, flags: Flags) -> list[Instruction]:
+        shell = (self._scope.shell or ["sh"])[0]
+        self._scope.has_shell |= shell.endswith("sh") and words.json_form(one.rest) is None
         mounts = []
         for name, value in flags:
             if name == "mount":
-                mounts.append((name, self._mount(one, self._expand(value))))
+                mounts.append(self._mount(one, self._expand(value)))
             elif value not in ("default", "host", "sandbox"):
                 raise self._refuse(one, f"`RUN --{name}={value}`", "remove it")
         if one.heredocs:  # a script with its own interpreter; others have become shell commands
             document = heredoc_files(one)[0]
             directory = self._staged.documents({document.name: document.text}, 0o755)
             one = one._replace(rest=f"{SCRIPTS}/{directory}/{document.name}", heredocs=[])
-        return one._replace(flags=_written(mounts))
+        elif one.script is not None and self._scope.shell:  # newer buildah would take `<<` for another document
+            one = one._replace(rest=json.dumps([*self._scope.shell, f"{one.script}\n"]).replace("<", r"\u003c"))
+        targets = redirect_mounts(mounts) if self._version < TARGETS_KEPT_SINCE else {}
+        texts = (",".join(f"{name}={value}" if value else name for name, value in mount.items()) for mount in mounts)
+        one = one._replace(flags=_written([("mount", text) for text in texts]))
+        return [*self._create_links(targets), one] if targets else [one]
 
-    def _mount(self, one: Instruction, text: str) -> str:
-        options = {"type": "bind"} | dict(option.partition("=")[::2] for option in text.split(","))
+    def _create_links(self, targets: dict[str, str]) -> list[Instruction]:
+        """See `mount_guard.py`. Without a shell to look, every target counts as existing."""
+        if not self._scope.has_shell:
+            return [Instruction(0, "COPY", f"--from={STAGED} ", _paths(self._staged.symlinks(targets), LINKS), [])]
+        script = f"{SCRIPTS}/{self._staged.documents({'prepare-mounts': link_script(targets)})}/prepare-mounts"
+        step = Instruction(0, "RUN", "", json.dumps(["/bin/sh", script]), [])
+        if self._scope.user in _ROOT:
+            return [step]
+        return [Instruction(0, "USER", "", "0", []), step, Instruction(0, "USER", "", self._scope.user, [])]
+
+    def _mount(self, one: Instruction, text: str) -> dict[str, str]:
+        options = mount_options(text)
         if "env" in options and self._version < SECRET_VARIABLES_SINCE:
             raise self._refuse(one, "a secret in `env=`", "read it from /run/secrets", SECRET_VARIABLES_SINCE)
-        targets = [options.pop(name) for name in _TARGET if name in options]
-        if targets or options["type"] not in ("secret", "ssh"):
-            options["target"] = self._scope.absolute("".join(targets[-1:]))
-        if options.get("sharing") == "private":  # builds of one Dockerfile take turns anyway
-            options["sharing"] = "locked"
-        self._check_unwritten(one, options.get("from"))
-        if {options.pop(name, "false") for name in ("rw", "readwrite")} != {"false"}:
-            options["rw"] = ""
-            if options["type"] == "bind" and self._version < PRIVATE_WRITES_SINCE:
-                self._keep_writes_private(options)
-        return ",".join(f"{name}={value}" if value else name for name, value in options.items())
+        if "target" in options or options["type"] not in ("secret", "ssh"):
+            options["target"] = self._scope.absolute(options.get("target", ""))
+        if options["type"] != "cache":
+            self._check_unwritten(one, options.get("from"))
+        elif "from" in options and "ro" not in options:
+            self._cache_stages.add(options["from"])
+        if "rw" in options and self._version < PRIVATE_WRITES_SINCE:
+            self._keep_writes_private(options)
+        return options
 
     def _keep_writes_private(self, options: dict[str, str]) -> None:
         if "from" in options:
             self._written_stages.add(options["from"])
         else:
-            source = options.pop("src", None) or options.get("source") or "."
+            source = options.get("source") or "."
             options |= {"from": STAGED, "source": self._staged.private_copy(source)}
 
     def _check_unwritten(self, one: Instruction, source: str | None) -> None:
+        if source in self._cache_stages:
+            raise self._refuse(one, "reading a stage after it was mounted as a cache", "give the cache its own stage")
         if source in self._written_stages:
             what = "reading a stage after it was mounted with `rw`"
             raise self._refuse(one, what, "copy its files instead of mounting them", PRIVATE_WRITES_SINCE)
 
-    def _copy(self, one: Instruction, flags: Flags, arguments: list[str]) -> Instruction:
-        flags = [(name, self._expand(value)) for name, value in flags if name != "link"]
-        given = dict(flags)
-        self._check_unwritten(one, given.get("from"))
+    def _add_files(self, one: Instruction, flags: Flags, arguments: list[str]) -> list[Instruction]:
         if len(arguments) < 2:
             raise self._parsed.error(one.line, f"{one.keyword} needs a source and a destination; add them")
         *sources, destination = map(self._expand, arguments)
+        names = dict(flags).keys()
+        if names.isdisjoint(("from", "parents")) and all(map(self._staged.is_unmatched_wildcard, sources)):
+            return []
+        target = self._scope.absolute(destination) + "/" * (destination.endswith("/") or destination == ".")
+        if names.isdisjoint(("chown", "chmod")) and target.startswith(f"{self._scope.workdir}/"):
+            self._scope.is_workdir_pending = False
+        return [*self._create_workdir(), self._copy(one, flags, sources, destination)]
+
+    def _copy(self, one: Instruction, flags: Flags, sources: list[str], destination: str) -> Instruction:
+        flags = [(name, self._expand(value)) for name, value in flags if name not in ("link", "keep-git-dir")]
+        given = dict(flags)
+        self._check_unwritten(one, given.get("from"))
         if "checksum" in given and self._version < CHECKSUM_SINCE:
             raise self._refuse(one, "`ADD --checksum`", "check the file with `RUN sha256sum -c`", CHECKSUM_SINCE)
         if one.keyword == "ADD" and any(map(_GIT_SOURCE.match, sources)):
@@ -218,38 +286,45 @@ class Translation:
         else:
             source = self._staged.copy(sources, parents=parents, exclude=exclude, symbolic_mode=symbolic_mode)
         kept = [(name, value) for name, value in kept if name != "from" and not (name == "chmod" and symbolic_mode)]
-        return Instruction(one.line, "COPY", _written([("from", STAGED), *kept]), self._paths(source, destination), [])
+        return Instruction(one.line, "COPY", _written([("from", STAGED), *kept]), _paths(source, destination), [])
 
     def _documents(self, one: Instruction, source_count: int, symbolic_mode: str) -> str:
         documents = heredoc_files(one)
         if len(documents) != source_count:
             raise self._refuse(one, "a here-document beside other sources", "copy them separately")
         texts = {
-            name: text if is_literal else words.expand(text, self._scope.variables, is_document=True)
+            name: text if is_literal else words.expand(text, self._scope.variables, is_document=True, is_strict=True)
             for name, text, is_literal in documents
         }
         directory = self._staged.documents(texts, symbolic_mode=symbolic_mode)
         return f"{directory}/{documents[0].name if len(documents) == 1 else ''}"
 
-    def _escaped(self, text: str, also: str = "") -> str:
-        escape = self._parsed.escape
-        return "".join(escape + character if character in f'$"{escape}{also}' else character for character in text)
-
-    def _paths(self, *paths: str) -> str:
-        return json.dumps([self._escaped(path, "'") for path in paths])
-
     def _expand(self, text: str) -> str:
-        return words.expand(text, self._scope.variables, self._parsed.escape)
+        return words.expand(text, self._scope.variables, self._parsed.escape, is_strict=True)
 
     def _literal(self, one: Instruction, variable: str) -> str:
         """The value of a form of `${…}` that older buildah lacks."""
         if not re.fullmatch(r"[\w@%+=:,./~^-]*", value := self._expand(variable)):
+            if required := re.match(r"\$\{(\w+):?\?", variable):
+                return f"${{{required[1]}}}"
             raise self._refuse(one, f"`{variable}` with special characters in its value", "compute it in a RUN")
         return value
 
     def _refuse(self, one: Instruction, what: str, remedy: str, since: tuple[int, ...] = ()) -> ConfigurationError:
         cause = f"needs buildah {since[0]}.{since[1]}" if since else "is not supported by buildah"
         return self._parsed.error(one.line, f"{what} {cause}; {remedy}, {ELSEWHERE}")
+
+
+def _escaped(text: str, also: str = "") -> str:
+    return "".join(f"\\{character}" if character in f'$"\\{also}' else character for character in text)
+
+
+def _paths(*paths: str) -> str:
+    return json.dumps([_escaped(path, "'") for path in paths])
+
+
+def _env(name: str, value: str) -> Instruction:
+    return Instruction(0, "ENV", "", f'{name}="{_escaped(value)}"', [])
 
 
 def _without_range(port: str) -> str:

@@ -8,7 +8,13 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from manor.vagga.errors import ConfigurationError
+
 _NAME: Final = re.compile(r"\$(\w+)|\$\{(\w+)(:?[-+?]|##?|%%?|//?|(?=\}))")
+
+
+class MissingVariable(ConfigurationError):
+    """`${NAME?}` has no value. The message lacks its position."""
 
 
 def json_form(text: str) -> list[str] | None:
@@ -41,15 +47,19 @@ def replace_variables(text: str, pattern: str, replace: Callable[[str], str], es
     return "".join(parts)
 
 
-def expand(text: str, variables: Mapping[str, str], escape: str = "\\", *, is_document: bool = False) -> str:
-    """Substitute variables and remove quotes. In a here-document, quotes are text."""
-    return _Reader(text, variables, escape, is_document).read()
+def expand(
+    text: str, variables: Mapping[str, str], escape: str = "\\", *, is_document: bool = False, is_strict: bool = False
+) -> str:
+    """Substitute variables and remove quotes. In a here-document, quotes are text. `is_strict` enforces `${A?}`."""
+    return _Reader(text, variables, escape, is_document, is_strict).read()
 
 
 class _Reader:
-    def __init__(self, text: str, variables: Mapping[str, str], escape: str, is_document: bool) -> None:
+    def __init__(
+        self, text: str, variables: Mapping[str, str], escape: str, is_document: bool, is_strict: bool
+    ) -> None:
         self._text, self._variables, self._escape, self._is_document = text, variables, escape, is_document
-        self._at = 0
+        self._at, self._is_strict = 0, is_strict
 
     def read(self, until: str = "", *, is_quoted: bool = False, is_pattern: bool = False) -> str:
         """Read up to one of the characters of `until`, and stop before it."""
@@ -99,6 +109,8 @@ class _Reader:
                 return value if is_set else word
             case "+":
                 return word if is_set else ""
+            case "?" if self._is_strict and not is_set:
+                raise MissingVariable(f"`{name}` needs a value{word and f' ({word})'}; set it in `args`")
             case "#" | "##":
                 return value[_prefix_length(value, _wildcards(word), longest=operator == "##") :]
             case "%" | "%%":

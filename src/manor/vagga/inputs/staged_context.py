@@ -35,6 +35,15 @@ class StagedContext:
         _change_modes(self._root / name, symbolic_mode)
         return name
 
+    def symlinks(self, targets: Mapping[str, str]) -> str:
+        """Create symlinks by their relative paths, in one directory."""
+        self._count += 1
+        for path, target in targets.items():
+            link = self._root / str(self._count) / path
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(target)
+        return str(self._count)
+
     def private_copy(self, source: str) -> str:
         """Return a copy of a file or directory that may be changed."""
         return self.copy([glob.escape(source)], is_private=True)
@@ -60,6 +69,11 @@ class StagedContext:
         _change_modes(target, symbolic_mode)
         is_one_file = not parents and len(matches) == 1 and matches[0][1] and (target / matches[0][1]).exists()
         return f"{target.name}/{matches[0][1] if is_one_file else ''}"
+
+    def is_unmatched_wildcard(self, source: str) -> bool:
+        if not glob.has_magic(source) or {"\\", ":"} & set(source):  # an escape or a URL
+            return False
+        return not glob.glob(_inside(source).replace("[^", "[!"), root_dir=self._context, include_hidden=True)
 
     def _matches(self, source: str, *, parents: bool) -> Iterator[tuple[Path, str]]:
         """Yield what a source names, with its path below the destination."""
