@@ -4,10 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.model import Diagnostics
 from manor.delivery.build_protocol import VERSION, BuildHost
-from manor.deployment.architectures import choose_architecture
+from manor.deployment.architectures import choose_architecture, project_architecture, record_if_rebuilt
 from manor.deployment.node_build import NodeBuild, choose_node
 from manor.deployment.release import DeployFailed
+from manor.verwalter.models import NodeInfo, NodeReport
 
 MIXED = {"a": "amd64", "b": "arm64", "c": "arm64"}
 ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
@@ -21,11 +24,57 @@ ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
         (MIXED, {"daemons": {"web": {}}}, ["a"], "amd64"),
         (MIXED, ON_AMD64, [], "amd64"),
         ({"a": "amd64"}, ON_AMD64, [], "amd64"),
-        ({"b": "arm64"}, ON_AMD64, [], None),
+        ({"b": "arm64"}, ON_AMD64, [], "arm64"),
+        ({"a": "amd64"}, {}, [], "amd64"),
+        ({}, {}, [], None),
     ],
 )
 def test_a_project_stays_where_it_runs_or_takes_the_majority(nodes, running, used, expected):
     assert choose_architecture(nodes, running, used) == expected
+
+
+def constraint(text):
+    return f"deploy: {{placement: {{constraints: ['{text}']}}}}"
+
+
+def choose(directory, web, volumes=None, running=None):
+    (directory / "compose.yaml").write_text(
+        f"services:\n  db: {{image: db, volumes: ['data:/data']}}\n  web: {{image: web, {web}}}\nvolumes: {{data: }}"
+    )
+    facts = {name: {"cpu_architecture": MIXED[name], "labels": {"gpu": name == "a"}} for name in MIXED}
+    nodes = {name: NodeInfo(report=NodeReport(id=name, hostname=name, at=0, machine=facts[name])) for name in MIXED}
+    project = load_project(directory, {}, Selection(name="shop"), Diagnostics())
+    return project_architecture(project, nodes, {"volumes": volumes}, running or {})
+
+
+@pytest.mark.parametrize(
+    ("web", "volumes", "running", "expected"),
+    [
+        (constraint("node.hostname == a"), {}, {}, "amd64"),
+        (constraint("node.labels.gpu == true"), {}, {}, "amd64"),
+        (constraint("node.hostname != a"), {}, ON_AMD64, "arm64"),
+        (constraint("node.hostname != b"), {}, ON_AMD64, "amd64"),
+        (constraint("node.hostname == absent"), {}, {}, "arm64"),
+        ("platform: linux/amd64", {}, {}, "amd64"),
+        ("platform: linux/arm64", {"data": "a"}, {}, "amd64"),
+        ("platform: linux/arm64", {"data": "dead"}, {"daemons": {"db": {"architecture": "amd64"}}}, "amd64"),
+    ],
+)
+def test_volumes_constraints_and_platform_outweigh_the_majority(tmp_path, web, volumes, running, expected):
+    assert choose(tmp_path, web, volumes, running) == expected
+
+
+def test_services_that_are_tied_to_two_architectures_are_refused(tmp_path):
+    cause = r"compose.yaml:3:\d+: `web` needs arm64 .* but `db` needs amd64 \(its volume `data` is on a\)"
+    with pytest.raises(DeployFailed, match=cause):
+        choose(tmp_path, constraint("node.hostname == b"), {"data": "a"})
+
+
+@pytest.mark.parametrize(("image", "expected"), [("web.1", None), ("web.2", "amd64")])
+def test_an_older_project_gets_its_record_with_the_next_change(image, expected):
+    release = {"daemons": {"web": {"image": image}}}
+    record_if_rebuilt(release, {"daemons": {"web": {"image": "web.1"}}}, {"a": "amd64"})
+    assert release["daemons"]["web"].get("architecture") == expected
 
 
 class Agent:

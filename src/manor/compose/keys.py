@@ -83,7 +83,8 @@ _CLUSTER_ONLY: Final = {
 _HARMLESS: Final = {
     "attach develop stdin_open tty": "they concern a developer's terminal",
     "logging": "manor collects and rotates all logs",
-    "platform pull_policy pull_refresh_after": "images are pulled for the nodes' architecture, and again with `--pull`",
+    "platform": "images are for the nodes' architecture; it only chooses in a cluster that has several",
+    "pull_policy pull_refresh_after": "images are pulled once, and again with `--pull`",
 }
 _WARNED: Final = {
     "labels annotations label_file deploy.labels build.labels": "nothing in manor reads labels",

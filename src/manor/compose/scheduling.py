@@ -26,7 +26,7 @@ def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
     options = {
         "instances": _instances(service),
         "after": awaited_daemons(service, services),
-        "placement": _placement(service),
+        "placement": declare_placement(service),
         "resources": given({"cpu": reserved.cpus, "memory": reserved.memory}),
         "update-order": "stop-first" if has_fixed_ports else service.spec.deploy.update_config.order,
         "aliases": ports.aliases(service),
@@ -141,7 +141,7 @@ def _instances(service: Service) -> Any:
     return {"autoscale": rules}
 
 
-def _placement(service: Service) -> Data:
+def declare_placement(service: Service) -> Data:
     placement, require = service.spec.deploy.placement, []
     for index, constraint in enumerate(placement.constraints):
         path = ("deploy", "placement", "constraints", index)

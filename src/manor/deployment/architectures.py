@@ -3,11 +3,28 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
 
+from manor.compose.mounts import volume_name
+from manor.compose.parser.model import Diagnostics, Project
+from manor.compose.scheduling import declare_placement
+from manor.compose.service import Service
+from manor.deployment.release import DeployFailed
 from manor.verwalter.models import NodeInfo
+from manor.verwalter.scheduler.roles.declaration import holds
 from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
+
+
+class _Pin(NamedTuple):
+    """Why a service can run on only one architecture."""
+
+    architecture: str
+    key: tuple[str, ...]  # below `services`
+    reason: str
+
+    def __str__(self) -> str:
+        return f"`{self.key[0]}` needs {self.architecture} ({self.reason})"
 
 
 def node_architectures(nodes: Mapping[str, NodeInfo]) -> dict[str, str]:
@@ -16,22 +33,79 @@ def node_architectures(nodes: Mapping[str, NodeInfo]) -> dict[str, str]:
     return {name: str(architecture) for name, architecture in reported.items() if architecture}
 
 
+def project_architecture(
+    project: Project, nodes: Mapping[str, NodeInfo], role: Mapping[str, Any], running: Mapping[str, Any]
+) -> str | None:
+    """Volumes and constraints decide, then `platform`, then `choose_architecture`. Raises DeployFailed."""
+    by_node, volumes = node_architectures(nodes), role.get("volumes") or {}
+    available = set(by_node.values())
+    if len(available | _recorded(running)) > 1:
+        pins = [*_volume_pins(project, by_node, volumes, running), *_constraint_pins(project, nodes)]
+        if other := next((pin for pin in pins if pin.architecture != pins[0].architecture), None):
+            raise DeployFailed(
+                f"{project.at('services', *other.key)}: {other}, but {pins[0]}, and a project is built for one "
+                "architecture; place both on the same one, or split the project"
+            )
+        if pins:
+            return pins[0].architecture
+        platforms = (str(service.get("platform")).split("/") for service in project.data["services"].values())
+        if len(requested := available & {word for platform in platforms for word in platform}) == 1:
+            return requested.pop()
+    return choose_architecture(by_node, running, {*(role.get("nodes") or ()), *volumes.values()})
+
+
+def _volume_pins(
+    project: Project, nodes: Mapping[str, str], hosts: Mapping[str, str], running: Mapping[str, Any]
+) -> Iterator[_Pin]:
+    for name, service in project.spec.services.items():
+        process = _processes(running).get(name, {})
+        declared = (mount.source for mount in service.volumes if mount.source in project.spec.volumes)
+        volumes = {volume_name(project, key) for key in declared}
+        volumes.update(process.get("named_volumes", ()), process.get("shipped_volumes", ()))
+        for volume in sorted(volumes & hosts.keys()):
+            if architecture := nodes.get(hosts[volume], process.get("architecture")):  # a dead node reports none
+                yield _Pin(architecture, (name, "volumes"), f"its volume `{volume}` is on {hosts[volume]}")
+
+
+def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterator[_Pin]:
+    by_node = node_architectures(nodes)
+    labels = {host: _labels(node.report.machine) for host, node in nodes.items() if node.report}
+    for name in project.spec.services:
+        # The compiler reports bad constraints.
+        if rules := declare_placement(Service(name, project, Diagnostics())).get("require"):
+            hosts = [host for host in by_node if all(holds(rule, host, labels[host]) for rule in rules)]
+            if len(allowed := {by_node[host] for host in hosts}) == 1:
+                key = (name, "deploy", "placement", "constraints")
+                yield _Pin(allowed.pop(), key, "its constraints allow no other node")
+
+
+def _labels(machine: Mapping[str, Any]) -> dict[str, str]:
+    labels = (machine.get("labels") or {}).items()
+    return {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in labels}
+
+
 def choose_architecture(nodes: Mapping[str, str], running: Mapping[str, Any], used: Collection[str]) -> str | None:
     """Keep that of the running release, else take the most common among the `used` nodes, else among all.
 
-    None if there is nothing to choose: all nodes are alike, and the running release has no record.
+    None if all nodes are alike and the running release has no record: adding one would make it a new release.
     """
-    counts = Counter(nodes.values())
-    recorded = {process.get("architecture") for process in _processes(running)} & counts.keys()
-    if len(counts) < 2 and not recorded:
+    counts, recorded = Counter(nodes.values()), _recorded(running)
+    if not counts or (len(counts) == 1 and _processes(running) and not recorded):
         return None
     in_use = Counter(nodes[name] for name in used if name in nodes)
     return max(sorted(counts), key=lambda name: (name in recorded, in_use[name], counts[name]))
 
 
 def record_architecture(release: dict[str, Any], architecture: str) -> None:
-    for process in _processes(release):
+    for process in _processes(release).values():
         process["architecture"] = architecture
+
+
+def record_if_rebuilt(release: dict[str, Any], running: Mapping[str, Any], nodes: Mapping[str, str]) -> None:
+    """Add the missing record to a release that is new anyway, before a node of another architecture joins."""
+    new, old = ({process.get("image") for process in _processes(one).values()} for one in (release, running))
+    if new != old and not _recorded(release) and len(available := set(nodes.values())) == 1:
+        record_architecture(release, available.pop())
 
 
 def describe_restriction(nodes: Mapping[str, str], architecture: str | None) -> str | None:
@@ -41,5 +115,9 @@ def describe_restriction(nodes: Mapping[str, str], architecture: str | None) -> 
     return f"a project is built for one architecture, here {architecture}, so it does not run on {', '.join(excluded)}"
 
 
-def _processes(release: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return [process for kind in ("daemons", "commands") for process in (release.get(kind) or {}).values()]
+def _recorded(release: Mapping[str, Any]) -> set[str]:
+    return {process["architecture"] for process in _processes(release).values() if process.get("architecture")}
+
+
+def _processes(release: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    return {**(release.get("daemons") or {}), **(release.get("commands") or {})}
