@@ -51,7 +51,7 @@ class _ClusterFacts(msgspec.Struct, kw_only=True):
 
     encryptor: Encryptor
     architecture: str | None = None  # None: this machine's
-    restricted_to: str | None = None  # the architecture, in a cluster that has several
+    restricted_to: str | None = None  # the architecture that the release records
     own_sandbox: bool = False
     allowances: Allowances | None = None
     volumes: list[str] | None = None
@@ -77,6 +77,7 @@ class ComposeDeployment:
         self.vagga_file = self._generated / "vagga.yaml"
         self._facts = _ClusterFacts(encryptor=Encryptor(role=self.name))
         self._orphans: dict[str, str] = {}
+        self._node_architectures: dict[str, str] = {}
         self.native: NativeProject | None = None  # set by `prepare`
         self._mounted: dict[str, dict[str, Path]] = {}  # by daemon or command
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
@@ -84,7 +85,7 @@ class ComposeDeployment:
 
     @property
     def restricted_to(self) -> str | None:
-        """The architecture that `prepare` chose, in a cluster that has several."""
+        """The architecture that `prepare` chose, if any."""
         return self._facts.restricted_to
 
     def show(self, what: str, cluster: str) -> str:
@@ -169,6 +170,7 @@ class ComposeDeployment:
         for notice in (*notices, *self._hostname_notices(release.metadata)):
             if notice not in self._announced:
                 display.say(notice)
+        architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)
         extend_up_timeout(release)
         limit_patience(release)
         return release
@@ -224,9 +226,8 @@ class ComposeDeployment:
 
     def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: Mapping[str, Any], display: Display) -> None:
         facts, by_node = self._facts, architectures.node_architectures(nodes)
-        chosen = facts.restricted_to = architectures.choose_architecture(
-            by_node, facts.current, present.get("nodes") or ()
-        )
+        self._node_architectures = by_node
+        chosen = facts.restricted_to = architectures.project_architecture(self.project, nodes, present, facts.current)
         if chosen is not None:
             facts.architecture = None if chosen == ARCHITECTURES.get(os.uname().machine) else chosen
         if restriction := architectures.describe_restriction(by_node, chosen):

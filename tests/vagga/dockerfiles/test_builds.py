@@ -135,6 +135,7 @@ def test_old_steps_are_deleted_while_those_of_every_current_stage_stay_cached(bu
         [layers] = project.root.glob(".vagga/.cache/buildah/*/data/storage/overlay")
         counts.append(len(list(layers.glob("*/diff/a.txt"))))
     assert len(results) == 1
+    assert len(list(layers.glob("*/diff/base?"))) == BUILDS_KEPT + 1
     assert counts == [*range(1, BUILDS_MAX + 1), BUILDS_KEPT, BUILDS_KEPT + 1]
 
 

@@ -62,4 +62,4 @@ def record_build(cache: Path, history_file: Path, variant: str, steps: list[str]
         )
     except (OSError, msgspec.MsgspecError):  # the size limit still applies
         return []
-    return [image.id for image in images if not image.names and image.id[:ID_DIGITS] not in used]
+    return [image.id for image in images if used.isdisjoint((image.id[:ID_DIGITS], *image.names))]

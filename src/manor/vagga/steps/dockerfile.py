@@ -272,6 +272,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
                 remove_tree(export / BLOBS / name)
             restore_holes((blob for blob in result.iterdir() if blob.name not in old_blobs), cache / "storage")
+            steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
             if unused := record_build(cache, cache.parent / "builds.json", f"{self.target} {self.architecture}", steps):
                 # Deleting an image also deletes its unused parents, so buildah reports some as missing.
                 remove = ["sh", "-c", 'buildah rmi -- "$@" > /dev/null 2>&1 || true', "sh", *reversed(unused)]
