@@ -64,7 +64,7 @@ def _populate(root: Path) -> None:
         (root / "etc" / name).write_text(f"{text}\n")
     for name, numbers in DEVICES.items():
         make_device(root / "dev" / name, *numbers)
-    (root / "var").mkdir()
+    (root / "var").mkdir(exist_ok=True)  # manor may be installed below it
     for name, link in {"dev/fd": "/proc/self/fd", "var/tmp": "/disk/tmp"}.items():
         (root / name).symlink_to(link)
     for name, kind, flags, options in (

@@ -21,7 +21,7 @@ from manor.delivery import build_protocol as protocol
 from manor.delivery.batches import decode_batch, read_batch
 from manor.delivery.build_protocol import File, Reply
 from manor.delivery.manifest import Manifest, build, hash_file
-from manor.delivery.names import check_id, is_relative_path
+from manor.delivery.names import check_id, check_image_name, is_relative_path
 from manor.delivery.upload import object_opener
 from manor.deployment.build_context import IMAGE_FILES, describe_file
 from manor.kernel.files import remove_tree
@@ -109,7 +109,8 @@ class Worker:
         return Reply()
 
     def _image(self, name: str) -> Path:
-        return (self._copy.root / ".vagga" / name.rpartition(".")[0]).resolve().parent
+        check_image_name(name, 1)
+        return self._copy.root / ".vagga/.roots" / name
 
     def _start(self, request: protocol.Build) -> None:
         self._copy.complete()

@@ -13,6 +13,7 @@ from typing import Final
 from manor.compose.parser.model import Data
 from manor.config.errors import ManorError
 from manor.delivery.build_protocol import File
+from manor.delivery.layers import LAYER_FILE
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.file_selection import FileFilter, parse_rules
@@ -23,6 +24,7 @@ from manor.vagga.inputs.registry_logins import registry_of
 IMAGE_FILES: Final = (
     "files", "uid_map", "gid_map",
     *(f"root/config/{name}.yaml" for name in ("service", "image", "before-deploy", "before-deploy-image")),
+    f"root/{LAYER_FILE}",
 )  # fmt: skip
 
 

@@ -25,6 +25,7 @@ from manor.delivery import build_protocol as protocol
 from manor.delivery.batches import BatchQueue, read_batch
 from manor.delivery.names import check_image_name
 from manor.delivery.progress import Display, say_detail, show_row
+from manor.delivery.source import shared_layers
 from manor.delivery.spread import Spread
 from manor.deployment.build_context import IMAGE_FILES, BuildContext
 from manor.deployment.build_images import LAST_LINES, show_progress
@@ -112,7 +113,7 @@ class NodeBuild:
         }
         sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])
         self._ask(protocol.Build(dump({"containers": containers}), sorted({*role.images.values()}), refresh, sealed))
-        paths = {name.rpartition(".")[0]: self._describe(name) for name in self._follow()}
+        paths = self._describe_all(self._follow())
         show_row(self._display, "build", "ready")
         images = {process: paths[container] for process, container in role.images.items()}
         return msgspec.structs.replace(role, image=paths[role.image], images=images)
@@ -169,15 +170,25 @@ class NodeBuild:
             if reply.images is not None:
                 return reply.images
 
-    def _describe(self, name: str) -> str:
-        """Store an image's configs and file list, in place of those of its earlier versions."""
-        check_image_name(name, 1)
+    def _describe_all(self, names: list[str]) -> dict[str, str]:
+        """Describe the images and their layers in place of earlier versions. Return their roots by container."""
         directory = self._compose.vagga_file.parent / "on-node"
         if directory.is_symlink():
             directory.unlink()
+        roots = {name: self._describe(name, directory) for name in names}
+        layers = {layer for root in roots.values() for layer in shared_layers(root)}
+        for layer in layers:
+            if not (directory / layer / IMAGE_FILES[-1]).exists():  # the file list of a base has megabytes
+                self._describe(layer, directory)
+        current = {*roots, *layers}
         for earlier in directory.glob("*"):
-            if earlier.name != name and earlier.stem == Path(name).stem:
+            if earlier.name not in current and earlier.stem in {Path(name).stem for name in current}:
                 shutil.rmtree(earlier, ignore_errors=True)
+        return {Path(name).stem: str(root) for name, root in roots.items()}
+
+    def _describe(self, name: str, directory: Path) -> Path:
+        """Store an image's configs and file list, and return its root."""
+        check_image_name(name, 1)
         for file, content in self._ask(protocol.Describe(name)).files.items():
             if file in IMAGE_FILES:
                 path = directory / name / file
@@ -185,7 +196,7 @@ class NodeBuild:
                     raise DeployFailed(f"{directory} has a symbolic link; remove it")
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content)
-        return str(directory / name / "root")
+        return directory / name / "root"
 
     def _ask(self, message: protocol.Message) -> protocol.Reply:
         if (reply := self._exchange(message)).error:
