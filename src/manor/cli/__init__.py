@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final
 
@@ -90,11 +90,22 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name not in SUBCOMMANDS:
         print(_unknown(name), file=sys.stderr)
         return USAGE
+    if argv is not None:  # a library call must leave its caller's process as it is
+        return _load(name)(rest)
+    with contextlib.ExitStack() as stack:
+        if name == "deploy" and sys.platform == "linux":
+            from manor.vagga.standby import standing_by
+
+            stack.enter_context(standing_by())
+        with importing():
+            command = _load(name)
+        return command(rest)
+
+
+def _load(name: str) -> Callable[[list[str]], int]:
     module, _, function = SUBCOMMANDS[name][0].partition(":")
-    with importing() if argv is None else contextlib.nullcontext():  # a caller's objects must stay collectable
-        command = getattr(import_module(module), function)
-    status: int = command(rest)
-    return status
+    command: Callable[[list[str]], int] = getattr(import_module(module), function)
+    return command
 
 
 def _with_command_first(words: list[str]) -> list[str]:

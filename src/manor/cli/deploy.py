@@ -7,7 +7,6 @@ deliver the images, start the update and follow it to its end.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
@@ -35,7 +34,6 @@ from manor.deployment.updates import begin, destination, update_target
 from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
 from manor.vagga.builder_choice import BuilderKind, add_builder_option
-from manor.vagga.standby import Standby, standby
 
 
 def _arguments(parser: Parser) -> None:
@@ -73,9 +71,7 @@ def _run(context: Context) -> int:
 def deploy(options: argparse.Namespace, display: Display) -> int:
     found = find_project(Path.cwd())
     if found is None or not found[1].roles or options.file:
-        may_build = sys.platform == "linux" and not (options.show or options.no_build or options.rollback)
-        with standby() if may_build else contextlib.nullcontext() as vagga:
-            return _deploy_compose(options, options.cluster or (found and found[1].cluster), display, vagga)
+        return _deploy_compose(options, options.cluster or (found and found[1].cluster), display)
     directory, project = found
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
@@ -101,9 +97,7 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
     return Safeguard(reads, directory, choose_reaction(strict=given.get("strict", False), may_ask=may_ask), display)
 
 
-def _deploy_compose(
-    options: argparse.Namespace, cluster_name: str | None, display: Display, vagga: Standby | None
-) -> int:
+def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
     from manor.compose.parser.loader import NoComposeFile
     from manor.deployment.compose_project import ComposeDeployment
 
@@ -146,7 +140,7 @@ def _deploy_compose(
             release.deliver_images = on_node.deliver
             safeguard.check_releases([release])
             return _roll_out(options, cluster, reads, [release], display)
-    build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file, vagga)
+    build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
     releases = [compose.release(role, display)]
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)

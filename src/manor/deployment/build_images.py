@@ -17,7 +17,7 @@ from manor.delivery.progress import Display, QuietDisplay, show_row
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed
 from manor.vagga.builder_choice import BuilderKind, builds_on_node, requested_builder
-from manor.vagga.standby import Standby
+from manor.vagga.standby import run_in_standby
 
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
@@ -40,7 +40,6 @@ def build_roles(
     roles: Mapping[str, ProjectRole],
     display: Display,
     file: Path | None = None,
-    waiting: Standby | None = None,
 ) -> bool:
     """Build, and return True. A dry run builds too: only the result tells which services would change."""
     if sys.platform != "linux":
@@ -53,24 +52,21 @@ def build_roles(
         raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")
     command += [f"--builder={builder}"] if builder else []
     images = [image for role in roles.values() for image in (*role.images.values(), role.image)]
-    build(directory, images, display, command + ["--refresh"] * options.pull, waiting)
+    build(directory, images, display, command + ["--refresh"] * options.pull)
     return True
 
 
-def build(
-    directory: Path,
-    images: Sequence[str],
-    display: Display,
-    command: Sequence[str] = ("_build",),
-    waiting: Standby | None = None,
-) -> None:
+def build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str] = ("_build",)) -> None:
     """Build the images with vagga, which skips those that are up to date. Its cleanup continues in the background."""
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
         return
     last: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
     is_built, builders = threading.Event(), set[str]()
-    running = (_run_vagga if waiting is None else waiting.run)(directory, [*command, *containers])
+    running = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
+        [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE, text=True, errors="replace",
+    )  # fmt: skip
 
     def relay() -> None:
         assert running.stderr is not None
@@ -108,13 +104,6 @@ def show_progress(display: Display, line: str) -> None:
         show_row(display, "build", line[:100])
     else:
         show_row(display, "build", "running" if isinstance(display, QuietDisplay) else line)
-
-
-def _run_vagga(directory: Path, arguments: Sequence[str]) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [_vagga(), *arguments], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-        text=True, errors="replace",
-    )  # fmt: skip
 
 
 def _vagga() -> str:

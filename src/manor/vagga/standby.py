@@ -12,37 +12,34 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from importlib import import_module
-from pathlib import Path
 
 from manor.kernel.startup import importing
 
-
-class Standby:
-    """The caller's side."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process, self.is_used = process, False
-
-    def run(self, directory: Path, arguments: Sequence[str]) -> subprocess.Popen[str]:
-        """Return the process, whose output the caller reads, and for which it waits."""
-        assert self._process.stdin is not None
-        self.is_used = True
-        with contextlib.suppress(BrokenPipeError), self._process.stdin as pipe:  # its stderr says why it has exited
-            json.dump([str(directory), dict(os.environ), list(arguments)], pipe)
-        return self._process
+_waiting: list[subprocess.Popen[str]] = []
 
 
 @contextlib.contextmanager
-def standby() -> Iterator[Standby]:
+def standing_by() -> Iterator[None]:
+    """Start the process, and kill it after the block unless `run_in_standby` has taken it."""
     pipe, command = subprocess.PIPE, [sys.executable, "-Pm", "manor.vagga.standby"]
-    process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace")
-    waiting = Standby(process)
+    _waiting.append(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace"))
     try:
-        yield waiting
+        yield
     finally:
-        if not waiting.is_used:
-            with process:
+        if _waiting:
+            with _waiting.pop() as process:
                 process.kill()
+
+
+def run_in_standby(directory: os.PathLike[str], arguments: Sequence[str]) -> subprocess.Popen[str] | None:
+    """Return the process, if one was waiting. The caller reads its output and waits for it."""
+    if not _waiting:
+        return None
+    process = _waiting.pop()
+    assert process.stdin is not None
+    with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # its stderr says why it has exited
+        json.dump([os.fspath(directory), dict(os.environ), list(arguments)], pipe)
+    return process
 
 
 def main() -> int:

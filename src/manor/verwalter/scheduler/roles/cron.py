@@ -13,8 +13,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from croniter import CroniterBadDateError, croniter
-
 from manor.config.units import parse_duration
 
 _NICKNAMES: Final = {
@@ -40,6 +38,8 @@ def schedule_problem(schedule: str) -> str | None:
         return str(error)
     if interval_ms is not None:
         return None if interval_ms >= 1000 else "the interval must be at least one second"
+    from croniter import croniter  # late: it takes 20 ms, and most projects have no schedule
+
     fields = _fields(schedule)
     if len(fields) == 5 and croniter.is_valid(" ".join(fields)):
         return None
@@ -87,6 +87,8 @@ def _candidates(schedule: str, zone: ZoneInfo, now: int, *, forward: bool) -> It
 
 
 def _matches(expression: str, start: datetime, *, forward: bool) -> Iterator[datetime]:
+    from croniter import CroniterBadDateError, croniter
+
     times, local = croniter(expression, start, day_or=False), start
     while abs(local - start) < _HORIZON:
         try:
