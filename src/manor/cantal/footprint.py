@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import os
 from typing import Final
+
+from manor.kernel.heap import trim as trim
+from manor.kernel.heap import use_one_arena
 
 _NUMPY_ENVIRONMENT: Final = {
     "OPENBLAS_NUM_THREADS": "1",  # otherwise one idle thread per CPU
     "NUMPY_MADVISE_HUGEPAGE": "0",  # huge pages make the unused part of a chunk resident
 }
-_M_ARENA_MAX: Final = -8
-_LIBC = ctypes.CDLL(None)
 
 
 def prepare() -> None:
     """Call before numpy is imported, and before any thread starts."""
-    if hasattr(_LIBC, "mallopt"):
-        _LIBC.mallopt(_M_ARENA_MAX, 1)  # the GIL serialises allocation anyway
+    use_one_arena()
     _import_with("numpy", _NUMPY_ENVIRONMENT)
 
 
@@ -37,9 +36,3 @@ def _import_with(module: str, environment: dict[str, str]) -> None:
     for name in environment:
         del os.environ[name]
     os.environ.update(saved)
-
-
-def trim() -> None:
-    """Return freed heap memory, such as a large query's, to the kernel."""
-    if hasattr(_LIBC, "malloc_trim"):
-        _LIBC.malloc_trim(0)

@@ -23,6 +23,7 @@ from manor.config.errors import ConfigError, ManorError
 from manor.http.connections import ConnectionLimiter
 from manor.http.service import AuditRecord, Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
+from manor.kernel import heap
 from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
 from manor.trust.requests import RequestVerifier
@@ -103,6 +104,7 @@ def run(options: Options, secrets: Secrets, warning: str | None) -> int:
 def _prepare_process() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
+    heap.use_one_arena()
     # A schedule is up to millions of objects without cycles, which the default thresholds would scan again and again.
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)

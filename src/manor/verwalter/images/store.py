@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.releases import Releases
+from manor.kernel import heap
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options
 
@@ -56,5 +57,7 @@ class ImageStore:
         return list(dict.fromkeys(found))
 
     def report_change(self) -> None:
+        """An image has arrived."""
+        _THREADS.submit(heap.trim)
         self.changed.set()
         self._reporter().look_at_images_soon()
