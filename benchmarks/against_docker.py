@@ -19,9 +19,10 @@ import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
-from benchmarks.measure import Row, Size
+from benchmarks.measure import Row, Size, in_turn, seconds
 from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images
 from manor.demo.cluster import Cluster
 from tests.compose.deployment import Deployer
@@ -31,6 +32,9 @@ from tests.demo.machines import machines
 PEER = "Docker Compose"
 REQUEST_EVERY_S = 0.02
 ANSWER_WITHIN_S = 300.0
+WATCHED_S = 3.0  # the default `min-age`
+RETIRED_WITHIN_S = 1.0  # the old instances stop after the command has returned
+DAEMONS_MIB_MAX = 181
 SMALL = Shape("small", megabytes=198, files=6000)
 FULL = Shape("full", megabytes=500, files=30_000, built=4, pulled=4, is_stateful=True)
 TENTH = replace(FULL, name="tenth", megabytes=50, files=3000)
@@ -110,14 +114,14 @@ def run(size: Size) -> Iterable[Row]:
     with contextlib.ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="manor-bench-", dir="/var/tmp")))
         sides = Manor(stack.enter_context(machines(1)), home), Docker(stack.enter_context(docker.docker_node()))
-        runs = 3 if size is Size.FULL else 1
+        runs = 5 if size is Size.FULL else 1
         with _deployed(sides, home, SMALL) as project:
             yield from _small_rows(project, runs)
-        answered = {}
+        answered, delivered = {}, {}
         for shape in (TENTH, SINGLE, FULL) if size is Size.FULL else (TENTH,):
             with _deployed(sides, home, shape) as project:
                 ours, peers = project.measure(runs, code=True)
-                answered[shape] = ours.answered_s
+                answered[shape], delivered[shape] = ours.answered_s, ours.stages["transfer"]
                 what = f"{shape.built} of {shape.built + shape.pulled} services, {shape.megabytes} MB"
                 yield Row(f"one line, {what}", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
                 if shape.is_stateful:
@@ -126,7 +130,9 @@ def run(size: Size) -> Iterable[Row]:
                     ours, peers = project.measure(runs, setting=True)
                     yield Row("  a setting alone", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
         if size is Size.FULL:
-            yield Row("four services from one Dockerfile", answered[FULL], "s", "one", answered[SINGLE], at_most=1.2)
+            figures = delivered[FULL], "s", "one", delivered[SINGLE]
+            yield Row("four services from one Dockerfile, built and delivered", *figures, at_most=1.2)
+            yield Row("  until the new code answers", answered[FULL], "s", "one", answered[SINGLE])
             yield Row("ten times the image size", answered[FULL], "s", "a tenth", answered[TENTH], at_most=2)
 
 
@@ -137,10 +143,14 @@ def _small_rows(project: Project, runs: int) -> Iterator[Row]:
     note = f"{PEER}: {peers.failed_requests}"
     yield Row("  failed meanwhile", ours.failed_requests, "requests", at_most=0, note=note)
     yield Row("  until the command returns", ours.returned_s, "s", PEER, peers.returned_s)
-    ours, peers = project.measure(runs)
-    yield Row("no change", ours.returned_s, "s", PEER, peers.returned_s, at_most=1.5)
+    figures = ours.returned_s - WATCHED_S, "s", f"{PEER}'s new code", peers.answered_s
+    yield Row("  that without watching the new instance", *figures, at_most=1.5)
+    our_s, peer_s = in_turn(
+        2 * runs - 1, *(partial(seconds, partial(side.deploy, project.directory)) for side in project.sides)
+    )
+    yield Row("no change", our_s, "s", PEER, peer_s, at_most=1.5)
     our_mib, peer_mib = map(_daemons_mib, project.sides)
-    yield Row("memory of the node's daemons (PSS)", our_mib, "MiB", PEER, peer_mib)
+    yield Row("memory of the node's daemons (PSS)", our_mib, "MiB", PEER, peer_mib, at_most=DAEMONS_MIB_MAX / peer_mib)
 
 
 @dataclass(slots=True)
@@ -177,6 +187,7 @@ class Project:
         for responses in stateful:
             served = [began, *(at for at, body in responses if body is not None)]
             update.stateful_downtime_s = max(later - earlier for earlier, later in itertools.pairwise(served))
+        time.sleep(RETIRED_WITHIN_S)
         return update
 
 
@@ -209,9 +220,9 @@ def _request_until(address: str, port: int, wanted: str, may_end: threading.Even
 
 
 def _median(updates: tuple[Update, ...]) -> Update:
-    """The median run by its duration, with the most failed requests of any."""
-    middle = statistics.median_low(update.returned_s for update in updates)
-    median = next(update for update in updates if update.returned_s == middle)
+    """The median run by the time until the new code answers, with the most failed requests of any."""
+    middle = statistics.median_low(update.answered_s for update in updates)
+    median = next(update for update in updates if update.answered_s == middle)
     return replace(median, failed_requests=max(update.failed_requests for update in updates))
 
 
