@@ -555,7 +555,7 @@ def test_auto_clean_catches_up_after_failures_and_deletes_superseded_pulls(proje
         write_layout(project.root / f"v{tag}", [layer(f"file{tag}")], Cmd=["/app"])
         project.config(f"""
             containers:
-              pinned: {{ setup: [!Image "oci:v0"] }}
+              pinned: {{ setup: [!Image {{ reference: "oci:v0", lithos-config: false }}] }}  # not the step of `app`
               app: {{ setup: [!Image "oci:v{tag}"], auto-clean: true }}
               broken: {{ setup: [!Container app, !Sh "false"] }}
         """)
