@@ -1,10 +1,14 @@
 """Serving objects to other nodes."""
 
+import asyncio
 import json
 
 import pytest
+from aiohttp import ClientSession, web
+from aiohttp.test_utils import RawTestServer
 
 from manor.delivery.errors import BadUsage
+from manor.verwalter.election.network import Peers
 from manor.verwalter.images.downloads import LEASE_S, DownloadSlots, read_objects
 
 
@@ -20,3 +24,16 @@ def test_two_nodes_download_at_a_time_and_a_dead_one_loses_its_slot():
 def test_only_bounded_ranges_of_objects_are_served(tmp_path, wanted):
     with pytest.raises(BadUsage):
         read_objects(tmp_path, json.dumps([wanted]).encode())
+
+
+def test_the_request_that_frees_a_slot_has_no_content_type_for_the_source_to_refuse():
+    async def respond(request):
+        return web.json_response(request.headers.get("Content-Type"))
+
+    async def release():
+        async with RawTestServer(respond) as source, ClientSession() as session:
+            peers, address = Peers(session, None, tls=False), f"{source.host}:{source.port}"
+            async with peers.request("POST", address, "/v1/delivery/objects/shop/id", to="source") as response:
+                return await response.json()
+
+    assert asyncio.run(release()) is None

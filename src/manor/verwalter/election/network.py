@@ -75,7 +75,10 @@ class Peers:
         if len(body) > COMPRESS_ABOVE_BYTES and not is_image_data:  # the signature covers its content
             body, sent["Content-Encoding"] = gzip.compress(body, compresslevel=1), "gzip"
         url = URL(f"{self._scheme}://{address}{path}", encoded=True)  # as sent: this is what was signed
-        return self.session.request(method, url, data=body or None, headers=sent, allow_redirects=False)
+        unwanted = () if body else ("Content-Type",)  # aiohttp calls an empty POST binary, which a JSON route refuses
+        return self.session.request(
+            method, url, data=body or None, headers=sent, skip_auto_headers=unwanted, allow_redirects=False
+        )
 
 
 class DownloadFailed(ManorError):
