@@ -49,3 +49,16 @@ def test_a_delivered_image_runs_with_its_owners_a_writable_root_and_a_volume(ful
             "755 0:0", "1777 0:0", "2750 999:998", "600 999:0", "640 0:42",
             f"volume {run} root 1", str(64 << 20), "No space", "listens", "1 65536",
         ]  # fmt: skip
+    run_layer_on_it(node)
+
+
+def run_layer_on_it(node):
+    script = "stat -c '%a %u:%g' /etc/private /data/new; ls /data; test ! -e /tmp; echo x >> /etc/private"
+    config = {"kind": "Command", "executable": "/bin/sh", "arguments": ["-ec", script], "writable-root": True}
+    top = "/var/lib/lithos/containers/db/db.2"
+    node.write(f"{top}/config/image.yaml", json.dumps(config))
+    node.write(f"{top}/data/new", "new")
+    node.write(f"{top}/.manor-attributes", "600 7:8 data/new")
+    node.write(f"{top}/.manor-layer", "manor-layer 1\nbelow db.1\ndeleted data\ndeleted tmp")
+    node.write("/etc/lithos/processes/db.yaml", "job: {kind: Command, image: db.2, config: /config/image.yaml}")
+    assert node.run("lithos_cmd --tee db job").splitlines() == ["640 0:42", "600 7:8", "new"]
