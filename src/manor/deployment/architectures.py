@@ -13,7 +13,7 @@ from manor.compose.service import Service
 from manor.deployment.release import DeployFailed
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.scheduler.roles.declaration import holds
-from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
+from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT, machine_labels
 
 
 class _Pin(NamedTuple):
@@ -69,7 +69,7 @@ def _volume_pins(
 
 def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterator[_Pin]:
     by_node = node_architectures(nodes)
-    labels = {host: _labels(node.report.machine) for host, node in nodes.items() if node.report}
+    labels = {host: machine_labels(node.report.machine) for host, node in nodes.items() if node.report}
     for name in project.spec.services:
         # The compiler reports bad constraints.
         if rules := declare_placement(Service(name, project, Diagnostics())).get("require"):
@@ -77,11 +77,6 @@ def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterato
             if len(allowed := {by_node[host] for host in hosts}) == 1:
                 key = (name, "deploy", "placement", "constraints")
                 yield _Pin(allowed.pop(), key, "its constraints allow no other node")
-
-
-def _labels(machine: Mapping[str, Any]) -> dict[str, str]:
-    labels = (machine.get("labels") or {}).items()
-    return {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in labels}
 
 
 def choose_architecture(nodes: Mapping[str, str], running: Mapping[str, Any], used: Collection[str]) -> str | None:

@@ -72,9 +72,9 @@ class Release:
 
     def times_of(self, image_name: str) -> dict[bytes, int] | None:
         """The file times of a Compose service's image, or of a layer. Other images are delivered without."""
-        if layer := self.layers().get(image_name):
-            return image_times(layer, {})
         root = self.root_of(image_name)
+        if root is None and (layer := self.layers().get(image_name)):
+            return image_times(layer, {})
         return None if root is None or image_name not in self.mounted else image_times(root, self.mounted[image_name])
 
     def contents(self) -> Version:

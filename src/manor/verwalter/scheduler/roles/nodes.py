@@ -71,7 +71,7 @@ def read_nodes(
     for host, value in sorted(nodes.items()):
         report = value.get("report") or {}
         machine = report.get("machine") or {}
-        labels = {key: _label(label) for key, label in (machine.get("labels") or {}).items()}
+        labels = machine_labels(machine)
         capacity = {key: float(amount) for key, amount in (machine.get("capacity") or {}).items()}
         reserved_ports: tuple[PortRange, ...] = ()
         reserved: dict[str, float] = {}
@@ -109,6 +109,11 @@ def read_nodes(
 def amounts(cpu: float | None, memory: int | None) -> dict[str, float]:
     given = {"cpu": cpu, "memory": memory}
     return {key: float(amount) for key, amount in given.items() if amount}
+
+
+def machine_labels(machine: Mapping[str, Any]) -> dict[str, str]:
+    """The labels that a node reports, as placement rules compare them."""
+    return {key: _label(label) for key, label in (machine.get("labels") or {}).items()}
 
 
 def _label(value: object) -> str:
