@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
 import pytest
 
-from manor.kernel import mounts, namespaces, netlink
+from manor.kernel import mounts, namespaces, netlink, vxlan
 from tests.kernel.own_namespaces import in_own_namespaces
 
 pytestmark = pytest.mark.system
@@ -153,3 +155,51 @@ def test_an_exception_in_another_namespace_comes_back() -> None:
         return "back"
 
     assert between_two_namespaces(story) == "back"
+
+
+def shown(command):
+    """What iproute2 reads back from the kernel."""
+    program, *words = command.split()
+    return json.loads(subprocess.run([program, "-json", "-details", *words], capture_output=True, check=True).stdout)
+
+
+def test_ports_routes_and_groups_are_as_requested():
+    def story(other):
+        netlink.create_bridge("br0", mac="02:ff:00:00:00:01")
+        netlink.create_veth("port", "eth1", other, "br0", isolated=True)
+        netlink.create_routed_veth("routed", "eth0", other, "10.2.0.2", "10.2.0.1", 77)
+        for _ in range(2):
+            netlink.route_to_loopback(["10.3.0.0/16"], source="10.2.0.1")
+        netlink.make_unreachable(["10.9.9.9"])
+        return {link["ifname"]: link for link in shown("ip link")}, shown("ip route")
+
+    links, routes = between_two_namespaces(story)
+    assert links["br0"]["address"] == "02:ff:00:00:00:01"
+    assert links["port"]["linkinfo"]["info_slave_data"]["isolated"] is True
+    assert (links["routed"]["group"], links["routed"]["address"]) == ("77", "02:4d:0a:02:00:02")
+    assert [tuple(map(route.get, ("type", "dst", "dev", "scope", "prefsrc"))) for route in routes] == [
+        ("unicast", "10.2.0.2", "routed", "link", None),
+        ("unicast", "10.3.0.0/16", "lo", "link", "10.2.0.1"),
+        ("unreachable", "10.9.9.9", None, "global", None),
+    ]
+
+
+def test_a_tunnel_follows_peers_that_move_and_leave():
+    local, moving, leaving = (vxlan.Endpoint(f"10.1.0.{n}", f"10.4.{n}.1", f"10.4.{n}.0/24") for n in (1, 2, 3))
+
+    def story(_other):
+        vxlan.create_link("vx", local, vni=5, port=4790, mtu=1400)
+        vxlan.add_peers("vx", [moving, leaving])
+        vxlan.add_peers("vx", [moving._replace(outer="10.1.0.9")])
+        for _ in range(2):
+            vxlan.remove_peer("vx", leaving)
+        return list(
+            map(shown, ("ip link show vx", "ip route", "ip neigh show nud permanent", "bridge fdb show dev vx"))
+        )
+
+    (link,), (route,), (neighbour,), (entry,) = between_two_namespaces(story)
+    options = link["linkinfo"]["info_data"]
+    assert (link["mtu"], *map(options.get, ("id", "local", "port", "learning"))) == (1400, 5, "10.1.0.1", 4790, False)
+    assert (route["dst"], route["gateway"], route["flags"]) == ("10.4.2.0/24", "10.4.2.1", ["onlink"])
+    assert (neighbour["dst"], neighbour["lladdr"]) == ("10.4.2.1", moving.mac)
+    assert (entry["mac"], entry["dst"]) == (moving.mac, "10.1.0.9")

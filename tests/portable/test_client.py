@@ -85,4 +85,4 @@ def test_the_locked_dependencies_have_macos_wheels(machine, python, monkeypatch)
     ]  # fmt: skip
     result = subprocess.run(command, cwd=sources.SHARE, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    assert "msgspec==" in result.stdout and "pyroute2==" not in result.stdout
+    assert "msgspec==" in result.stdout and "josepy==" not in result.stdout

@@ -9,7 +9,8 @@ files.py, file_systems.py        atomic writes, tree removal, locks and syncfs
 rooted_paths.py                  path resolution confined to a directory (openat2)
 fs_credentials.py                per-thread filesystem credentials
 inotify.py                       file change notification
-netlink.py, conntrack.py         links, addresses, routes and tracked connections
+netlink.py, vxlan.py             bridges, veth pairs and tunnels, made with rtnetlink.py
+conntrack.py                     tracked connections; netlink_messages.py has the framing for both
 sd_notify.py                     notifications to systemd
 threads.py                       interpreter setup for threaded programs
 syscalls.py, polyfills.py        libc through ctypes; functions that some Python builds lack

@@ -1,33 +1,36 @@
-"""Network links, addresses and routes, through netlink.
+"""Connect network namespaces with bridges, veth pairs and routes. `rtnetlink.py` makes the single changes.
 
-pyroute2 is imported lazily because the import is slow, and its errors are converted to OSError. Functions act on the
-calling thread's network namespace, except for arguments named `netns_fd`.
+Functions act on the calling thread's network namespace, except for arguments named `netns_fd`.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import ipaddress
-import os
 import socket
-import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from manor.kernel import namespaces
+from manor.kernel.netlink_messages import HEADER as HEADER
+from manor.kernel.netlink_messages import receive_messages as receive_messages
+from manor.kernel.rtnetlink import NAME_BYTES_MAX as NAME_BYTES_MAX
+from manor.kernel.rtnetlink import (
+    SCOPE_LINK,
+    Change,
+    add_link,
+    change_address,
+    change_route,
+    isolate_port,
+    set_mac,
+    veth_peer,
+)
+from manor.kernel.rtnetlink import delete_link as delete_link
+from manor.kernel.rtnetlink import set_master as set_master
+from manor.kernel.rtnetlink import set_up as set_up
 
-if TYPE_CHECKING:
-    from pyroute2 import IPRoute
-
-NAME_BYTES_MAX: Final = 15  # linux/if.h: IFNAMSIZ is 16 with the closing zero
 NETFILTER: Final = 12  # linux/netlink.h
-HEADER: Final = struct.Struct("IHHII")  # struct nlmsghdr: length, type, flags, sequence number, port
-
-_DATAGRAM_BYTES_MAX: Final = 65_536
-_RT_SCOPE_LINK: Final = 253
-_IFA_F_NODAD: Final = 0x02  # linux/if_addr.h: no duplicate detection, which would delay an IPv6 address by a second
 
 
 def create_bridge(name: str, address: str | None = None, *, mac: str | None = None) -> None:
@@ -35,17 +38,11 @@ def create_bridge(name: str, address: str | None = None, *, mac: str | None = No
 
     Without `mac` it borrows the MAC address of a port, which changes when that port is removed.
     """
-    with route_socket(name) as ip:
-        ip.link("add", ifname=name, kind="bridge")
-        try:
-            if mac is not None:
-                ip.link("set", index=_index(name), address=mac)
-            if address is not None:
-                _add_address(ip, _index(name), address)
-            ip.link("set", index=_index(name), state="up")
-        except BaseException:
-            ip.link("del", ifname=name)
-            raise
+    add_link(name, "bridge", mac=mac)
+    with _deleted_on_failure(name):
+        if address is not None:
+            change_address(Change.ADD, name, address)
+        set_up(name)
 
 
 def create_veth(
@@ -56,19 +53,13 @@ def create_veth(
     Isolated ports of a bridge do not reach each other. Neither link exists if this fails. The pair is removed
     together with the other namespace.
     """
-    with route_socket(host_name) as ip:
-        master = _index(bridge) if bridge is not None else None
-        ip.link("add", ifname=host_name, kind="veth", peer={"ifname": inner_name, "net_ns_fd": netns_fd})
-        try:
-            index = _index(host_name)
-            if master is not None:
-                ip.link("set", index=index, master=master)
-            if isolated:
-                ip.brport("set", index=index, isolated=1)
-            ip.link("set", index=index, state="up")
-        except BaseException:
-            ip.link("del", ifname=host_name)
-            raise
+    add_link(host_name, "veth", veth_peer(inner_name, netns_fd))
+    with _deleted_on_failure(host_name):
+        if bridge is not None:
+            set_master(host_name, bridge)
+        if isolated:
+            isolate_port(host_name)
+        set_up(host_name)
 
 
 def create_routed_veth(host_name: str, inner_name: str, netns_fd: int, address: str, gateway: str, group: int) -> None:
@@ -79,48 +70,38 @@ def create_routed_veth(host_name: str, inner_name: str, netns_fd: int, address: 
     """
 
     def configure_inside() -> None:
-        with route_socket(inner_name) as ip:
-            index = _index(inner_name)
-            ip.link("set", index=_index("lo"), state="up")
-            ip.link("set", index=index, state="up")
-            ip.addr("add", index=index, address=address, prefixlen=32)
-            ip.route("add", dst=f"{gateway}/32", oif=index, scope=_RT_SCOPE_LINK)
-            ip.route("add", dst="default", gateway=gateway, oif=index)
+        set_up("lo")
+        set_up(inner_name)
+        change_address(Change.ADD, inner_name, address)
+        change_route(Change.ADD, gateway, inner_name, scope=SCOPE_LINK)
+        _add_default_route(inner_name, gateway)
 
-    with route_socket(host_name) as ip:
-        mac = (b"\x02\x4d" + socket.inet_aton(address)).hex(":")  # udev would replace a random one a moment later
-        peer = {"ifname": inner_name, "net_ns_fd": netns_fd}
-        ip.link("add", ifname=host_name, kind="veth", address=mac, group=group, peer=peer)
-        with contextlib.suppress(FileNotFoundError):  # a kernel without IPv6
-            Path(f"/proc/sys/net/ipv6/conf/{host_name}/disable_ipv6").write_text("1")
-        index = _index(host_name)
-        ip.link("set", index=index, state="up")
-        ip.addr("add", index=index, address=gateway, prefixlen=32, scope=_RT_SCOPE_LINK)
-        ip.route("add", dst=f"{address}/32", oif=index, scope=_RT_SCOPE_LINK)
+    mac = (b"\x02\x4d" + socket.inet_aton(address)).hex(":")  # udev would replace a random one a moment later
+    add_link(host_name, "veth", veth_peer(inner_name, netns_fd), mac=mac, group=group)
+    disable_ipv6(host_name)
+    set_up(host_name)
+    change_address(Change.ADD, host_name, gateway, scope=SCOPE_LINK)
+    change_route(Change.ADD, address, host_name, scope=SCOPE_LINK)
     namespaces.in_network_namespace(netns_fd, configure_inside)
 
 
 def route_to_loopback(networks: Iterable[str], *, source: str) -> None:
     """Add the address `source` to `lo` and route the networks there. Idempotent."""
-    with route_socket("lo") as ip:
-        index = _index("lo")
-        ip.link("set", index=index, state="up")
-        ip.addr("replace", index=index, address=source, prefixlen=32, scope=_RT_SCOPE_LINK)
-        for network in networks:
-            ip.route("replace", dst=network, oif=index, prefsrc=source, scope=_RT_SCOPE_LINK)
+    set_up("lo")
+    change_address(Change.REPLACE, "lo", source, scope=SCOPE_LINK)
+    for network in networks:
+        change_route(Change.REPLACE, network, "lo", source=source, scope=SCOPE_LINK)
 
 
 def make_unreachable(addresses: Iterable[str]) -> None:
     """Add routes that make connections to these IPv4 addresses fail at once."""
-    with route_socket("lo") as ip:
-        for address in addresses:
-            ip.route("add", dst=f"{address}/32", type="unreachable")
+    for address in addresses:
+        change_route(Change.ADD, address, None)
 
 
 def delete_loopback_address(address: str) -> None:
     """Undo `route_to_loopback`. The kernel drops the routes once no link has their source address."""
-    with route_socket("lo") as ip:
-        ip.addr("del", index=_index("lo"), address=address, prefixlen=32)
+    change_address(Change.DELETE, "lo", address)
 
 
 def route_links() -> Iterator[tuple[ipaddress.IPv4Network, str]]:
@@ -130,35 +111,9 @@ def route_links() -> Iterator[tuple[ipaddress.IPv4Network, str]]:
         yield ipaddress.IPv4Network((socket.ntohl(int(destination, 16)), int(mask, 16).bit_count())), link
 
 
-def receive_messages(channel: socket.socket) -> Iterator[tuple[int, bytes]]:
-    """Receive one datagram from a netlink socket and yield the type and payload of each message in it."""
-    data, offset = channel.recv(_DATAGRAM_BYTES_MAX), 0
-    while offset + HEADER.size <= len(data):
-        length, kind, *_ = HEADER.unpack_from(data, offset)
-        yield kind, data[offset + HEADER.size : offset + length]
-        offset += (length + 3) & ~3
-
-
-def delete_link(name: str) -> bool:
-    """Delete a link, with its peer if it has one; False when there is none of that name."""
-    with route_socket(name) as ip:
-        found = ip.link_lookup(ifname=name)
-        if not found:
-            return False
-        ip.link("del", index=found[0])
-        return True
-
-
-def set_master(name: str, bridge: str | None) -> None:
-    """Attach a link to a bridge, or detach it."""
-    with route_socket(name) as ip:
-        ip.link("set", index=_index(name), master=0 if bridge is None else _index(bridge))
-
-
-def set_up(name: str) -> None:
-    """Bring a link up."""
-    with route_socket(name) as ip:
-        ip.link("set", index=_index(name), state="up")
+def disable_ipv6(name: str) -> None:
+    with contextlib.suppress(FileNotFoundError):  # a kernel without IPv6
+        Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").write_text("1")
 
 
 def configure(
@@ -170,22 +125,20 @@ def configure(
     """
 
     def inside() -> None:
-        with route_socket(name) as ip:
-            index = _index(name)
-            if mac is not None:
-                ip.link("set", index=index, address=mac)
-            ip.link("set", index=_index("lo"), state="up")
-            if address is not None:
-                _add_address(ip, index, address)
-            ip.link("set", index=index, state="up")
-            if gateway is not None:
-                ip.route("add", family=_family(gateway), dst="default", gateway=gateway, oif=index)
+        if mac is not None:
+            set_mac(name, mac)
+        set_up("lo")
+        if address is not None:
+            change_address(Change.ADD, name, address)
+        set_up(name)
+        if gateway is not None:
+            _add_default_route(name, gateway)
 
     namespaces.in_network_namespace(netns_fd, inside)
 
 
 def link_names() -> list[str]:
-    """The names of all links, by index. Avoids the slow import of pyroute2."""
+    """The names of all links, by index."""
     return [name for _index_, name in sorted(socket.if_nameindex())]
 
 
@@ -195,32 +148,13 @@ def routes_ipv4() -> list[str]:
 
 
 @contextlib.contextmanager
-def route_socket(name: str) -> Iterator[IPRoute]:
-    """A netlink socket of the calling thread's namespace; failures are raised as OSError about `name`."""
-    from pyroute2 import IPRoute
-    from pyroute2.netlink.exceptions import NetlinkError
-
-    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-        raise OSError(errno.EINVAL, f"the name of a link has 1 to {NAME_BYTES_MAX} bytes", name)
+def _deleted_on_failure(name: str) -> Iterator[None]:
     try:
-        with IPRoute() as ip:
-            yield ip
-    except NetlinkError as error:
-        raise OSError(error.code, os.strerror(error.code), name) from error
+        yield
+    except BaseException:
+        delete_link(name)
+        raise
 
 
-def _index(name: str) -> int:
-    try:
-        return socket.if_nametoindex(name)
-    except OSError:
-        raise OSError(errno.ENODEV, os.strerror(errno.ENODEV), name) from None
-
-
-def _add_address(ip: IPRoute, index: int, address: str) -> None:
-    parsed = ipaddress.ip_interface(address)
-    flags = _IFA_F_NODAD if parsed.version == 6 else 0
-    ip.addr("add", index=index, address=str(parsed.ip), prefixlen=parsed.network.prefixlen, flags=flags)
-
-
-def _family(address: str) -> int:
-    return socket.AF_INET6 if ipaddress.ip_address(address).version == 6 else socket.AF_INET
+def _add_default_route(link: str, gateway: str) -> None:
+    change_route(Change.ADD, "::/0" if ":" in gateway else "0.0.0.0/0", link, gateway=gateway)
