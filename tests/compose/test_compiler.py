@@ -192,6 +192,12 @@ def test_a_parallelism_of_zero_means_all_at_once(directory, other, batch):
 def test_batches_follow_without_a_delay_only_if_readiness_is_checked(directory, options, expected):
     release = Compiled(directory, f"services: {{a: {{image: x, scale: 3, {options}}}}}").native.release
     assert release["daemons"]["a"].get("min_age_once", False) is expected
+    assert release["daemons"]["a"].get("start_ahead", False) is expected
+
+
+def test_parallelism_limits_the_extra_instances(directory):
+    text = "services: {a: {image: x, scale: 3, expose: [80], deploy: {update_config: {parallelism: 1}}}}"
+    assert "start_ahead" not in Compiled(directory, text).native.release["daemons"]["a"]
 
 
 def test_taken_ports_and_domains_are_reported_with_their_lines_and_all_other_errors(directory):

@@ -104,6 +104,8 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
         daemon["patient"] = True
         if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
             daemon["min_age_once"] = True
+            if "batch" not in role["update"]:
+                daemon["start_ahead"] = True
     networks = sorted({network for service in services.values() for network in shared_networks(service)})
     backups = hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics))
     role |= given({"networks": networks, "backups": backups, "no-backup": scheduling.volumes_without_backup(project)})

@@ -116,6 +116,49 @@ def test_min_age_delays_every_batch_or_only_the_second(play, once):
     assert second - first > 3000 and (second - first) - (third - second) == pytest.approx(3000 * once, abs=500)
 
 
+def update_ahead(play, web, update=None):
+    """Start an update whose instances start ahead. Yields the old and new ones by host after each round."""
+    declaration = {"update": {"min-age": "10s", "up-timeout": "60s"} | (update or {}), "daemons": {"web": web}}
+    deploy(play, "v1", declaration, db=None)
+    settle(play)
+    daemon = {"image": "web.2", "min_age_once": True, "start_ahead": True}
+    play.runtime["site"]["v2"] = play.runtime["site"]["v1"] | {"daemons": {"web": daemon}}
+    answer_to(play, role="site", action="start_update", version="v2")
+    for _ in play.rounds(5):
+        instances = [(host, instance) for (host, _), instance in running(play).items()]
+        yield [[pair for pair in instances if pair[1].image == image] for image in ("web.1", "web.2")]
+
+
+@pytest.mark.parametrize(
+    ("web", "update", "ahead"),
+    [
+        ({"instances": 3}, {}, 3),
+        ({"instances": 6}, {"batch": 1}, 3),
+        ({"instances": 3, "placement": {"require": ["host=n1"]}}, {}, 1),
+        ({"instances": 3}, {"max-surge": 1}, 1),
+    ],
+)
+def test_one_instance_for_each_node_starts_while_the_first_is_watched_and_none_stops(play, web, update, ahead):
+    watched = []
+    for old, new in update_ahead(play, web, update):
+        assert sum(instance.ready_at > play.now for _, instance in new) <= 1, "they start in turn"
+        if all(play.now < instance.ready_at + 10_000 for _, instance in new):
+            assert len(old) == web["instances"]
+            watched = [host for host, _ in new]
+    assert len(watched) == len(set(watched)) == ahead
+    assert (len(old), len(new)) == (0, web["instances"])
+
+
+def test_instances_that_started_ahead_and_keep_crashing_replace_nothing(play):
+    most = 0
+    for old, new in update_ahead(play, {"instances": 3}):
+        assert len(old) == 3
+        most = max(most, len(new))
+        for _, instance in new if len(new) == 3 else ():
+            instance.ready_at = float("inf")
+    assert most == 3 and images(play) == {"web.1"} and list(role(play.round())["failed_versions"]) == ["v2"]
+
+
 def test_while_a_node_is_outdated_entries_are_named_after_their_slot(play):
     edit_input(play, lambda document: document["nodes"]["n3"]["report"].update(state_format=1))
     settle(play)

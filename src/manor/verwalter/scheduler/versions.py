@@ -67,6 +67,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     shipped_volumes: tuple[str, ...] = ()  # likewise, but they have no node until they are written to
     exposed_ports: tuple[str, ...] = ()  # that its container config exposes, such as `5432/tcp`
     min_age_once: bool = False  # after one instance has reached `min-age`, the others count as soon as they are ready
+    start_ahead: bool = False  # while new instances wait for `min-age`, further ones start, up to one for each node
     patient: bool = False  # no update is rolled back while it starts on a volume
 
 

@@ -30,6 +30,20 @@ def stops_first(this: RoleRound, daemon: str) -> bool:
     return update_order(this, daemon) in (Order.STOP_FIRST, Order.STOP_ALL_FIRST)
 
 
+def starts_ahead(this: RoleRound, daemon: str) -> int:
+    """How many new instances may run before any has reached `min-age`, if that exceeds a batch.
+
+    Each node of the old instances holds one extra at some time during an update anyway.
+    """
+    update = this.state.update
+    if update is None or update.backward or daemon in this.hosts or update_order(this, daemon) is not Order.START_FIRST:
+        return 0
+    process = this.released_daemon(daemon, update.target)
+    if process is None or not process.start_ahead or this.role.update.max_surge is not None:
+        return 0
+    return len(this.placed(daemon, update.source))
+
+
 def pace(
     wanted: int, growing: int, shrinking: int, goal: int, ready: int, *, surge: int, unavailable: int
 ) -> tuple[int, int]:
@@ -95,6 +109,7 @@ def _split(
     else:
         ready = this.ready(daemon, growing, placed[growing], since=update.goal_ts)
         surge, unavailable = (settings.max_surge or settings.batch).of(wanted), settings.max_unavailable.of(wanted)
+        surge = max(surge, starts_ahead(this, daemon))
         grows, shrinks = pace(wanted, grown, left, goal, ready, surge=surge, unavailable=unavailable)
     if update is not None and update.backward:  # a failed version never grows again, even if more are wanted now
         shrinks = min(shrinks, left)

@@ -183,8 +183,13 @@ class RoleRound:
         return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
 
     def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
+        process = self.released_daemon(daemon, slot)
+        return process is not None and process.min_age_once
+
+    def released_daemon(self, daemon: str, slot: str) -> Process | None:
+        """The daemon's entry in the slot's release, if releases declare the role."""
         release = self.versions.usable.get(self.state.slots[slot].version) if self.from_release else None
-        return release is not None and daemon in release.daemons and release.daemons[daemon].min_age_once
+        return None if release is None else release.daemons.get(daemon)
 
     def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:
         """Instances of a slot that still run or are stopping. A node that has not reported yet may have one."""

@@ -15,7 +15,7 @@ from typing import Final
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.declaration import Step
-from manor.verwalter.scheduler.roles.pacing import Order, update_order
+from manor.verwalter.scheduler.roles.pacing import Order, starts_ahead, update_order
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
 from manor.verwalter.scheduler.roles.role import RoleRound
@@ -173,11 +173,13 @@ def _reached(this: RoleRound, growing: str, share: float, daemons: Sequence[str]
         batch = limit if at_once else 1 if daemon in this.hosts else max(1, settings.batch.of(units(this, daemon)))
         while True:
             goal = min(update.goals.get(daemon, 0), limit)
-            if daemon not in update.goals or (goal < limit and _daemon_reached(this, update, daemon, growing, goal)):
-                update.goals[daemon] = min(limit, goal + batch)
-                update.goal_ts = this.now
-                continue
-            break
+            following = min(limit, goal + batch)
+            any_age = following <= starts_ahead(this, daemon)
+            if daemon in update.goals and (
+                goal == limit or not _daemon_reached(this, update, daemon, growing, goal, any_age=any_age)
+            ):
+                break
+            update.goals[daemon], update.goal_ts = following, this.now
         if not _daemon_reached(this, update, daemon, growing, limit):
             reached = False
             version = this.state.slots[growing].version
@@ -197,13 +199,15 @@ def part(whole: int, share: float) -> int:
     return whole if share >= 100 else max(int(whole * share // 100), 1 if whole >= 2 and share > 0 else 0)
 
 
-def _daemon_reached(this: RoleRound, update: Update, daemon: str, growing: str, goal: int) -> bool:
+def _daemon_reached(
+    this: RoleRound, update: Update, daemon: str, growing: str, goal: int, *, any_age: bool = False
+) -> bool:
     """Whether so many of the growing side serve. The other side shrinks in the same round."""
     if daemon not in this.state.slots[growing].daemons:
         return True
     placed = this.placed(daemon, growing)
     if daemon not in this.hosts:
-        return this.ready(daemon, growing, placed, since=update.goal_ts) >= goal
+        return this.ready(daemon, growing, placed, since=update.goal_ts, any_age=any_age) >= goal
     return all(
         this.ready(daemon, growing, {host: placed.get(host, 0)}, since=update.goal_ts) >= this.hosts[daemon][host]
         for host in sorted(this.hosts[daemon])[:goal]
