@@ -39,9 +39,10 @@ SMALL = Shape("small", megabytes=198, files=6000)
 FULL = Shape("full", megabytes=500, files=30_000, built=4, pulled=4, is_stateful=True)
 TENTH = replace(FULL, name="tenth", megabytes=50, files=3000)
 SINGLE = replace(FULL, name="single", built=1, is_stateful=False)
-# $1 matches the daemons' units. Containers have other pid namespaces.
+# $1 matches the daemons' units, or the Python module of one that has none. Containers have other pid namespaces.
 PSS_KIB = """
-ps -eo pid=,pidns=,unit= | awk -v own=$(ps -o pidns= 1) -v units="$1" '$2 == own && $3 ~ units {print $1}' |
+ps -eo pid=,pidns=,unit:64=,args= |
+awk -v own=$(ps -o pidns= 1) -v units="$1" '$2 == own && ($3 == "-" ? $7 : $3) ~ units {print $1}' |
 while read pid; do cat /proc/$pid/smaps_rollup || true; done | awk '/^Pss:/ {sum += $2} END {print sum}'
 """
 

@@ -19,13 +19,19 @@ from manor.cli.clusters import Cluster, ClusterFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.delivery.push import read_release
-from manor.deployment import build_images, follow, last_lines, rollout, updates
+from manor.deployment import build_images, follow, last_lines, rollout, updates, upload
 from manor.deployment.release import DeployFailed
 from manor.deployment.rollback import start_rollbacks
 from manor.http.client import Client, NoConnection, Refused
 from manor.provision import clusters
 from manor.verwalter.api.output_page import OutputPage
 from manor.verwalter.models import Problem, Problems
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: None)
+    monkeypatch.setattr(updates, "POLL_S", 0.0)
 
 
 def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
@@ -39,9 +45,9 @@ def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
 
 def test_versions_count_up_within_a_day() -> None:
     now = datetime(2026, 12, 17, tzinfo=UTC)
-    assert deploy.next_version({}, now) == "v20261217.1"
+    assert upload.next_version({}, now) == "v20261217.1"
     present = {"site": {"version": "v20261217.2", "versions": ["v20261217.9", "v20261216.30"]}, "db": {"version": None}}
-    assert deploy.next_version(present, now) == "v20261217.10"
+    assert upload.next_version(present, now) == "v20261217.10"
 
 
 @pytest.mark.parametrize(
@@ -74,7 +80,6 @@ def test_an_update_that_turns_back_has_failed() -> None:
 
 def test_an_update_is_followed_on_another_node_when_one_goes_down(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusters, "ASK_AGAIN_S", 0.0)
-    monkeypatch.setattr(follow, "POLL_S", 0.0)
     others: list[NoConnection | Client] = [NoConnection("all restart"), Client("b")]
 
     def any_agent(_: Cluster) -> Client:
@@ -175,7 +180,6 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     monkeypatch.setattr(Client, "get", lambda *_: {"site": answers.pop(0)})
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
-    monkeypatch.setattr(follow, "POLL_S", 0.0)
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
     found = Path(), project.Project(roles={"site": project.ProjectRole(image="")})
     monkeypatch.setattr(deploy, "find_project", lambda _: found)
@@ -237,8 +241,7 @@ def test_a_misspelt_daemon_fails_at_once_and_a_pending_migration_is_not_success(
 
 
 @pytest.mark.parametrize("direction", ["backward", "forward"])
-def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, direction):
-    monkeypatch.setattr(follow, "POLL_S", 0.0)
+def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(direction):
     role = {"version": "v1", "versions": ["v3"], "update": {"from": "v1", "to": "v2", "direction": direction}}
     responses = [{"ok": False, "error": "busy"}] * 3 + [{"ok": True}]
     agent = SimpleNamespace(get=lambda _: {"site": role}, send=lambda *_: responses.pop(0))
@@ -248,8 +251,7 @@ def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(monkeypatch, d
     assert len(responses) == (3 if direction == "forward" else 0)
 
 
-def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action(monkeypatch):
-    monkeypatch.setattr(follow, "POLL_S", 0.0)
+def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
     updates = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
     responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
     agent = SimpleNamespace(
@@ -268,7 +270,6 @@ def test_a_crash_loop_is_not_a_finished_deployment():
 def test_a_finished_update_is_not_missed_when_the_next_starts_at_once(monkeypatch, capsys):
     states = [{"version": old, "update": {"from": old, "to": new}} for old, new in [("v1", "v2"), *[("v2", "v3")] * 2]]
     states[:0] = [states[0], {"version": "v1", "rollback_to": "v2"}]  # the second is a stale response
-    monkeypatch.setattr(follow, "POLL_S", 0.0)
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", lambda *_: {"site": states.pop(0)})
     assert follow.follow_all(None, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True) == 0

@@ -1,37 +1,40 @@
 """`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
 The steps: compile a Compose file, build, assemble the release,
-deliver the images, start the update and follow it to its end.
+deliver the images, start the update and follow it to its end. The last three are imported on demand: most of a
+deployment without a change is the time of imports.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 from manor.cli.clusters import DEFAULT, Cluster
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.compose.parser.loader import NoComposeFile
 from manor.config.errors import ManorError
 from manor.delivery.names import check_role_version
 from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
 from manor.deployment.build_images import build_roles, needs_node
 from manor.deployment.cached_reads import CachedReads
-from manor.deployment.follow import follow_all
+from manor.deployment.compose_project import ComposeDeployment
 from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
-from manor.deployment.release_diff import describe_changes
+from manor.deployment.release_diff import describe_changes, differs
 from manor.deployment.rollback import start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import manual_counts, schedule_of
 from manor.deployment.start_times import limit_patience
 from manor.deployment.updates import begin, destination, update_target
-from manor.deployment.upload import deliver_all, differs, next_version
 from manor.http.client import Client
 from manor.vagga.builder_choice import BuilderKind, add_builder_option
 
@@ -98,9 +101,6 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
 
 
 def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
-    from manor.compose.parser.loader import NoComposeFile
-    from manor.deployment.compose_project import ComposeDeployment
-
     try:
         compose = ComposeDeployment(options)
     except NoComposeFile:
@@ -150,6 +150,14 @@ def _roll_back_all(
     options: argparse.Namespace, cluster: Cluster, agent: Client, roles: list[str], display: Display
 ) -> int:
     targets = start_rollbacks(agent, roles, options.version, display, dry_run=options.dry_run)
+    return _follow(options, cluster, agent, targets, display)
+
+
+def _follow(
+    options: argparse.Namespace, cluster: Cluster, agent: Client, targets: dict[str, str], display: Display
+) -> int:
+    from manor.deployment.follow import follow_all
+
     return follow_all(cluster, agent, targets, display, follow=not (options.no_follow or options.dry_run))
 
 
@@ -168,16 +176,10 @@ def _roll_out(
     if not changed:
         names = [one.name for one in releases if not options.dry_run]
         running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
-        if not running:
-            end_rows(display)
-            display.say("nothing has changed")
-            for name in names:
-                if waits_for := present[name].get("waits_for"):
-                    display.say(f"warning: {name} still waits for {waits_for}; see `manor status`")
-                elif (ready := present[name].get("ready", 0)) < (wanted := present[name].get("wanted", 0)):
-                    display.say(f"warning: {name} has only {ready} of {wanted} instances ready; see `manor status`")
-            return 0
-        return follow_all(cluster, agent, running, display, follow=not options.no_follow)
+        if running:
+            return _follow(options, cluster, agent, running, display)
+        _report_unchanged({name: present[name] for name in names}, display)
+        return 0
     if options.dry_run:
         end_rows(display)
         for one in changed:
@@ -186,6 +188,36 @@ def _roll_out(
             for line in describe_changes(agent, one, destination(present.get(one.name) or {}), counts):
                 display.say(f"{one.name}: {line}")
         return 0
+    _start_updates(options, cluster, agent, changed, present, display)
+    status = _follow(options, cluster, agent, {one.name: one.version for one in changed}, display)
+    for one in (one for one in changed if not is_in_roles_file(present.get(one.name) or {})):
+        for line in describe_ports(one):
+            display.say(line)
+    for url in site_urls(agent, domains) if status == 0 else ():
+        display.say(url)
+    return status
+
+
+def _report_unchanged(roles: Mapping[str, Any], display: Display) -> None:
+    end_rows(display)
+    display.say("nothing has changed")
+    for name, role in roles.items():
+        if waits_for := role.get("waits_for"):
+            display.say(f"warning: {name} still waits for {waits_for}; see `manor status`")
+        elif (ready := role.get("ready", 0)) < (wanted := role.get("wanted", 0)):
+            display.say(f"warning: {name} has only {ready} of {wanted} instances ready; see `manor status`")
+
+
+def _start_updates(
+    options: argparse.Namespace,
+    cluster: Cluster,
+    agent: Client,
+    changed: list[Release],
+    present: Mapping[str, Any],
+    display: Display,
+) -> None:
+    from manor.deployment.upload import deliver_all, next_version
+
     if vars(options).get("backup"):
         from manor.cli.backup_first import back_up_roles
         from manor.cli.volume_transfer import Transfer
@@ -200,15 +232,6 @@ def _roll_out(
     for one in changed:
         show_step(display, one.name, f"deploying {one.version}")
         begin(agent, one, display)
-    status = follow_all(
-        cluster, agent, {one.name: one.version for one in changed}, display, follow=not options.no_follow
-    )
-    for one in (one for one in changed if not is_in_roles_file(present.get(one.name) or {})):
-        for line in describe_ports(one):
-            display.say(line)
-    for url in site_urls(agent, domains) if status == 0 else ():
-        display.say(url)
-    return status
 
 
 main = Command(

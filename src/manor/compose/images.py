@@ -20,7 +20,7 @@ from manor.config.errors import ManorError
 from manor.config.files import read_at_most
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
-from manor.vagga.inputs.downloads import without_ignored_tag
+from manor.vagga.inputs.image_references import without_ignored_tag
 
 VAGGA_PREFIX: Final = "vagga:"
 LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")

@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
-import yaml
-
 from manor.delivery import rsync
 from manor.delivery.attributes import runs_without_attributes
 from manor.delivery.batches import Range, count_bytes
@@ -29,7 +27,7 @@ from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name, flat
 from manor.delivery.packs import write_packs
 from manor.delivery.progress import Display, say_detail
-from manor.delivery.releases import check_metadata
+from manor.delivery.releases import encode_release, read_release
 from manor.delivery.retry import retrying
 from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
@@ -96,35 +94,6 @@ def _release(options: Options, image: str) -> bytes | None:
     check_role_version(options.role, options.version)
     document = read_release(options.metadata, image) if isinstance(options.metadata, Path) else dict(options.metadata)
     return encode_release(document)
-
-
-def encode_release(document: Mapping[str, Any]) -> bytes:
-    """YAML that a node reads back unchanged."""
-    return yaml.dump(document, Dumper=_ReleaseDumper, sort_keys=True, allow_unicode=True).encode()
-
-
-class _ReleaseDumper(yaml.SafeDumper):
-    """Quotes strings such as `08` and `1e3`, which are numbers in YAML 1.2 but not to PyYAML."""
-
-    def represent_scalar(self, tag: str, value: Any, style: str | None = None) -> yaml.ScalarNode:
-        looks_numeric = tag.endswith(":str") and value.lstrip("+-.")[:1].isdigit()
-        return super().represent_scalar(tag, value, '"' if looks_numeric else style)
-
-
-def read_release(file: Path, image: str) -> dict[str, Any]:
-    """Read a release file, with `image` as the default of its daemons and commands. Raises BadUsage, ConfigError."""
-    try:
-        document = check_metadata(file.read_bytes(), str(file))
-    except OSError as error:
-        raise BadUsage(f"{file}: {error.strerror}") from error
-    for kind in ("daemons", "commands"):
-        processes = document.get(kind) or {}
-        if not isinstance(processes, dict):
-            raise BadUsage(f"{file}:1:1: `{kind}` must be a mapping, such as `web: {{config: …}}`")
-        for process in processes.values():
-            if isinstance(process, dict):
-                process.setdefault("image", image)
-    return document
 
 
 class _Interrupted(DeliveryError):

@@ -8,6 +8,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
+import yaml
+
 from manor.config.errors import ManorError
 from manor.config.loader import load_data
 from manor.delivery.errors import BadUsage, NameTaken
@@ -27,6 +29,35 @@ def check_metadata(text: bytes, file: str) -> dict[str, Any]:
     document = load_data(text, file)
     if not isinstance(document, dict):
         raise BadUsage(f"{file}:1:1: metadata of a version is a mapping such as `daemons: {{web: {{config: …}}}}`")
+    return document
+
+
+def encode_release(document: Mapping[str, Any]) -> bytes:
+    """YAML that a node reads back unchanged."""
+    return yaml.dump(document, Dumper=_ReleaseDumper, sort_keys=True, allow_unicode=True).encode()
+
+
+class _ReleaseDumper(yaml.SafeDumper):
+    """Quotes strings such as `08` and `1e3`, which are numbers in YAML 1.2 but not to PyYAML."""
+
+    def represent_scalar(self, tag: str, value: Any, style: str | None = None) -> yaml.ScalarNode:
+        looks_numeric = tag.endswith(":str") and value.lstrip("+-.")[:1].isdigit()
+        return super().represent_scalar(tag, value, '"' if looks_numeric else style)
+
+
+def read_release(file: Path, image: str) -> dict[str, Any]:
+    """Read a release file, with `image` as the default of its daemons and commands. Raises BadUsage, ConfigError."""
+    try:
+        document = check_metadata(file.read_bytes(), str(file))
+    except OSError as error:
+        raise BadUsage(f"{file}: {error.strerror}") from error
+    for kind in ("daemons", "commands"):
+        processes = document.get(kind) or {}
+        if not isinstance(processes, dict):
+            raise BadUsage(f"{file}:1:1: `{kind}` must be a mapping, such as `web: {{config: …}}`")
+        for process in processes.values():
+            if isinstance(process, dict):
+                process.setdefault("image", image)
     return document
 
 

@@ -23,7 +23,7 @@ from manor.deployment.rollout import (
     leader_problem,
     summarize,
 )
-from manor.deployment.updates import POLL_S
+from manor.deployment.updates import POLL_S, ScheduleWatch
 from manor.http.client import Client, NoConnection, Refused
 from manor.provision.clusters import Cluster
 from manor.verwalter.health.client import fetch_problems
@@ -38,6 +38,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         return 0
     rollout, is_json = Rollout(targets, time.monotonic()), isinstance(display, JsonDisplay)
     listed = Observation(float("-inf"), {})  # the last one with instances
+    watch = ScheduleWatch()
     while rollout.left:
         try:
             seen = _observe(agent, targets, None if is_json else listed)
@@ -53,7 +54,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
             elif not is_json or event.name in targets:  # the rows of --json are roles
                 show_row(display, event.name, visible(event.text))
         if rollout.left:
-            time.sleep(POLL_S)
+            watch.wait(agent, POLL_S)
         if leader_problem(seen.problems):
             agent = cluster.another_agent()
     show_results(display, {name: rollout.results[name] for name in targets})

@@ -21,7 +21,7 @@ from manor.config.files import read_at_most
 from manor.kernel.files import write_whole
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
-from manor.vagga.inputs.downloads import image_problem, image_reference, run_host, without_ignored_tag
+from manor.vagga.inputs.image_references import image_problem, image_reference, without_ignored_tag
 
 INSPECT_WITHIN_S: Final = 10
 THREADS_MAX: Final = 8
@@ -86,6 +86,8 @@ def _cache_key(recipe: _Recipe, root: Path) -> str:
 
 def _inspect(recipe: _Recipe, root: Path) -> list[str]:
     """An image that cannot be read counts as one without VOLUMEs, so that working offline is not slowed again."""
+    from manor.vagga.inputs.downloads import run_host
+
     reference = str(recipe.base)
     if image_problem(reference):
         return []

@@ -8,7 +8,8 @@ from urllib.parse import quote
 
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import Display
-from manor.delivery.push import encode_release, report_publication
+from manor.delivery.push import report_publication
+from manor.delivery.releases import encode_release
 from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, Refused

@@ -12,16 +12,16 @@ from typing import Any, Final
 from manor.config import nodes
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError
-from manor.config.loader import parse
+from manor.config.loader import Document, parse
 from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
-from manor.delivery.push import read_release
+from manor.delivery.releases import read_release
 from manor.delivery.source import find_source, shared_layers
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.http.client import Client, Refused
-from manor.lithos.process_config import InstanceName, ProcessEntry, SandboxConfig, read_container
+from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, read_container
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Finding, SourceFile
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
@@ -55,6 +55,9 @@ class Release:
     mounted: dict[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
     adopted: set[str] = field(default_factory=set)  # new volumes that take over the data of anonymous ones
     deliver_images: Callable[[Release], None] | None = None  # set if they were built on a node
+    _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     @property
     def sandbox(self) -> str:
@@ -69,6 +72,12 @@ class Release:
         """The root directory of one of its images; None for an image that is delivered by other means."""
         path = self.image if image_name == self.image_name else self.other_images.get(image_name)
         return None if path is None else find_source(path).root
+
+    def read_config(self, root: Path, file: str) -> Document[ContainerConfig]:
+        """A container config in one of its images, which several checks need. Raises ConfigError."""
+        if (root, file) not in self._configs:
+            self._configs[root, file] = read_container(root, file)
+        return self._configs[root, file]
 
     def times_of(self, image_name: str) -> dict[bytes, int] | None:
         """The file times of a Compose service's image, or of a layer. Other images are delivered without."""
@@ -148,7 +157,7 @@ def _add_volumes_and_ports(release: Release) -> None:
         if (root := release.root_of(str(process["image"]))) is None:
             continue
         with contextlib.suppress(ConfigError):  # lithos reports it if the process is ever scheduled
-            config = read_container(root, str(process.get("config") or f"/config/{name}.yaml")).value
+            config = release.read_config(root, str(process.get("config") or f"/config/{name}.yaml")).value
             if config.named_volumes:
                 process["named_volumes"] = sorted(config.named_volumes)
             if config.shipped_volumes:
@@ -209,7 +218,7 @@ def check_sandbox(release: Release, sandbox: SandboxConfig, display: Display) ->
     for name, entry in _entries(release):
         if (root := release.root_of(entry.image)) is None:
             continue
-        config = read_container(root, entry.config)
+        config = release.read_config(root, entry.config)
         instance = InstanceName.parse(f"{release.name}/{'cmd.' if entry.kind == 'Command' else ''}{name}.0")
         for finding in resolve_instance(instance, entry, sandbox, config.value, root)[1]:
             if finding.warning and release.explain is not None and finding.path[:1] == ("volumes",):

@@ -8,13 +8,33 @@ from typing import Any
 
 import msgspec
 
+from manor.delivery.releases import encode_release
 from manor.delivery.retry import retrying
 from manor.delivery.source import find_source
 from manor.deployment.release import Release
+from manor.deployment.updates import destination
 from manor.http.client import Client, Refused
 from manor.verwalter.scheduler.roles.releases import declared_role
 from manor.verwalter.scheduler.roles.role import daemon_setup
 from manor.verwalter.scheduler.versions import Version, read_versions
+
+
+def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
+    """Whether the release differs from the one that is running or being rolled out.
+
+    The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
+    """
+    current = destination(present)
+    if not current:
+        return True
+    path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
+    try:
+        retrying(lambda: agent.send("PUT", path, encode_release(release.metadata)))
+    except Refused as error:
+        if error.status == 409:
+            return True
+        raise
+    return False
 
 
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:

@@ -6,7 +6,6 @@ from typing import Final
 
 from manor.deployment.release import Release
 from manor.lithos.formats.container import DataVolume
-from manor.lithos.process_config import read_container
 from manor.vagga.steps.image_probes import PROBE_SECONDS_MAX
 
 CHECKS_AWAITED: Final = 2  # the first may come too early
@@ -18,7 +17,7 @@ def extend_up_timeout(release: Release) -> None:
     needed_s, longest_period_s = float(STARTS_WITHIN_S), 0.0
     for daemon in release.metadata["daemons"].values():
         root = release.root_of(daemon["image"])
-        probe = None if root is None else read_container(root, daemon["config"]).value.readiness
+        probe = None if root is None else release.read_config(root, daemon["config"]).value.readiness
         if probe is None or probe.timing != "docker":
             continue
         needed_s += CHECKS_AWAITED * (probe.start_interval if probe.start_period else probe.interval or 0)
@@ -34,5 +33,5 @@ def limit_patience(release: Release) -> None:
     for daemon in (release.metadata.get("daemons") or {}).values():
         is_patient = isinstance(daemon, dict) and daemon.get("patient") is True
         if is_patient and (root := release.root_of(daemon["image"])) is not None:
-            volumes = read_container(root, daemon["config"]).value.volumes.values()
+            volumes = release.read_config(root, daemon["config"]).value.volumes.values()
             daemon["patient"] = any(isinstance(volume, DataVolume) and not volume.read_only for volume in volumes)

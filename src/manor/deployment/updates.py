@@ -4,19 +4,36 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
+from urllib.parse import urlencode
 
 from manor.delivery.progress import Display, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, ClientError
-from manor.provision.clusters import act
+from manor.provision.clusters import QUICK_S, act
+from manor.verwalter.models import CurrentSchedule
 
 POLL_S: Final = 0.25
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
-FIRST_SEEN_POLL_S: Final = 0.01  # it grows by half each time
 SEEN_POLL_S: Final = 0.1
 ROLLBACK_WITHIN_S: Final = 180.0
+
+
+class ScheduleWatch:
+    """Pauses between two looks at the cluster, which a new schedule cuts short. The first returns at once."""
+
+    def __init__(self) -> None:
+        self._hash = ""
+
+    def wait(self, agent: Client, at_most_s: float) -> None:
+        query = urlencode({"hash": self._hash, "timeout": round(at_most_s * 1000)})
+        try:
+            briefly = replace(agent, answer_within_s=at_most_s + QUICK_S)
+            self._hash = briefly.get(f"/v1/next-schedule?{query}", CurrentSchedule).hash
+        except ClientError:  # an older node, or a failure that the next look will find
+            time.sleep(at_most_s)
 
 
 def begin(agent: Client, release: Release, display: Display) -> None:
@@ -47,14 +64,13 @@ def begin(agent: Client, release: Release, display: Display) -> None:
 
 def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:
     """Wait until the scheduler lists the release, and return the role."""
-    deadline, pause_s = time.monotonic() + SEEN_WITHIN_S, FIRST_SEEN_POLL_S
+    deadline, watch = time.monotonic() + SEEN_WITHIN_S, ScheduleWatch()
     while True:
         role: dict[str, Any] = retrying(lambda: agent.get("/v1/roles")).get(release.name) or {}
         listed = [*(role.get("versions") or ()), *(role.get("bad_versions") or ())]
         if not listed or release.version in listed or time.monotonic() > deadline:
             return role
-        time.sleep(pause_s)
-        pause_s = min(1.5 * pause_s, SEEN_POLL_S)
+        watch.wait(agent, SEEN_POLL_S)
 
 
 def start_update(agent: Client, role: str, version: str, display: Display) -> None:

@@ -13,15 +13,15 @@ from typing import Any, Final
 from manor.delivery.batches import BATCH_BYTES_MAX
 from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.progress import Display
-from manor.delivery.push import Options, encode_release, push
+from manor.delivery.push import Options, push
 from manor.delivery.retry import retrying
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source, shared_layers
 from manor.deployment.publish_release import publish_release
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import undelivered_images
-from manor.deployment.updates import destination, seen_release
-from manor.http.client import Client, Refused
+from manor.deployment.updates import seen_release
+from manor.http.client import Client
 from manor.provision.clusters import Cluster
 
 COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
@@ -35,24 +35,6 @@ def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -
     return agent, RsyncTransport(
         host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins
     )
-
-
-def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool:
-    """Whether the release differs from the one that is running or being rolled out.
-
-    The node compares: it accepts the same content under an existing version, and responds 409 to anything else.
-    """
-    current = destination(present)
-    if not current:
-        return True
-    path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
-    try:
-        retrying(lambda: agent.send("PUT", path, encode_release(release.metadata)))
-    except Refused as error:
-        if error.status == 409:
-            return True
-        raise
-    return False
 
 
 def next_version(present: Mapping[str, Any], now: datetime) -> str:

@@ -17,7 +17,7 @@ from manor.delivery.source import shared_layers
 from manor.deployment.formats import FORMAT_KEY
 from manor.deployment.release import Release
 from manor.lithos.formats.container import DataVolume
-from manor.lithos.process_config import ContainerConfig, read_container
+from manor.lithos.process_config import ContainerConfig
 from manor.vagga.steps.image_config import is_image_volume
 
 SEEDS: Final = "seeds"  # of a daemon in a release: volume -> digest of the image's files at its mount point
@@ -85,7 +85,7 @@ def takes_over_volumes(daemon: str, named: Iterable[str], current: Mapping[str, 
 def _daemons(release: Release) -> Iterator[tuple[str, dict[str, Any], Path, ContainerConfig]]:
     for name, daemon in release.metadata["daemons"].items():
         if (root := release.root_of(daemon["image"])) is not None:
-            yield name, daemon, root, read_container(root, daemon["config"]).value
+            yield name, daemon, root, release.read_config(root, daemon["config"]).value
 
 
 def _mount_notices(

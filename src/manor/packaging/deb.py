@@ -45,6 +45,14 @@ MAINTAINER: Final = "The manor developers <manor@example.org>"
 EXCLUDED: Final = re.compile(
     r"(^|/)(tests?|testing|sboms)/|\.(pyi|pyx|pxd|h|c|a)$|/RECORD$|^bin/|^zstandard/_cffi|^lupa/lua(?!54)\w+\."
 )
+LAUNCHER: Final = """\
+#!/{home}/bin/python3 -I
+import sys
+from manor.kernel.startup import importing
+with importing():
+    from {module} import {function}
+sys.exit({function}())
+"""
 MODES: Final = {"etc/sudoers.d/manor": 0o440}
 LAYER_FORMAT: Final = 1  # part of the cache key: raise it when the dependency layer is laid out differently
 UNUSED_LAYER_KEPT_S: Final = 30 * 86_400
@@ -147,7 +155,7 @@ def _commands(target: Target) -> dict[str, File]:
     }
     for name, entry in sources.entry_points().items():
         module, _, function = entry.partition(":")
-        text = f"#!/{HOME}/bin/python3 -I\nimport sys\nfrom {module} import {function}\nsys.exit({function}())\n"
+        text = LAUNCHER.format(home=HOME, module=module, function=function)
         files[f"{HOME}/bin/{name}"] = File(text.encode(), 0o755)
         files[f"usr/bin/{name}"] = File(mode=0o777, link=f"../lib/manor/bin/{name}")
     paths = {"HOME": f"/{HOME}", "PACKAGES": f"/{_site_packages(target)}"}

@@ -5,10 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 from pathlib import PurePosixPath
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from manor.lithos import process_config as lithos
+if TYPE_CHECKING:
+    from manor.lithos import process_config as lithos
 
 
 class Allowances(msgspec.Struct, frozen=True, kw_only=True):

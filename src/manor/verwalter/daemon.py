@@ -16,6 +16,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     # A handler rather than SIG_IGN, which child processes would inherit.
     signal.signal(signal.SIGHUP, lambda *_: None)
     from manor.config.errors import ConfigError, ManorError
+    from manor.kernel.startup import preload_http_client
     from manor.kernel.threads import preload_msgspec_types
     from manor.verwalter.command_line import configure_logging, parse_arguments, read_options, refuse_insecure
     from manor.verwalter.settings import read_secrets
@@ -30,6 +31,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         options = read_options(arguments)
         secrets = read_secrets(options)
         warning = refuse_insecure(options, secrets)
+        if options.cantal_url.startswith("http:"):  # requests to peers bring their own TLS context
+            preload_http_client()
         from manor.verwalter.service import run  # aiohttp takes its time: not for `--version` or a refusal
 
         preload_msgspec_types()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -11,7 +12,9 @@ from manor.config.dialect import LITHOS
 from manor.config.loader import load
 from manor.lithos import process_config as lithos
 from manor.verwalter.allowances import Allowances
-from manor.verwalter.settings import Settings
+
+if TYPE_CHECKING:
+    from manor.verwalter.settings import Settings
 
 
 class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):

@@ -429,6 +429,10 @@ class Ok(Struct, kw_only=True):
     ok: bool = True
 
 
+class CurrentSchedule(Struct, kw_only=True):
+    hash: str  # empty until the node has one
+
+
 class Restored(Ok, kw_only=True):
     hash: str
     timestamp: int

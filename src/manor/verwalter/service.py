@@ -32,6 +32,7 @@ from manor.verwalter.api.certificates import CertificateHandlers, PeerTransport
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.routes import Parts, routes
+from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.certificates.replica import Replica
 from manor.verwalter.certificates.service import CertificateService
@@ -68,6 +69,7 @@ CLEAN_UP_EVERY_S: Final = 86_400.0
 COUNT_EVERY_S: Final = 2.0
 METRICS_WITHIN_S: Final = 1.0
 CONNECTIONS_MAX: Final = 200  # of our own requests to other nodes
+TRIM_EVERY_S: Final = 10.0
 GC_THRESHOLD: Final = 20_000
 TASK_ENDED: Final = 81
 
@@ -110,6 +112,12 @@ def _prepare_process() -> None:
     gc.set_threshold(GC_THRESHOLD)
 
 
+async def _trim_heap() -> None:
+    while True:
+        await asyncio.sleep(TRIM_EVERY_S)
+        await asyncio.to_thread(heap.trim)
+
+
 class Daemon:
     """One verwalter. It passes election events on to the scheduler rounds and the deployer."""
 
@@ -119,6 +127,7 @@ class Daemon:
         self.errors = Errors()
         self.errors.set("config", warning, "security")
         self._secrets = secrets
+        self._changes = ScheduleChanges()
         self._reading_runtime = asyncio.Lock()
         self.ingress = IngressPublisher(
             options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
@@ -143,6 +152,7 @@ class Daemon:
         self.syncer.want(envelope)
         self.deployer.want(applied)
         self.delivered.want(envelope)
+        self._changes.adopted(envelope.hash)
         self.decisions.record(envelope, self.queries.hostname_of(envelope.origin))
 
     def leadership_begins(self, parents: tuple[Envelope, ...]) -> None:
@@ -246,6 +256,7 @@ class Daemon:
             service=service,
             peers=self.peers,
             releases=self.delivered.releases,
+            changes=self._changes,
             session=session,
             cantal_url=self.options.cantal_url,
         )
@@ -321,6 +332,7 @@ class Daemon:
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()
         yield "loop watch", service_manager.LoopWatchdog().run()
+        yield "heap", _trim_heap()
         yield "runtime", watch(config_dir / "runtime", self._read_runtime)
         yield "releases", self._read_published()
         yield "machine", watch(config_dir / "machine", self._read_machine)

@@ -14,6 +14,7 @@ export type Responses = {
   "/v1/instances": Array<InstanceInfo>
   "/v1/election": Election
   "/v1/schedule": Envelope
+  "/v1/next-schedule": CurrentSchedule
   "/v1/schedules": Array<StoredSchedule>
   "/v1/diff": Diff
   "/v1/default-sandbox": DefaultSandbox
@@ -112,6 +113,10 @@ export type ChangeLine = {
   at: number
   hash: string
   text: string
+}
+
+export type CurrentSchedule = {
+  hash: string
 }
 
 export type Decision = {

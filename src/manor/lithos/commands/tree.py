@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from manor.kernel.heap import use_one_arena
 from manor.kernel.startup import importing
 from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.lithos.commands.options import add_config, add_log_options, parser, run_reporting_errors
@@ -40,6 +41,7 @@ def run(options: argparse.Namespace) -> int:
 
             preload_msgspec_types()
         shorten_gil_interval()
+        use_one_arena()
         life = MasterProcess(config, places, log_stderr=options.log_stderr, log_level=options.log_level)
         if not life.live():
             return 0

@@ -9,12 +9,16 @@ messages therefore pass between releases, and must stay compatible.
 
 from __future__ import annotations
 
+import sys
+
+if __name__ == "__main__":
+    sys.modules["ssl"] = None  # type: ignore[assignment]  # asyncio then does without OpenSSL, and its memory
+
 import asyncio
 import contextlib
 import os
 import signal
 import socket
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

@@ -105,7 +105,8 @@ def build(
     jobs = how.jobs or min(JOBS_MAX, os.cpu_count() or 1)
     needed = {name: needs[name] for name in order if name in stale}
     built = run_all(needed, lambda name: _build_one(images, name, how), jobs)
-    images.look_again()
+    if built:
+        images.look_again()
     for name, version in built.items():
         if version is not None:
             _warn_if_inputs_changed(images, name, version)

@@ -34,7 +34,6 @@ ATTEMPTS: Final = 3
 WITHOUT_A_BYTE_S: Final = 60.0
 PROGRAM_TIMEOUT_S: Final = 3600.0
 SCHEMES: Final = ("http://", "https://")
-IMAGE_TRANSPORTS: Final = ("docker://", "oci:", "oci-archive:", "docker-archive:")
 # Git exports these to hooks; they would point our git commands at the user's own repository.
 REPOSITORY_VARIABLES: Final = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_COMMON_DIR", "GIT_OBJECT_DIRECTORY")
 
@@ -53,27 +52,6 @@ def url_cache_input(url: str, sha256: str | None, files: ProjectFiles) -> str:
     if url.startswith("./"):
         return files.content(files.behind_links(url))
     return url
-
-
-def image_reference(name: str) -> str:
-    """The reference for an image as a Dockerfile names it."""
-    return name if name.startswith(IMAGE_TRANSPORTS) else f"docker://{name}"
-
-
-def without_ignored_tag(reference: str) -> str:
-    """Drop the tag of a `docker://` reference that has a digest: skopeo refuses both, and Docker ignores the tag."""
-    name, at, digest = reference.partition("@")
-    registry, _, last = name.rpartition("/")
-    return f"{registry}/{last.partition(':')[0]}@{digest}" if at else reference
-
-
-def image_problem(reference: str) -> str | None:
-    """Return what is wrong with an image reference, if anything."""
-    if not reference.startswith(IMAGE_TRANSPORTS):
-        return f"`{reference}` has no transport; write `docker://{reference}`"
-    if not reference.startswith("docker:") and re.search(r":/|\.\.", reference):
-        return f"`{reference}` is outside of the project; use a relative path inside it"
-    return None
 
 
 def image_cache_inputs(reference: str, files: ProjectFiles) -> dict[str, str]:

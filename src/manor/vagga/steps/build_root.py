@@ -30,10 +30,11 @@ from manor.vagga.inputs.git_worktree import worktree_mounts
 from manor.vagga.inputs.path_rules import below_work, normal
 from manor.vagga.redaction import Redactor, read_secrets, redact_urls
 from manor.vagga.settings import Settings, expanded
+from manor.vagga.steps.search_path import PATH as PATH
+from manor.vagga.steps.search_path import find_program
 from manor.vagga.warm_start.exec_errors import diagnose
 from manor.vagga.warm_start.runner import PROXIES, proxy_variables
 
-PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 TOOLS_DIRECTORY: Final = "/run/vagga"  # files lent to a step's programs; a tmpfs, so nothing stays in the image
 CERTIFICATES: Final = f"{TOOLS_DIRECTORY}/certificates.crt"
 CERTIFICATE_VARIABLES: Final = (
@@ -413,17 +414,6 @@ def list_inside(root: Path, path: str) -> list[str]:
         held.callback(os.close, directory := rooted_paths.open_inside(root, path, os.O_RDONLY | os.O_DIRECTORY))
         return sorted(os.listdir(directory))
     return []
-
-
-def find_program(root: Path, name: str, path: str, directory: str = "/") -> str | None:
-    """Return the absolute path at which execvp would find a program inside `root`."""
-    for entry in [""] if "/" in name else path.split(":"):
-        place = os.path.join(directory, entry, name)
-        with contextlib.suppress(OSError):
-            mode = rooted_paths.stat_inside(root, place).st_mode
-            if stat.S_ISREG(mode) and mode & 0o111:
-                return place
-    return None
 
 
 def _check(words: Sequence[str], status: int, last: Sequence[str], cause: str | None = None) -> None:

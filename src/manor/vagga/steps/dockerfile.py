@@ -38,8 +38,9 @@ from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.dockerignore import DockerIgnore
-from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem, image_reference
+from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
+from manor.vagga.inputs.image_references import image_problem, image_reference
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
 from manor.vagga.inputs.staged_context import StagedContext

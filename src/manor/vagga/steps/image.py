@@ -15,8 +15,9 @@ from manor.kernel.holes import sha256_of
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.oci_layout import Layout, read_layout
 from manor.vagga.inputs import archives
-from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs, image_problem
+from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.image_references import image_problem
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config, lithos_config
 from manor.vagga.steps.step import Action, CacheInputs, Problems, Step
 

@@ -23,9 +23,9 @@ from manor.container.accounts import Account, UnknownAccount, find_account
 from manor.kernel import rooted_paths
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.runtime_config import RuntimeConfig
-from manor.vagga.steps.build_root import PATH, find_program
 from manor.vagga.steps.image_probes import STARTS_WITHIN_S as STARTS_WITHIN_S
 from manor.vagga.steps.image_probes import StartRules, command_probes, port_probes
+from manor.vagga.steps.search_path import PATH, find_program
 
 IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."

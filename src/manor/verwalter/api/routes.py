@@ -6,7 +6,7 @@ Request bodies are limited to 64 KiB (`http/limits.py`) unless a route says othe
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import aiohttp
 
@@ -25,6 +25,7 @@ from manor.verwalter.api.openapi import build_document
 from manor.verwalter.api.projects import ProjectHandlers
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
+from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
@@ -50,6 +51,7 @@ class Parts:
     session: aiohttp.ClientSession
     cantal_url: str
     releases: Releases | None = None
+    changes: ScheduleChanges = field(default_factory=ScheduleChanges)
 
 
 def routes(
@@ -87,6 +89,7 @@ def routes(
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", here(queries.election)),
         Route("GET", "/v1/schedule", here(queries.download)),
+        Route("GET", "/v1/next-schedule", parts.changes.wait),
         Route("GET", "/v1/schedules", here(blocking(queries.schedules))),
         Route("GET", "/v1/diff", here(blocking(queries.diff))),
         Route("GET", "/v1/default-sandbox", here(blocking(queries.default_sandbox))),

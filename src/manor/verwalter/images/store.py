@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.releases import Releases
-from manor.kernel import heap
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options
 
@@ -58,6 +57,5 @@ class ImageStore:
 
     def report_change(self) -> None:
         """An image has arrived."""
-        _THREADS.submit(heap.trim)
         self.changed.set()
         self._reporter().look_at_images_soon()

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.process_config import HOST_NAME
+from manor.lithos.formats.services import HOST_NAME
 
 PART_BYTES: Final = 10 * 2**20
 ROTATIONS_KEPT: Final = 3

@@ -8,11 +8,10 @@ import contextlib
 import fcntl
 import functools
 import os
+import select
 import time
 from collections.abc import Mapping
 from typing import Final
-
-from prometheus_client import Counter, Histogram
 
 from manor.verwalter.ingress.access_log import AccessLog, Batch
 
@@ -28,14 +27,17 @@ def count_requests(pipe: int, versions: Mapping[str, str] = {}, access_log: Acce
     `versions` maps `ROLE/DAEMON` to its version label, and may be updated by another thread. What follows a
     tab in a line goes to `access_log`.
     """
-    name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon", "version"]
-    requests = Counter("manor_ingress_requests", "HTTP requests by status code.", [*labels, "code"])
-    durations, rest = Histogram(name, "Duration of HTTP requests.", labels, buckets=BUCKETS_S), b""
-    counter_of, histogram_of = functools.cache(requests.labels), functools.cache(durations.labels)
     pause_s = 0.0
     with contextlib.suppress(OSError):  # the pause needs a pipe that does not fill meanwhile
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         pause_s = BATCH_S
+    select.select([pipe], [], [])  # many nodes never get an HTTP request, and the library takes 3 MiB
+    from prometheus_client import Counter, Histogram
+
+    name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon", "version"]
+    requests = Counter("manor_ingress_requests", "HTTP requests by status code.", [*labels, "code"])
+    durations, rest = Histogram(name, "Duration of HTTP requests.", labels, buckets=BUCKETS_S), b""
+    counter_of, histogram_of = functools.cache(requests.labels), functools.cache(durations.labels)
     while block := os.read(pipe, PIPE_BYTES):
         counts, batch, rest = parse_lines(rest + block)
         if access_log is not None:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.lithos.process_config import IngressPort
+from manor.lithos.formats.ingress_ports import IngressPort
 from manor.verwalter.ingress.locations import domain_locations, http_definitions
 from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
 from manor.verwalter.ingress.proxies import client_directives

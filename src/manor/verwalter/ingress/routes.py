@@ -6,17 +6,20 @@ import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
 from manor.config.units import Check
-from manor.lithos import process_config as lithos
+from manor.lithos.formats.services import HOST_NAME, NODE_PORTS, parse_service_port
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.ingress.route_options import DOMAIN_PATTERN as DOMAIN_PATTERN
 from manor.verwalter.ingress.route_options import DeclaredRoute, RouteOptions
 from manor.verwalter.schedule import found_at
+
+if TYPE_CHECKING:
+    from manor.lithos.process_config import SandboxConfig
 
 HTTP_PORTS: Final = (80, 443)
 ROUTES_PER_DAEMON_MAX: Final = 256
@@ -28,7 +31,7 @@ Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A domain or a port of every node, and the port `target` of the service `ROLE/DAEMON` that it leads to."""
 
-    service: Annotated[str, msgspec.Meta(pattern=rf"\A{lithos.HOST_NAME}/{lithos.HOST_NAME}\Z")]
+    service: Annotated[str, msgspec.Meta(pattern=rf"\A{HOST_NAME}/{HOST_NAME}\Z")]
     target: Port
     domain: Annotated[str, msgspec.Meta(pattern=rf"\A{DOMAIN_PATTERN}\Z")] | None = None
     port: Port = 80
@@ -82,7 +85,7 @@ def parse_domain(text: str, service: str = "") -> Route:
     host, _, target = text.lower().partition(":")
     if not re.fullmatch(DOMAIN_PATTERN, host) or not target.isdecimal():
         raise ValueError(f"{text[:80]!r} is not a domain and port; write `example.com:8000` (in Punycode if not ASCII)")
-    return Route(service=service, domain=host, target=lithos.parse_service_port(target)[0])
+    return Route(service=service, domain=host, target=parse_service_port(target)[0])
 
 
 def parse_published(text: str, service: str = "") -> Route:
@@ -90,8 +93,8 @@ def parse_published(text: str, service: str = "") -> Route:
     match = re.fullmatch(r"(127\.0\.0\.1:)?([0-9]+):([0-9]+(?:/.*)?)", text)
     if match is None:
         raise ValueError(f"{text[:80]!r} is not a port mapping; write `8080:80`, `127.0.0.1:8080:80` or `53:53/udp`")
-    port, (target, protocol) = lithos.parse_service_port(match[2])[0], lithos.parse_service_port(match[3])
-    if port in _RESERVED_PORTS or port in lithos.NODE_PORTS:
+    port, (target, protocol) = parse_service_port(match[2])[0], parse_service_port(match[3])
+    if port in _RESERVED_PORTS or port in NODE_PORTS:
         raise ValueError(f"manor itself uses port {port}; publish another")
     return Route(service=service, port=port, target=target, udp=protocol == "udp", loopback=bool(match[1]))
 
@@ -115,7 +118,7 @@ def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] =
     """`listen` has the daemon's ports. Raises ValueError."""
     for _, problem in declared.__problems__():
         raise ValueError(problem)
-    ports = (lithos.parse_service_port(str(port)) for port in listen)
+    ports = (parse_service_port(str(port)) for port in listen)
     target = declared.port or min((port for port, protocol in ports if protocol == "tcp"), default=80)
     return Route(service=service, domain=declared.domain.lower(), target=target, options=declared.options)
 
@@ -205,7 +208,7 @@ def grant(wanted: Iterable[Route], held: Iterable[Route]) -> tuple[list[Route], 
     return sorted(granted.values(), key=str), refused
 
 
-def sandbox_problem(route: Route, sandbox: lithos.SandboxConfig | Allowances) -> str | None:
+def sandbox_problem(route: Route, sandbox: SandboxConfig | Allowances) -> str | None:
     """Why the sandbox does not allow the route, with the command that would."""
     allowed = sandbox if isinstance(sandbox, Allowances) else Allowances.of(sandbox)
     needed = Allowances(ports=tuple((port, port) for port in (HTTP_PORTS if route.domain else (route.port,))))

@@ -16,7 +16,6 @@ import re
 import shutil
 import signal
 import socket
-import ssl
 import subprocess
 import sys
 import threading
@@ -29,7 +28,7 @@ import msgspec
 from manor.kernel import pidfds
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.sd_notify import notify
-from manor.lithos.process_config import INGRESS_PORTS_FILE, IngressPort
+from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.ingress.isolation import rejected_roles, without_roles
 from manor.verwalter.ingress.locations import FILE_PREFIX, location_files
@@ -233,6 +232,8 @@ class Nginx:
         """Files are named by content, so that a renewal changes the configuration."""
         files = {}
         for domain, pem in plan.certificates.items():
+            import ssl
+
             path = self._directory / f"{hashlib.sha256(pem.encode()).hexdigest()}.pem"
             write_whole(path, pem.encode(), mode=0o600)
             try:
