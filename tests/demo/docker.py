@@ -1,5 +1,7 @@
 """Debian 13, for programs that are newer there: Docker's engine and buildah."""
 
+import json
+import os
 import subprocess
 from unittest.mock import patch
 
@@ -27,3 +29,22 @@ def run(cluster, script, data=b""):
     result = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT_S)
     assert result.returncode == 0, f"{script}: {result.stdout.decode()[-2000:]}{result.stderr.decode()[-2000:]}"
     return result.stdout.decode()
+
+
+def choose_image_store(cluster, store):
+    """Restart the engine with the `classic` or the `containerd` store. Each has its own images."""
+    config = json.dumps({"features": {"containerd-snapshotter": store == "containerd"}}).encode()
+    restart = "systemctl reset-failed docker && systemctl restart docker"  # its unit allows three starts a minute
+    run(cluster, f"mkdir -p /etc/docker && cat > /etc/docker/daemon.json && {restart}", config)
+
+
+def client_environment(cluster, directory):
+    """Link Debian 13's client into an empty directory. Returns the variables with which it reaches the engine."""
+    tree = debian_13("docker", (*base_image.PACKAGES, *DOCKER))
+    (directory / "docker").symlink_to(tree / "usr/bin/docker")
+    (directory / "cli-plugins").symlink_to(tree / "usr/libexec/docker/cli-plugins")
+    return {
+        "PATH": f"{directory}:{os.environ['PATH']}",
+        "DOCKER_HOST": f"unix://{cluster.file(cluster.names[0], '/run/docker.sock')}",
+        "DOCKER_CONFIG": str(directory),
+    }

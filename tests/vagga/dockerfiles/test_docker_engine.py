@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo import base_image
 from manor.demo.wait import wait_until
 from manor.vagga.inputs.build_credentials import VARIABLE
 from tests.compose.stand_in_images import files_layer
-from tests.demo.docker import DOCKER, debian_13, docker_node, run
+from tests.demo.docker import choose_image_store, client_environment, docker_node, run
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.oci_images import busybox_layer, write_layout
@@ -42,19 +41,10 @@ def forwarded(node, *options):
             tunnel.kill()
 
 
-@pytest.fixture(scope="module")
-def engine(node, tmp_path_factory):
-    """The variables with which Debian 13's client reaches the node's engine."""
-    directory, tree = tmp_path_factory.mktemp("docker"), debian_13("docker", (*base_image.PACKAGES, *DOCKER))
-    (directory / "docker").symlink_to(tree / "usr/bin/docker")
-    (directory / "cli-plugins").symlink_to(tree / "usr/libexec/docker/cli-plugins")
-    with forwarded(node, "-L", f"{directory}/socket:/var/run/docker.sock"):
-        wait_until("the forwarded socket", (directory / "socket").exists, within_s=60)
-        yield {
-            "PATH": f"{directory}:{os.environ['PATH']}",
-            "DOCKER_HOST": f"unix://{directory}/socket",
-            "DOCKER_CONFIG": str(directory),
-        }
+@pytest.fixture(scope="module", params=["classic", "containerd"])
+def engine(request, node, tmp_path_factory):
+    choose_image_store(node, request.param)
+    return client_environment(node, tmp_path_factory.mktemp("docker"))
 
 
 @pytest.fixture
@@ -85,9 +75,11 @@ def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project)
 
 
 def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_base(build, project):
-    build("!Image docker://base", "--builder=docker", "--refresh")
+    name = "127.0.0.1:1/base"  # nothing listens there, in the engine's node
+    subprocess.run(["docker", "tag", "base", name], env=project.environ, check=True)
+    build(f"!Image 'docker://{name}'", "--builder=docker", "--refresh")
     assert (project.image("c") / "bin/busybox").is_file()
-    build('!Dockerfile { context: app, text: "FROM base\\nRUN echo ran > /ran" }', "--builder=buildah")
+    build(f'!Dockerfile {{ context: app, text: "FROM {name}\\nRUN echo ran > /ran" }}', "--builder=buildah")
     assert (project.image("c") / "ran").read_text() == "ran\n"
 
 
@@ -152,3 +144,21 @@ def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
             process.kill()
     for name in ("from-key", "from-agent"):
         assert (project.image("c") / name).read_text().split()[:2] == key.with_suffix(".pub").read_text().split()[:2]
+
+
+@pytest.mark.parametrize("engine", ["containerd"], indirect=True)
+def test_a_rebuild_exports_only_its_new_layer_and_a_damaged_one_can_be_replaced(build, project):
+    cache = project.home / 'a,"cache"'
+    cache.mkdir()
+    project.settings = json.dumps({"cache-dir": str(cache)})
+
+    def blobs_after(version, *options):
+        build(f'!Dockerfile {{ context: app, text: "FROM base\\nRUN echo {version} > /version" }}', *options)
+        assert (project.image("c") / "version").read_text() == f"{version}\n"
+        return {blob: blob.stat().st_mtime_ns for blob in cache.glob("docker-exports/*/layout/blobs/sha256/*")}
+
+    first, second = blobs_after(1), blobs_after(2)
+    assert len(first) == len(second) > 2
+    assert len(second.items() - first.items()) == 2, "the config and one layer"
+    max(second, key=lambda blob: blob.stat().st_size).write_bytes(b"damaged")
+    blobs_after(2, "--force")

@@ -22,13 +22,13 @@ CAPABILITIES: Final = "security.capability"
 
 def restore_holes(new_layers: Iterable[Path], storage: Path) -> None:
     """Search the storage only if a newly exported layer has a long run of zeros. Contents and times do not change."""
-    if sum(_dig_holes(str(layer)) for layer in new_layers):
+    if sum(dig_holes(str(layer)) for layer in new_layers):
         for _, _, names, directory in os.fwalk(storage):
             for name in names:
-                _dig_holes(name, directory)
+                dig_holes(name, directory)
 
 
-def _dig_holes(path: str, directory: int | None = None) -> bool:
+def dig_holes(path: str, directory: int | None = None) -> bool:
     """Return whether the file had a long run of zeros. A failure only costs disk space."""
     with contextlib.suppress(OSError):
         status = os.lstat(path, dir_fd=directory)

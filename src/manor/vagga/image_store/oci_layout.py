@@ -75,10 +75,11 @@ def link_for_buildah(place: Path, architecture: str | None, to: Path) -> None:
     link_image(place, architecture, msgspec.json.encode(document), to)
 
 
-def link_image(place: Path, architecture: str | None, config: bytes, to: Path) -> None:
-    """Hard-link an image's layers into a new `dir:` directory, with another config."""
+def link_image(place: Path, architecture: str | None, config: bytes | None, to: Path) -> None:
+    """Hard-link an image's layers into a new `dir:` directory, with another config if one is given."""
     layers = read_layout(place, architecture).layers
     manifest = _read_manifest(place, architecture or host_architecture())
+    config = config or _blob(place, manifest["config"]).read_bytes()
     digest = hashlib.sha256(config).hexdigest()
     manifest["config"] |= {"digest": f"sha256:{digest}", "size": len(config)}
     to.mkdir()

@@ -16,14 +16,21 @@ from typing import IO, Any, Final
 
 import msgspec
 
-from manor.vagga.errors import PreparationError, StepFailed, is_quiet
+from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
+from manor.vagga.image_store.buildah_holes import dig_holes
+from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.oci_layout import host_architecture
 from manor.vagga.image_store.sparse import write_sparse
 from manor.vagga.redaction import Redactor
 
 LAST_LINES: Final = 50
 MEDIA_TYPE: Final = "application/vnd.docker"
+SNAPSHOTTER: Final = "io.containerd.snapshotter.v1"
 GZIP_MAGIC: Final = b"\x1f\x8b"
+
+
+class IncompleteImage(PreparationError):
+    """The containerd image store does not pull a layer that it has in another compression, and then cannot save it."""
 
 
 class _SavedImage(msgspec.Struct, rename="pascal"):
@@ -42,14 +49,41 @@ def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) 
     if not is_present or (refresh and not is_only_local):
         result = _docker("pull", "--quiet", f"--platform=linux/{wanted}", "--", name)
         if result.returncode:
-            raise PreparationError(f"`docker pull` failed: {_last_line(result.stderr)}")
+            problem = f"`docker pull` failed: {_last_line(result.stderr)}"
+            if not (is_present and exports_layouts()):  # that store also gives a digest to what was never pushed
+                raise PreparationError(problem)
+            warn(f"{problem}; using the `{name}` that Docker has")
     _export(name, to)
+
+
+def exports_layouts() -> bool:
+    """Whether the engine has the containerd image store. The classic one can only save an image as a whole."""
+    return SNAPSHOTTER in _docker("info", "--format={{range .DriverStatus}}{{index . 1}} {{end}}").stdout.split()
+
+
+def build_into_layout(
+    arguments: Sequence[str], secret_values: Iterable[str], layout: KeptLayout, architecture: str | None, to: Path
+) -> None:
+    """Like `build_image`, for an engine that `exports_layouts`. It sends only the layers that `layout` lacks."""
+    destination = str(layout.directory).replace('"', '""')  # the option is a line of CSV
+    _build([f'--output=type=oci,tar=false,compression=uncompressed,"dest={destination}"', *arguments], secret_values)
+    for blob in layout.take_image(architecture, to):
+        blob.chmod(0o644)
+        dig_holes(str(blob))
 
 
 def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path) -> None:
     """Run `docker buildx build`, and export the image to a new directory. The engine keeps only its build cache."""
     tag = f"manor-build:{secrets.token_hex(8)}"
-    command = ["docker", "buildx", "build", "--load", "--progress=plain", f"--tag={tag}", *arguments]
+    _build(["--load", f"--tag={tag}", *arguments], secret_values)
+    try:
+        _export(tag, to)
+    finally:
+        _docker("image", "rm", tag)
+
+
+def _build(arguments: Sequence[str], secret_values: Iterable[str]) -> None:
+    command = ["docker", "buildx", "build", "--progress=plain", *arguments]
     variables = os.environ | {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", "BUILDX_GIT_INFO": "0"}
     last: deque[str] = deque(maxlen=LAST_LINES)
     with subprocess.Popen(
@@ -65,10 +99,6 @@ def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path
         causes = [line for line in last if line.startswith("ERROR")] or list(last)
         tail = "".join(f"\n    {line}" for line in last) if is_quiet() else ""
         raise StepFailed(f"Docker failed: {_last_line(''.join(causes[-1:]))}{tail}")
-    try:
-        _export(tag, to)
-    finally:
-        _docker("image", "rm", tag)
 
 
 def _export(name: str, to: Path) -> None:
@@ -100,6 +130,8 @@ def read_saved_image(stream: IO[bytes], to: Path) -> None:
                 digests[member.name] = digest.hexdigest()
                 os.replace(to / "partial", to / digests[member.name])
     image = msgspec.json.decode((to / digests["manifest.json"]).read_bytes(), type=list[_SavedImage])[0]
+    if any(links.get(name, name) not in digests for name in image.layers or ()):
+        raise IncompleteImage("`docker save` left out a layer that another image shares, so skopeo is needed")
     config, *layers = (to / digests[links.get(name, name)] for name in (image.config, *(image.layers or ())))
     for unused in set(to.iterdir()) - {config, *layers}:
         unused.unlink()

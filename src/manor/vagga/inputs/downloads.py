@@ -22,7 +22,8 @@ from typing import Final
 from manor.kernel.files import remove_tree
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
 from manor.vagga.errors import PreparationError, is_quiet, warn
-from manor.vagga.image_store.store import Store, exclusive_lock, in_cache, refuse_link
+from manor.vagga.image_store.kept_layout import KeptLayout
+from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.private_directory import private_directory
 from manor.vagga.inputs.registry_logins import auth_file_text, find_store_login, registry_of
@@ -104,6 +105,14 @@ class Fetcher:
     def own_directory(self) -> Path:
         """Create a temporary directory in the cache, which lasts until the build ends."""
         return self.held.enter_context(Store.unfinished(in_cache(self._cache, "docker")))
+
+    @contextlib.contextmanager
+    def kept_layout(self, build: str) -> Iterator[KeptLayout]:
+        """Lock the layout to which Docker exports one of this project's builds."""
+        name = hashlib.sha256(os.fsencode(f"{self.files.root} {build}")).hexdigest()[:24]
+        entry = in_cache(self._cache, f"docker-exports/{name}")
+        with exclusive_lock(entry / LAST_USE, "builds the same Dockerfile"):
+            yield KeptLayout(entry / "layout", is_fresh=self.force or self.refresh_before > 0)
 
     def file(self, url: str, sha256: str | None = None) -> Path:
         """Return the local path of a file. Raises PreparationError if it is unavailable or its checksum differs."""
@@ -205,7 +214,7 @@ class Fetcher:
 
     def _pull_with_docker(self, reference: str, architecture: str | None, to: Path) -> bool:
         """Return False if skopeo should try, which has logins and mirrors of its own."""
-        from manor.vagga.inputs.docker_engine import pull_image
+        from manor.vagga.inputs.docker_engine import IncompleteImage, pull_image
 
         name = reference.removeprefix("docker://")
         if not is_quiet():
@@ -213,7 +222,7 @@ class Fetcher:
         try:
             pull_image(name, architecture, to, refresh=self.refresh_before > 0)
         except PreparationError as error:
-            if self.requires_docker or shutil.which("skopeo") is None:
+            if (self.requires_docker and not isinstance(error, IncompleteImage)) or shutil.which("skopeo") is None:
                 raise
             warn(f"{error}; trying skopeo")
             remove_tree(to)

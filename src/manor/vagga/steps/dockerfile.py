@@ -31,7 +31,8 @@ from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.buildah_history import is_due_for_measuring, record_build, step_ids
 from manor.vagga.image_store.buildah_holes import restore_holes
-from manor.vagga.image_store.oci_layout import BLOBS, host_architecture, link_for_buildah, link_image, read_layout
+from manor.vagga.image_store.kept_layout import KeptLayout
+from manor.vagga.image_store.oci_layout import host_architecture, link_for_buildah, read_layout
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
@@ -166,7 +167,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, parsed: ParsedDockerfile) -> dict[str, str]:
         """Build a copy of the context, so that Docker sees exactly what the cache key covers."""
-        from manor.vagga.inputs.docker_engine import build_image
+        from manor.vagga.inputs.docker_engine import build_image, build_into_layout, exports_layouts
 
         if not is_quiet():
             print("vagga: building with docker", file=sys.stderr, flush=True)
@@ -186,9 +187,12 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             paths = {name: expanded(file) for name, file in settings.build_secrets.items()}
             options += [f"--secret=id={name},src={path}" for name, path in paths.items()]
             options += [f"--ssh={name}={path}" for name, path in self._ssh_paths(settings, parsed).items()]
-            build_image(
-                [*options, str(job / "project" / context[0].place)], read_secrets(paths.values()), job / "image"
-            )
+            options.append(str(job / "project" / context[0].place))
+            if exports_layouts():
+                with fetcher.kept_layout(f"{self._file} {self.context} {self.target} {self.architecture}") as layout:
+                    build_into_layout(options, read_secrets(paths.values()), layout, self.architecture, job / "image")
+            else:
+                build_image(options, read_secrets(paths.values()), job / "image")
         return {"image": str(job / "image"), "inputs": inputs}
 
     @contextlib.contextmanager
@@ -262,17 +266,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         ]  # fmt: skip
         result = guest.own_directory(job.parent) / "image"
         with _layer_cache(guest, self._file) as cache:
-            refuse_link(export := cache / "export")
-            remove_tree(export if guest.force or guest.refresh_before else export / "index.json")
-            old_blobs = {blob.name for blob in (export / BLOBS).glob("*")}
+            export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
             steps = _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
-            for path in (export, job / "config.json"):
-                refuse_link(path)
+            refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
-            link_image(export, self.architecture, config, result)
-            for name in set(os.listdir(export / BLOBS)) - set(os.listdir(result)):
-                remove_tree(export / BLOBS / name)
-            restore_holes((blob for blob in result.iterdir() if blob.name not in old_blobs), cache / "storage")
+            restore_holes(export.take_image(self.architecture, result, config), cache / "storage")
             steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
             if unused := record_build(cache, cache.parent / "builds.json", f"{self.target} {self.architecture}", steps):
                 # Deleting an image also deletes its unused parents, so buildah reports some as missing.

@@ -1,0 +1,30 @@
+"""The OCI layout to which a builder exports. It keeps the last build's layers, so that only new ones are written."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from manor.kernel.files import remove_tree
+from manor.vagga.image_store.oci_layout import BLOBS, link_image
+from manor.vagga.image_store.store import refuse_link
+
+
+class KeptLayout:
+    """Create it before the export, while holding a lock on the directory."""
+
+    def __init__(self, directory: Path, *, is_fresh: bool) -> None:
+        self.directory = directory
+        for path in (directory, directory / "blobs", directory / BLOBS):
+            refuse_link(path)
+        for path in [directory] if is_fresh else set(directory.glob("*")) - {directory / "blobs"}:
+            remove_tree(path)
+        self._known = {blob.name for blob in (directory / BLOBS).glob("*")}
+
+    def take_image(self, architecture: str | None, to: Path, config: bytes | None = None) -> list[Path]:
+        """Link the exported image into a new directory, drop all other blobs, and return its new files."""
+        refuse_link(self.directory)
+        link_image(self.directory, architecture, config, to)
+        for name in set(os.listdir(self.directory / BLOBS)) - set(os.listdir(to)):
+            remove_tree(self.directory / BLOBS / name)
+        return [blob for blob in to.iterdir() if blob.name not in self._known]
