@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.backup import databases, deferred, dumps, paused_copy, restore, stored, take
+from manor.backup import databases, deferred, dumps, isolated, paused_copy, restore, stored, take
 from manor.backup.inside import Ended
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.verwalter.backup_status import read_backup_status
@@ -107,6 +107,10 @@ def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node, mo
     assert not volume.exists()
     assert "cannot be loaded" in describe_backup_errors(read_backup_status(node.status_file), 0)
     declare(node, restore=["/bin/sh", "-c", "busybox cat >> rows"])
+    layer_file = isolated.services_writing(node.target(KEY))[0].image / ".manor-layer"
+    layer_file.write_text("manor-layer 1\nbelow layer.0123456789abcdef\n")
+    deferred.load_if_deployed(node, KEY)  # a layer that is still on its way is no failure
+    layer_file.unlink()
     deferred.load_if_deployed(node, KEY)
     assert (volume / "rows").read_text() == "first\ns3cret\n"
     assert (node.status(KEY).restored, node.status(KEY).load_failure) == (True, None)

@@ -18,6 +18,7 @@ from manor.backup.watchdog import undoing
 from manor.config.errors import ManorError
 from manor.container.launch import LaunchFailed
 from manor.container.pid_one import discards_signal
+from manor.delivery.layers import missing_layers
 from manor.kernel import namespaces, netlink, process
 from manor.lithos.errors import StartRefused
 from manor.lithos.events import RunProbe
@@ -53,7 +54,8 @@ def services_writing(target: Target) -> list[Instance]:
         sandbox = read_configured(places, alternate, only=target.sandbox).sandboxes.get(target.sandbox)
         entries = sandbox.entries.values() if sandbox is not None else ()
         instances = (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances)
-        if found := [instance for instance in instances if _writes_to(instance, target.name)]:
+        complete = (instance for instance in instances if not missing_layers(instance.image))
+        if found := [instance for instance in complete if _writes_to(instance, target.name)]:
             return found
     return []
 
