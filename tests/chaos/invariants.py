@@ -186,8 +186,13 @@ def remaining_problems(run):
 
 def command_results(run, episode):
     commands, run.operators.commands = run.operators.commands, []
+    for role in ("site", "counter"):
+        yield from _results(run, episode, role, [command for command in commands if command.role == role])
+
+
+def _results(run, episode, role, commands):
     deployments = [one for one in commands if one.words[1] == "deploy"]
-    final = _codes([run.observer.sample()])
+    final = _codes(role, [run.observer.sample()])
     if len(final) > 1:
         yield time.time(), f"instances run different releases: {final}"
     for one in commands:
@@ -207,11 +212,11 @@ def command_results(run, episode):
             continue
         if one.status == 0:
             run.totals["successful deployments"] += 1
-            if one.code not in _codes(run.observer.between(one.began, one.ended + 2 * SAMPLE_EVERY_S)):
+            if one.code not in _codes(role, run.observer.between(one.began, one.ended + 2 * SAMPLE_EVERY_S)):
                 yield one.ended, f"{name} succeeded, but no ready instance had its code"
             elif is_last and final != {one.code}:
                 yield one.ended, f"{name} succeeded last, but the cluster runs {final}"
-        elif "instances keep failing" in one.output and not _may_have_crashed(run, one.began, one.ended):
+        elif "instances keep failing" in one.output and not _may_have_crashed(run, role, one.began, one.ended):
             yield one.ended, f"{name} was rolled back for crashes, but no instance crashed"
         elif "was rolled back" in one.output and is_last and one.code in final:
             yield one.ended, f"{name} reported a rollback, but its code runs"
@@ -219,15 +224,16 @@ def command_results(run, episode):
             yield one.ended, f"{name} failed without any fault"
 
 
-def _may_have_crashed(run, start, end):
-    """Whether lithos logged a failure of the site, or a node may have lost that line."""
+def _may_have_crashed(run, role, start, end):
+    """Whether lithos logged a failure of the role's `web`, or a node may have lost that line."""
     texts = [text for at, _, text in run.bed.timeline.since(start) if at <= end + WITHIN_S]
-    is_logged = any(re.search(r'ERROR.* "site/web', text) and not text.endswith("code 0") for text in texts)
+    is_logged = any(re.search(f'ERROR.* "{role}/web', text) and not text.endswith("code 0") for text in texts)
     return is_logged or any(run.had(cause, node, start, end) for cause in ("disk", "off") for node in run.bed.nodes)
 
 
-def _codes(samples):
-    return {one.code for sample in samples for one in sample.instances if one.ready and one.code}
+def _codes(role, samples):
+    instances = (one for sample in samples for one in sample.instances if one.name.startswith(f"{role}/"))
+    return {one.code for one in instances if one.ready and one.code}
 
 
 # 5. Convergence

@@ -62,7 +62,7 @@ def _count_descriptors(node, daemon):
 
 
 def baseline(bed):
-    highest = Counter({("lithos", "cached layers"): 2})  # one for each image of the Compose project
+    highest = Counter({("lithos", "cached layers"): 5})  # at most one for each layer of the Compose project
     for node in bed.nodes.values():
         highest |= measure(node)
     return highest

@@ -22,7 +22,7 @@ class Instance(NamedTuple):
     name: str  # site/web-a.0
     pid: int  # in the node
     ready: bool
-    code: str | None  # which release of the site it runs
+    code: str | None  # which release of the site or of the counter it runs
 
     @property
     def service(self):
@@ -53,9 +53,9 @@ def read_instances(node, processes):
     with contextlib.suppress(OSError):
         for one in json.loads(node.path("/run/lithos/status.json").read_bytes())["instances"]:
             if process := by_pid.get(one["pid"]):
-                code = None
+                code, directory = None, "srv/web" if one["name"].startswith("counter/web") else "config"
                 with contextlib.suppress(OSError):
-                    code = Path(f"/proc/{process.pid}/root/config/code").read_text()
+                    code = Path(f"/proc/{process.pid}/root/{directory}/code").read_text()
                 ready = one["state"] == "ready" and process.state != "T"
                 found.append(Instance(node.name, node.pid, one["name"], one["pid"], ready, code))
     return found

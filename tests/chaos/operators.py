@@ -29,6 +29,7 @@ class Command:
     words: list
     began: float
     code: str | None = None  # the release that it deploys
+    role: str = "site"
     must_fail: bool = False
     ended: float = float("inf")
     status: int | None = None
@@ -82,11 +83,15 @@ def _kill_later(process, seconds):
     return timer
 
 
+def _new_code(quality):
+    return f"{quality}-{time.time_ns() // 1000 % 10**10}"
+
+
 def _deploy(run, fault, quality):
     operators = run.operators
     for checkout in run.bed.checkouts:
         with contextlib.suppress(NotApplicable), holding(operators.locks[checkout]):
-            code = f"{quality}-{time.time_ns() // 1000 % 10**10}"
+            code = _new_code(quality)
             (checkout / "deploy/code").write_text(code)
             facts = {"code": code, "must_fail": quality == "broken"}
             operators.call("manor", "deploy", "site", "-v", directory=checkout, kill_after=fault.kill_after, **facts)
@@ -108,6 +113,13 @@ def deploy_twice(run, node, fault):
         return
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda quality: _deploy(run, fault, quality), ("good", fault.target)))
+
+
+def deploy_compose(run, node, fault):
+    project, facts = run.bed.counter, {"code": _new_code("good"), "role": "counter", "kill_after": fault.kill_after}
+    with holding(run.operators.locks[project]):
+        (project / "web/code").write_text(facts["code"])
+        run.operators.call("manor", "deploy", "--cluster", NAME, "-v", directory=project, **facts)
 
 
 def roll_back(run, node, fault):

@@ -45,6 +45,7 @@ UNPLANNED = [
 ]
 PLANNED = [
     Kind(operators.deploy, 2, kill_within_s=6),
+    Kind(operators.deploy_compose, 2, kill_within_s=4),
     Kind(operators.deploy_broken, 1, kill_within_s=6),
     Kind(operators.deploy_twice, 0.7, targets=("good", "broken"), kill_within_s=6),
     Kind(operators.roll_back, 1, kill_within_s=4),
@@ -56,7 +57,7 @@ PLANNED = [
 ]
 KINDS = {kind.inject.__name__: kind for kind in UNPLANNED + PLANNED}
 # In operators' episodes. The commands that replace containers or daemons have the most ways to go wrong.
-OPERATORS_FACTORS = {operators.deploy: 3, operators.upgrade: 7, operators.roll_back: 1.5}
+OPERATORS_FACTORS = {operators.deploy: 3.5, operators.deploy_compose: 2, operators.upgrade: 8, operators.roll_back: 1.5}
 
 
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

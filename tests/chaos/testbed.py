@@ -32,7 +32,7 @@ def open_testbed(name="chaos", *, keep=False):
     """Yield a deployed cluster. Builds are cached by `name`. With `keep` it stays up, until the next run."""
     cache = CACHE / name
     directory = cache / "cluster"
-    with exclusive_lock(cache), patch.dict(os.environ, XDG_CONFIG_HOME=str(cache / "config")):
+    with exclusive_lock(cache), patch.dict(os.environ, XDG_CONFIG_HOME=str(cache / "config"), MANOR_BUILDER="buildah"):
         clean(directory)
         remove_tree(directory)
         example_site.forget()
@@ -55,6 +55,7 @@ class Testbed:
         self.ledger = cluster.directory / "ledger"
         self.book = GuestBook(cluster, cache / "first", partial(self.timeline.add, "setup"))
         self.checkouts = [self.book.project, cache / "second"]  # of two developers
+        self.counter = self.book.project.with_name("counter")
         self.package = None  # the one that was last installed
 
     def deploy(self):
@@ -69,6 +70,7 @@ class Testbed:
         self.book.manor(*self.setup_arguments(), *self.nodes)
         self.book.write_secrets()
         self.book.deploy()
+        self._extend_counter()
         deploy_counter(self.book)
         first, second = self.checkouts
         own_cache = ["--exclude=/.vagga"] if second.exists() else []
@@ -83,6 +85,12 @@ class Testbed:
     def setup_arguments(self, etc=None):
         etc = etc or self.book.project / "nodes"
         return ["setup", "--cluster", NAME, f"--etc={etc}", f"--package={self.package}", "--allow-downgrade"]
+
+    def _extend_counter(self):
+        shutil.copytree(ADDITIONS.with_name("counter"), self.counter, dirs_exist_ok=True)
+        shutil.copy(shutil.which("busybox"), self.counter)
+        (self.counter / "web").mkdir(exist_ok=True)
+        (self.counter / "web/code").write_text("first")
 
     def _make_ledger(self):
         self.ledger.mkdir()

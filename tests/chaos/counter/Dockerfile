@@ -1,0 +1,4 @@
+FROM scratch
+COPY busybox /bin/
+COPY --chown=1000:1000 web /srv/web
+USER 1000
