@@ -1,6 +1,7 @@
 """`manor deploy` beside `docker compose up --build`, with the same project and one node each.
 
 Docker builds on its node. manor builds on this machine and delivers the image. Both are reached over SSH.
+manor builds with buildah, except in the rows that name a Docker engine. That one shares no cache with the peer.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ ANSWER_WITHIN_S = 300.0
 WATCHED_S = 3.0  # the default `min-age`
 RETIRED_WITHIN_S = 1.0  # the old instances stop after the command has returned
 DAEMONS_MIB_MAX = 181
+CONFIGS_KIB_MAX = 16
 SMALL = Shape("small", megabytes=198, files=6000)
 FULL = Shape("full", megabytes=500, files=30_000, built=4, pulled=4, is_stateful=True)
 TENTH = replace(FULL, name="tenth", megabytes=50, files=3000)
@@ -89,7 +91,22 @@ class Manor:
 
     def __init__(self, cluster: Cluster, home: Path) -> None:
         self.cluster, self._user = cluster, Deployer(cluster, home, trust=None)
+        self._builder = {"MANOR_BUILDER": "buildah"}
         self._user.manor(home, "setup", *cluster.names)
+
+    @contextlib.contextmanager
+    def building_with(self, engine: Docker) -> Iterator[None]:
+        before = self.images, self._builder
+        with tempfile.TemporaryDirectory() as client:
+            self._builder = docker.client_environment(engine.cluster, Path(client)) | {"MANOR_BUILDER": "docker"}
+            self.images = engine.images
+            yield
+        self.images, self._builder = before
+
+    def delivered_files(self) -> dict[Path, int]:
+        """The sizes of the distinct files that the node has received."""
+        objects = self.cluster.file(self.cluster.names[0], "/var/lib/lithos/containers").glob("*/.objects/**/*")
+        return {path: path.stat().st_size for path in objects if path.is_file()}
 
     def directory(self, project: Path) -> Path:
         return project
@@ -97,8 +114,8 @@ class Manor:
     def deploy(self, project: Path) -> dict[str, float]:
         """Return when each stage ended, going by the subjects of the progress events."""
         seen: dict[str, list[float]] = {}
-        command = [Path(sys.executable).with_name("manor"), "deploy", "--json", "--builder=buildah"]
-        began, environ = time.monotonic(), os.environ | self._user.environ
+        command = [Path(sys.executable).with_name("manor"), "deploy", "--json"]
+        began, environ = time.monotonic(), os.environ | self._user.environ | self._builder
         with subprocess.Popen(command, cwd=project, env=environ, stdout=subprocess.PIPE) as running:
             for line in running.stdout or ():
                 seen.setdefault(json.loads(line).get("node"), []).append(time.monotonic() - began)
@@ -118,7 +135,11 @@ def run(size: Size) -> Iterable[Row]:
         runs = 5 if size is Size.FULL else 1
         with _deployed(sides, home, SMALL) as project:
             yield from _small_rows(project, runs)
-        answered, delivered = {}, {}
+            if size is Size.FULL:
+                engine = Docker(stack.enter_context(docker.docker_node()))
+                yield _engine_row(project, engine, "classic", runs)
+                yield _engine_row(project, engine, "containerd", runs, at_most=1.5)
+        answered, delivered, by_engine = {}, {}, {}
         for shape in (TENTH, SINGLE, FULL) if size is Size.FULL else (TENTH,):
             with _deployed(sides, home, shape) as project:
                 ours, peers = project.measure(runs, code=True)
@@ -128,13 +149,38 @@ def run(size: Size) -> Iterable[Row]:
                 if shape.is_stateful:
                     figures = ours.stateful_downtime_s, "s", PEER, peers.stateful_downtime_s
                     yield Row("  downtime of the service with a volume", *figures, at_most=1.2)
-                    ours, peers = project.measure(runs, setting=True)
-                    yield Row("  a setting alone", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
+                    yield from _setting_rows(project, runs)
+                if shape.is_stateful and size is Size.FULL:
+                    yield (row := _engine_row(project, engine, "containerd", runs))
+                    by_engine[shape] = row.ours
         if size is Size.FULL:
             figures = delivered[FULL], "s", "one", delivered[SINGLE]
             yield Row("four services from one Dockerfile, built and delivered", *figures, at_most=1.2)
             yield Row("  until the new code answers", answered[FULL], "s", "one", answered[SINGLE])
             yield Row("ten times the image size", answered[FULL], "s", "a tenth", answered[TENTH], at_most=2)
+            yield Row(
+                "  built by Docker, containerd store", by_engine[FULL], "s", "a tenth", by_engine[TENTH], at_most=2
+            )
+
+
+def _engine_row(project: Project, engine: Docker, store: str, runs: int, at_most: float | None = None) -> Row:
+    docker.choose_image_store(engine.cluster, store)
+    engine.load(project.directory)
+    with project.sides[0].building_with(engine):
+        project.measure(1, code=True)
+        ours, peers = project.measure(runs, code=True)
+    figures = ours.answered_s, "s", PEER, peers.answered_s
+    return Row(f"  one line, built by Docker, {store} store", *figures, at_most=at_most, note=_profile(ours))
+
+
+def _setting_rows(project: Project, runs: int) -> Iterator[Row]:
+    before = project.sides[0].delivered_files()
+    ours, peers = project.measure(runs, setting=True)
+    yield Row("  a setting alone", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
+    new_bytes = sum(size for _, size in project.sides[0].delivered_files().items() - before.items())
+    yield Row(
+        "    new files on the node: the services' configs", new_bytes / runs / 1024, "KiB", at_most=CONFIGS_KIB_MAX
+    )
 
 
 def _small_rows(project: Project, runs: int) -> Iterator[Row]:
@@ -147,7 +193,7 @@ def _small_rows(project: Project, runs: int) -> Iterator[Row]:
     figures = ours.returned_s - WATCHED_S, "s", f"{PEER}'s new code", peers.answered_s
     yield Row("  that without watching the new instance", *figures, at_most=1.5)
     our_s, peer_s = in_turn(
-        2 * runs - 1, *(partial(seconds, partial(side.deploy, project.directory)) for side in project.sides)
+        6 * runs - 5, *(partial(seconds, partial(side.deploy, project.directory)) for side in project.sides)
     )
     yield Row("no change", our_s, "s", PEER, peer_s, at_most=1.5)
     our_mib, peer_mib = map(_daemons_mib, project.sides)

@@ -6,6 +6,7 @@ Last, the database's volume moves to another node while rows are appended to its
 
 from __future__ import annotations
 
+import itertools
 import json
 import tempfile
 import time
@@ -17,6 +18,8 @@ from pathlib import Path
 from benchmarks.measure import Row, Size, in_turn, seconds
 from tests.compose.deployment import Deployer, bare_nodes, django_project, set_version
 
+ROLLING_S_MAX = 9
+RETIRED_WITHIN_S = 2  # the old instances stop after the command has returned
 RESUME_WITHIN_S = 120
 
 
@@ -30,12 +33,21 @@ def run(size: Size) -> Iterable[Row]:
         yield Row(f"from {count} bare nodes to HTTPS on each", setup_s + deploy_s + https_s, "s", note=note)
         yield Row("a deployment without a change", in_turn(runs, partial(seconds, deploy))[0], "s", note="goal: 1 s")
         (project / "at-once.yaml").write_text("services: {web: {deploy: {update_config: {parallelism: 0}}}}")
-        ways = [("rolling", ()), ("all instances at once", ("-f", "compose.yaml", "-f", "at-once.yaml"))]
+        ways = [
+            ("rolling", (), ROLLING_S_MAX),
+            ("all instances at once", ("-f", "compose.yaml", "-f", "at-once.yaml"), None),
+        ]
+        versions = itertools.count(2)
+
+        def change(options: tuple[str, ...]) -> float:
+            time.sleep(RETIRED_WITHIN_S)
+            set_version(project, version := next(versions))
+            return seconds(partial(deploy, *options)) + seconds(partial(user.wait_for_version, version))
+
         with user.load() as (pages, errors):
-            for version, (way, options) in enumerate(ways[:runs], start=2):
-                set_version(project, version)
-                change_s = seconds(partial(deploy, *options)) + seconds(partial(user.wait_for_version, version))
-                yield Row(f"a one-line change with its build, {way}", change_s, "s", note="goal: 20 s")
+            for way, options, at_most in ways[:runs]:
+                (change_s,) = in_turn(min(runs, 5), partial(change, options))
+                yield Row(f"a one-line change with its build, {way}", change_s, "s", at_most=at_most)
         yield Row("failed meanwhile", len(errors), "requests", note=f"of {len(pages) + len(errors)}", at_most=0)
         if count > 1:
             yield move_volume(user, project, mib=1024)
