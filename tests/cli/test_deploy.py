@@ -30,7 +30,7 @@ from manor.verwalter.models import Problem, Problems
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
-    monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: None)
+    monkeypatch.setattr(updates.ScheduleWatch, "wait", lambda *_: True)
     monkeypatch.setattr(updates, "POLL_S", 0.0)
 
 

@@ -1,8 +1,7 @@
 """`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
-The steps: compile a Compose file, build, assemble the release,
-deliver the images, start the update and follow it to its end. The last three are imported on demand: most of a
-deployment without a change is the time of imports.
+The steps: compile a Compose file, build, assemble the release, deliver the images, start the update and follow it.
+Delivery and following are imported on demand, because imports are most of a deployment without a change.
 """
 
 from __future__ import annotations

@@ -53,9 +53,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
                 display.node(event.name, visible(event.text), event.percent)
             elif not is_json or event.name in targets:  # the rows of --json are roles
                 show_row(display, event.name, visible(event.text))
-        if rollout.left:
-            watch.wait(agent, POLL_S)
-        if leader_problem(seen.problems):
+        if (rollout.left and not watch.wait(agent, POLL_S)) or leader_problem(seen.problems):
             agent = cluster.another_agent()
     show_results(display, {name: rollout.results[name] for name in targets})
     display.done({"roles": dict(targets)})

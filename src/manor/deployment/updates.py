@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 from manor.delivery.progress import Display, show_row
 from manor.delivery.retry import retrying
 from manor.deployment.release import DeployFailed, Release
-from manor.http.client import Client, ClientError
+from manor.http.client import Client, ClientError, NoAnswer
 from manor.provision.clusters import QUICK_S, act
 from manor.verwalter.models import CurrentSchedule
 
@@ -27,13 +27,17 @@ class ScheduleWatch:
     def __init__(self) -> None:
         self._hash = ""
 
-    def wait(self, agent: Client, at_most_s: float) -> None:
+    def wait(self, agent: Client, at_most_s: float) -> bool:
+        """Return False if the node hangs or is off, so that the caller need not wait for it again."""
         query = urlencode({"hash": self._hash, "timeout": round(at_most_s * 1000)})
         try:
             briefly = replace(agent, answer_within_s=at_most_s + QUICK_S)
             self._hash = briefly.get(f"/v1/next-schedule?{query}", CurrentSchedule).hash
+        except NoAnswer:
+            return False
         except ClientError:  # an older node, or a failure that the next look will find
             time.sleep(at_most_s)
+        return True
 
 
 def begin(agent: Client, release: Release, display: Display) -> None:

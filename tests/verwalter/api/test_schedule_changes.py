@@ -5,9 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.deployment import updates
-from manor.http.client import Client, Refused
+from manor.delivery.progress import JsonDisplay
+from manor.deployment import follow, updates
+from manor.http.client import Client, NoAnswer, Refused
 from manor.verwalter.api.schedule_changes import ScheduleChanges
+from manor.verwalter.models import Problems
 from tests.verwalter.cluster import ALONE, running_cluster, until
 
 
@@ -65,3 +67,19 @@ def test_a_client_names_the_schedule_that_it_saw_and_polls_an_older_node(monkeyp
     for _ in range(2):
         watch.wait(Client("node"), 0.25)
     assert (paths, pauses) == (["hash=&timeout=250", "hash=6f0c&timeout=250"], [0.25])
+
+
+def test_a_node_that_stops_responding_during_the_wait_is_not_asked_again(monkeypatch):
+    asked = []
+
+    def get(client, path, *_):
+        if path.startswith("/v1/next-schedule"):
+            raise NoAnswer("it is off")
+        asked.append(client.url)
+        return {"site": {"version": "v2", "ready": len(asked), "wanted": 2}}
+
+    monkeypatch.setattr(Client, "get", get)
+    monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
+    cluster = SimpleNamespace(another_agent=lambda: Client("b"))
+    follow.follow_all(cluster, Client("a"), {"site": "v2"}, JsonDisplay(), follow=True)
+    assert asked == ["a", "b"]
