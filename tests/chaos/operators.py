@@ -118,7 +118,7 @@ def deploy_twice(run, node, fault):
 def deploy_compose(run, node, fault):
     project, facts = run.bed.counter, {"code": _new_code("good"), "role": "counter", "kill_after": fault.kill_after}
     with holding(run.operators.locks[project]):
-        (project / "web/code").write_text(facts["code"])
+        (project / "code").write_text(facts["code"])
         run.operators.call("manor", "deploy", "--cluster", NAME, "-v", directory=project, **facts)
 
 

@@ -89,8 +89,8 @@ class Testbed:
     def _extend_counter(self):
         shutil.copytree(ADDITIONS.with_name("counter"), self.counter, dirs_exist_ok=True)
         shutil.copy(shutil.which("busybox"), self.counter)
-        (self.counter / "web").mkdir(exist_ok=True)
-        (self.counter / "web/code").write_text("first")
+        (self.counter / ".env").write_text("COMPOSE_FILE=compose.yaml:layered.yaml\n")
+        (self.counter / "code").write_text("first")
 
     def _make_ledger(self):
         self.ledger.mkdir()
