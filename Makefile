@@ -58,7 +58,7 @@ chaos:
 	@scripts/setup demo chaos
 	.venv/bin/python -m tests.chaos $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS)
 
-# Two minutes of them with a fixed seed, and a planted defect for each invariant
+# Two minutes of them from a saved list, and a planted defect for each invariant
 test-chaos:
 	@scripts/setup demo chaos
 	MANOR_CHAOS=1 .venv/bin/python -m pytest -v --timeout 1200 tests/chaos $(ARGS)

@@ -6,6 +6,7 @@ import re
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -22,7 +23,7 @@ pytestmark = [
     pytest.mark.skipif("MANOR_CHAOS" not in os.environ, reason="needs the machine to itself: make test-chaos"),
 ]
 
-SEED = 11
+MIXED_FAULTS = Path(__file__).with_name("mixed_faults.yaml")
 HARMLESS = Fault("packet_loss", "node3", seconds=3, target=1)
 ROLES_FILE = "verwalter/scheduler/v1/roles.yaml"
 UPGRADE_DURING_A_BROKEN_DEPLOYMENT = [
@@ -52,7 +53,7 @@ def assert_survives(run, episode):
 
 
 def test_random_faults_violate_no_invariant(run):
-    assert_survives(run, next(plan.generate(SEED, length=24)))
+    assert_survives(run, plan.load(MIXED_FAULTS)[0])
     assert_survives(run, Episode(2, UPGRADE_DURING_A_BROKEN_DEPLOYMENT))
     assert run.injected.total() >= 15 and run.totals["acknowledged rows"] > 100
 

@@ -1,0 +1,27 @@
+# A random episode, saved so that a new kind of fault does not change what CI injects.
+- at_once: 2
+  faults:
+  - {kind: roll_back, node: node1, seconds: 0.0}
+  - {kind: full_disk, node: node2, seconds: 3.9}
+  - {kind: hang_program, node: node2, seconds: 2.0}
+  - {kind: drain, node: node2, seconds: 3.5}
+  - {kind: power_loss_twice, node: node2, seconds: 0.5}
+  - {kind: restart_daemon, node: node1, seconds: 1.0, target: verwalter}
+  - {kind: memory_pressure, node: node1, seconds: 5.0}
+  - {kind: edit_bad_config, node: node2, seconds: 2.1, target: verwalter/scheduler/v1/roles.yaml}
+  - {kind: kill_daemon, node: node2, seconds: 1.3, target: verwalter}
+  - {kind: kill_daemon, node: node1, seconds: 1.1, target: lithos}
+  - {kind: exit_at_once, node: node1, seconds: 2.5}
+  - {kind: kill_daemon, node: node1, seconds: 1.0, target: verwalter}
+  - {kind: hang_program, node: node2, seconds: 5.0}
+  - {kind: read_only_disk, node: node1, seconds: 3.1}
+  - {kind: pause_daemon, node: node1, seconds: 24.2, target: cantal}
+  - {kind: exit_at_once, node: node2, seconds: 2.1}
+  - {kind: one_way_link, node: node2, seconds: 3.6, target: first}
+  - {kind: kill_daemon, node: node1, seconds: 1.0, target: verwalter}
+  - {kind: pause_daemon, node: node1, seconds: 1.0, target: lithos}
+  - {kind: partition, node: node2, seconds: 9.9}
+  - {kind: full_disk, node: node3, seconds: 4.9}
+  - {kind: power_loss, node: node2, seconds: 1.2}
+  - {kind: packet_loss, node: node2, seconds: 11.7, target: 20}
+  - {kind: kill_daemon, node: node1, seconds: 1.8, target: cantal}
