@@ -11,6 +11,7 @@ from manor.deployment import upload
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import Release
+from manor.deployment.release_diff import differs
 from manor.http.client import Client, NoConnection
 from manor.trust.keys import generate_key
 from tests.delivery.test_push import make_image
@@ -138,7 +139,7 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
     assert isinstance(CachedReads(agent).get("/v1/roles"), dict)
     upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")
-    assert not upload.differs(agent, release, {"version": "v21"})
+    assert not differs(agent, release, {"version": "v21"})
 
 
 def test_other_nodes_restart_before_and_during_their_fetch(cluster, tmp_path):

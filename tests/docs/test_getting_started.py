@@ -77,8 +77,9 @@ class Computer:
         manor = shlex.join(["env", *bare, str(LINUX_MANOR)])
         (home / "bin/manor").write_text(f'#!/bin/sh\nexec {manor} "$@"\n')
         (home / "bin/manor").chmod(0o755)
-        # A node's ingress opens a new port a moment after the service is ready.
-        (home / ".curlrc").write_text(f'{routes}noproxy = "*"\nsilent\nshow-error\nretry = 7\nretry-all-errors\n')
+        # A node's ingress opens a new port a moment after the node or the service is ready.
+        # `show-error` would add each retry to the output.
+        (home / ".curlrc").write_text(f'{routes}noproxy = "*"\nsilent\nretry = 7\nretry-all-errors\n')
         (home / "gitconfig").write_text("[user]\nname = Ann\nemail = ann@example.com\n")
         self.environment = os.environ | {
             "PATH": f"{home / 'bin'}:{os.environ['PATH']}",
