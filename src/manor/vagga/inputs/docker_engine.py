@@ -17,8 +17,8 @@ from typing import IO, Any, Final
 import msgspec
 
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
-from manor.vagga.image_store.buildah_holes import dig_holes
 from manor.vagga.image_store.kept_layout import KeptLayout
+from manor.vagga.image_store.layer_holes import dig_holes
 from manor.vagga.image_store.oci_layout import host_architecture
 from manor.vagga.image_store.sparse import write_sparse
 from manor.vagga.redaction import Redactor

@@ -25,6 +25,7 @@ from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.image_references import without_ignored_tag
 from manor.vagga.inputs.private_directory import private_directory
 from manor.vagga.inputs.registry_logins import auth_file_text, find_store_login, registry_of
 from manor.vagga.redaction import redact_urls
@@ -189,7 +190,7 @@ class Fetcher:
         transport, _, rest = reference.partition(":")
         key = reference
         if transport == "docker":
-            reference = re.sub(r":[\w.-]+(?=@sha256:)", "", reference)  # skopeo rejects a tag together with a digest
+            reference = without_ignored_tag(reference)
         else:
             key = f"{transport} {image_cache_inputs(reference, self.files)}"
             path, colon, tag = rest.partition(":")

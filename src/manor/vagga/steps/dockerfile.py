@@ -30,8 +30,8 @@ from manor.container.launch import BWRAP
 from manor.kernel.files import remove_tree
 from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.buildah_history import is_due_for_measuring, record_build, step_ids
-from manor.vagga.image_store.buildah_holes import restore_holes
 from manor.vagga.image_store.kept_layout import KeptLayout
+from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import host_architecture, link_for_buildah, read_layout
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link

@@ -232,15 +232,12 @@ class Nginx:
         """Files are named by content, so that a renewal changes the configuration."""
         files = {}
         for domain, pem in plan.certificates.items():
-            import ssl
-
             path = self._directory / f"{hashlib.sha256(pem.encode()).hexdigest()}.pem"
             write_whole(path, pem.encode(), mode=0o600)
-            try:
-                ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(path, password="")
+            if (problem := _certificate_problem(path)) is None:
                 files[domain] = path.name
-            except ssl.SSLError as error:
-                problems.append(f"the certificate of {domain} is unusable: {error}; replace it")
+            else:
+                problems.append(f"the certificate of {domain} is unusable: {problem}; replace it")
         if plan.proxies.sources and any(route.domain and route.domain not in files for route in plan.routes):
             files[PLACEHOLDER] = self._write_placeholder()
         return files
@@ -254,6 +251,16 @@ class Nginx:
                 raise OSError(f"cannot make {path.name}: {made.stderr.decode(errors='replace')[-200:]}")
             write_whole(path, made.stdout, mode=0o600)
         return path.name
+
+
+def _certificate_problem(path: Path) -> str | None:
+    import ssl  # an ingress without certificates does not need its memory
+
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(path, password="")
+    except ssl.SSLError as error:
+        return str(error)
+    return None
 
 
 def _try_to_bind(listener: Listener) -> None:

@@ -1,6 +1,6 @@
-"""Give the sparse files in buildah's cache their holes back.
+"""Give the sparse files in a builder's cache their holes back.
 
-A layer is a tar archive without holes, so buildah writes their zeros to its storage, and skopeo to the export.
+A layer is a tar archive without holes, so their zeros are written to every export, and to buildah's storage.
 """
 
 from __future__ import annotations
