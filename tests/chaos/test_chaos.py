@@ -136,6 +136,25 @@ def test_a_dead_node_whose_cantal_returns_first_keeps_its_database_and_balancer(
     assert {one for one in run.observer.sample().instances if one.service in services} == before
 
 
+def test_the_leader_follows_the_instances_of_a_node_that_only_a_follower_reaches(run):
+    book = run.bed.book
+    leader = book.leader()
+    hidden = min(set(run.observer.sample().hosts("counter/web")) - {leader})
+
+    def known():
+        return book.verwalter(leader).get("/v1/nodes")[hidden]
+
+    def restarts_of_ready():
+        instances = (known()["report"] or {}).get("instances") or {}
+        return [one["restarts"] for name, one in instances.items() if "counter/web" in name and one["state"] == "ready"]
+
+    before, _ = wait_until("a report", restarts_of_ready, within_s=60)
+    with run.condition("network"), run.bed.network.losing([(leader, hidden), (hidden, leader)], 100):
+        faults.kill_container(run, run.bed.nodes[hidden], Fault("kill_container", hidden, target="counter/web"))
+        wait_until("the leader sees the restart", lambda: sum(restarts_of_ready()) > sum(before), within_s=60)
+        assert known()["state"] != "alive" or book.leader([leader]) != leader, "no schedule reaches it"
+
+
 def test_the_network_and_disk_faults_have_their_effect(run):
     first, second = run.bed.nodes["node1"], run.bed.nodes["node2"]
 

@@ -57,6 +57,7 @@ from manor.verwalter.render.service_map import ServiceMapWriter
 from manor.verwalter.render.standby import standby_schedule
 from manor.verwalter.schedule import Envelope
 from manor.verwalter.scheduler.history import History
+from manor.verwalter.scheduler.indirect_reports import IndirectReports
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.settings import Options, Secrets, StartupError, read_secrets, read_settings
@@ -219,6 +220,7 @@ class Daemon:
             wake_round=self.rounds.wake_for_report,
         )
         self.delivered.reporter = self.reporter
+        self.indirect_reports = IndirectReports(self.node, self.rounds.reports, peers, self.rounds.wake_for_report)
         self.syncer = ScheduleSyncer(self.storage, self.reporter.schedule_stored)
         self.counted = DaemonMetrics()
         self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
@@ -329,6 +331,7 @@ class Daemon:
         yield "health", self.health.run()
         yield "backups", watch_backups(self.errors)
         yield "reporter", self.reporter.run()
+        yield "indirect reports", self.indirect_reports.run()
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()
         yield "loop watch", service_manager.LoopWatchdog().run()

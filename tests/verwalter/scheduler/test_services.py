@@ -113,3 +113,18 @@ def test_a_service_with_networks_needs_no_port_and_lists_its_instances():
     assert backends(replaced)["a"]["draining_addresses"] == ["10.216.0.9"]
     without = derive(DB, nodes, parents=[first])
     assert "tunnel_port" not in without and "subnet" not in without["nodes"]["a"]
+
+
+def test_a_node_that_was_suspect_gets_its_traffic_back_without_a_report():
+    network, seen = derive(nodes={"x": node(a="ready"), "y": node(a="ready")}), []
+    for state in ("alive", "suspect", "suspect", "unmanaged"):
+        network = derive(nodes={"x": node(a="ready"), "y": node(state) | {"report": None}}, parents=[network])
+        seen.append(backends(network)["y"].get("ready", 0))
+    assert seen == [1, 0, 0, 1]
+
+
+def test_an_instance_that_failed_on_a_suspect_node_does_not_get_traffic_back():
+    network = {}
+    for one in (node("suspect", a="ready"), node("suspect", a="starting"), node("unmanaged") | {"report": None}):
+        network = derive(nodes={"x": node(a="ready"), "y": one}, parents=[network])
+    assert backends(network)["y"] == {"entries": ["db-a"]}

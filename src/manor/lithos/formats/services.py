@@ -58,12 +58,14 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         entries: names in the sandbox's processes file.
         ready: the node's load balancing weight.
+        standby: the weight that it would have if it were not suspect or in maintenance.
         draining: entries that are being removed but may still serve -> since when, in ms since 1970.
         ready_addresses, draining_addresses, starting_addresses: of the instances on the overlay network.
     """
 
     entries: tuple[str, ...] = ()
     ready: Annotated[int, msgspec.Meta(ge=0, le=READY_MAX)] = 0
+    standby: Annotated[int, msgspec.Meta(ge=0, le=READY_MAX)] = 0
     draining: dict[str, int] = {}
     ready_addresses: tuple[_Address, ...] = ()
     draining_addresses: tuple[_Address, ...] = ()

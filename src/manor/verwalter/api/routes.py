@@ -33,6 +33,7 @@ from manor.verwalter.election.node import Node
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.models import Ok
 from manor.verwalter.render.deployer import Deployer
+from manor.verwalter.scheduler.indirect_reports import own_report
 from manor.verwalter.scheduler.reports import REPORT_BYTES_MAX
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
@@ -108,6 +109,7 @@ def routes(
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
         Route("POST", "/v1/recover", lambda request: recover(node, request), "a"),
+        Route("GET", "/v1/node_report", here(lambda _request: own_report(node, rounds.reports)), "c"),
         Route("POST", "/v1/node_report", actions.node_report, "c", body_bytes_max=REPORT_BYTES_MAX),
         Route("GET", "/v1/logs/deployments", within_token_limits(here(blocking(logs.deployments)))),
         Route("GET", "/v1/logs/deployment/{id}", within_token_limits(here(blocking(logs.deployment)))),

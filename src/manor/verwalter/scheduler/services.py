@@ -273,7 +273,7 @@ def _backends(
         elif backend.ready:
             fallbacks.append(name)
     for name in fallbacks if has_preferred else ():
-        found[name] = msgspec.structs.replace(found[name], ready=0)
+        found[name] = msgspec.structs.replace(found[name], ready=0, standby=found[name].ready)
     return found
 
 
@@ -283,12 +283,12 @@ def _backend(
     """A node without a report, as after a leader election, is assumed to be unchanged."""
     names, ready = tuple(counts), 0
     if instances is None:
-        ready = min(previous.ready, sum(counts.values()))
+        ready = min(previous.ready or previous.standby, sum(counts.values()))
     else:
         for entry, count in counts.items():
             for index in range(count):
                 ready += instances.get(f"{sandbox}/{entry}.{index}", {}).get("state") == "ready"
-    if names == previous.entries and ready == previous.ready and not previous.draining:
+    if names == previous.entries and ready == previous.ready and not previous.draining and not previous.standby:
         return previous
     draining = {
         entry: since
