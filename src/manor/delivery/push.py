@@ -80,7 +80,7 @@ def push(options: Options, agent: Client, display: Display) -> int:
         else:
             manifest, set_id = inside.read(source.root)
         if set_id:
-            display.say(f"{set_id} files with set-id bits are delivered without them")
+            display.say(f"{name}: {set_id} files with set-id bits are delivered without them")
         pushing = _Push(options, agent, display, source, name, manifest, inside)
         return pushing.run(release)
 
