@@ -34,7 +34,7 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         compiled = Compiled(project.root, COMPOSE)
         for name, text in compiled.files.items():
             (project.root / name).write_text(text)
-        project.out("_build", "--force", "shop-web")
+        project.out("_build", "--layered", "--force", "shop-web")
         release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
         mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
         (shared,) = release.layers()

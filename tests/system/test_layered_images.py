@@ -93,7 +93,7 @@ def content(image, path):
 @pytest.mark.parametrize("seed", range(2))
 def test_a_container_sees_the_same_as_in_the_whole_image(folder, node, seed):
     configure(folder, list(random_steps(seed)))
-    folder.out("_build", "web", "whole")
+    folder.out("_build", "--layered", "web", "whole")
     assert len(shared_layers(folder.image("web"))) >= 6
     layered, whole = deliver(node, folder, "web"), deliver(node, folder, "whole")
     expected, found = run(node, "whole"), run(node, "web")
@@ -106,7 +106,7 @@ def test_a_container_sees_the_same_as_in_the_whole_image(folder, node, seed):
 def test_a_change_makes_only_its_own_layer_and_old_ones_are_collected(folder):
     def layers(code, setting=""):
         configure(folder, ["!Sh mkdir /f; cd /f; touch $(seq 800)", f"!Text {{ /code: {code} }}"], setting)
-        folder.out("_build", "web", "worker")
+        folder.out("_build", "--layered", "web", "worker")
         found = shared_layers(folder.image("web"))
         assert found == shared_layers(folder.image("worker"))
         assert sorted(found) == [name for name in folder.roots if name.startswith("shared.layer.")]
@@ -121,18 +121,29 @@ def test_a_change_makes_only_its_own_layer_and_old_ones_are_collected(folder):
     assert kept.exists() and changed.exists()
     shutil.rmtree(changed.parent)
     assert layers("two") == [kept, changed]
-    assert b"is `layered`, so it can only be deployed" in folder.run("_run", "web", "true").stderr
+    assert b"it can only be deployed" in folder.run("--no-version-check", "_run", "web", "true").stderr
+
+
+def test_an_image_is_whole_unless_layers_are_asked_for(folder, node):
+    """Scripts build the files of `manor deploy --show` with vagga, and give the directory to lithos."""
+    configure(folder, ["!Sh mkdir /t; echo text > /t/x"])
+    for options in (["--layered"], [], ["--layered"], []):
+        folder.out("_build", *options, "web")
+        assert bool(shared_layers(folder.image("web"))) == bool(options)
+    shutil.copytree(folder.image("web"), node.images / "shop/web", symlinks=True)
+    assert run(node, "web").returncode == 0
+    assert folder.out("_run", "worker", "cat", "/t/x").strip() == "text"
 
 
 def test_a_symlink_at_config_gives_a_whole_image(folder):
     configure(folder, ["!Sh mkdir /settings; ln -s /settings /config"])
-    folder.out("_build", "web")
+    folder.out("_build", "--layered", "web")
     assert read_inside(folder.image("web"), "/config/job.yaml", 1000).decode() == CONFIG
 
 
 def test_a_node_prepares_keeps_and_requires_the_layers(folder, node):
     configure(folder, ["!Sh mkdir /t; touch /t/x; chown 5 /t/x"])
-    folder.out("_build", "web")
+    folder.out("_build", "--layered", "web")
     directory, lowest = deliver(node, folder, "web").parent, next(iter(shared_layers(folder.image("web"))))
     services = node.root / "services.json"
     services.write_text(json.dumps({"version": 1, "upcoming_images": {"shop": ["web", "absent", "../shop/web"]}}))

@@ -120,7 +120,7 @@ class Worker:
         (self._copy.root / ".vagga/generated.yaml").write_text(request.vagga_file)
         settings = f"layers-max-size: {shutil.disk_usage(DISK).total // 4}"
         environ = os.environ | {"REGISTRY_AUTH_FILE": "/run/auth.json", "VAGGA_SETTINGS": settings}
-        options = ["--builder=buildah", *["--refresh"] * request.refresh]
+        options = ["--builder=buildah", "--layered", *["--refresh"] * request.refresh]
         kills = _oom_kills()
         vagga = subprocess.Popen(
             [VAGGA, "--file", ".vagga/generated.yaml", "_build", *options, *request.containers], cwd=self._copy.root,

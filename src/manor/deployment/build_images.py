@@ -46,7 +46,7 @@ def build_roles(
         raise DeployFailed("only a Compose project can be built on a node; deploy these roles from a Linux computer")
     if options.no_build:
         return True
-    command = [*(["--file", str(file)] if file else []), "_build"]
+    command = [*(["--file", str(file)] if file else []), "_build", "--layered"]
     builder = requested_builder(vars(options).get("builder"))
     if builder is BuilderKind.NODE:
         raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")

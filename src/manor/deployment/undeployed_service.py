@@ -34,7 +34,7 @@ def deliver_service(
             release = _release(compose, container, Path(built.image))
             on_node.deliver(release)
     else:
-        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build"])
+        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered"])
         release = _release(compose, container, compose.root / ".vagga" / container)
         deliver(cluster, release, display, publish=False)
     config = read_container(find_source(release.image).root, CONFIG).value

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
+
+import msgspec
 
 from manor.vagga.build.cache_keys import Versions, digest
 from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion
@@ -14,10 +17,10 @@ from manor.vagga.warm_start.runner import lock_in_use
 
 
 class Images:
-    """The images of one project."""
+    """The images of one project. The containers' option `layered` applies only `with_layers`."""
 
-    def __init__(self, project: Project) -> None:
-        self.project = project
+    def __init__(self, project: Project, *, with_layers: bool = False) -> None:
+        self.project = project if with_layers else _without_layers(project)
         self.filled_now: set[str] = set()  # volumes whose init-command this process is running
         self._held: list[int] = []  # locks that protect found images from garbage collection
         settings = project.settings
@@ -99,6 +102,13 @@ class Images:
         if image is None:  # an input changed during the build
             image = self.current(name)
         return image
+
+
+def _without_layers(project: Project) -> Project:
+    whole = {
+        name: msgspec.structs.replace(one, layered=False) for name, one in project.containers.items() if one.layered
+    }
+    return replace(project, containers=project.containers | whole) if whole else project
 
 
 def image_key(maps: Maps, version: str, made_from: dict[str, str]) -> str:

@@ -72,12 +72,17 @@ def _build_options(options: Options) -> None:
     options.add_argument(
         "--shell-on-failure", action="store_true", help="on a terminal, open a shell where a step failed"
     )
+    options.add_argument(
+        "--layered", action="store_true", help="build `layered` containers in layers, which can only be deployed"
+    )
     add_builder_option(options, LOCAL_BUILDERS)
     options.add_argument("names", nargs="+", metavar="NAME", help="the containers to build")
 
 
 def _build(session: Session, chosen: argparse.Namespace) -> int:
-    images = session.images
+    from manor.vagga.build.image_lookup import Images
+
+    images = Images(session.project, with_layers=chosen.layered)
     for name in chosen.names:
         images.check_name(name)
     from manor.vagga.build.build_order import BuildOptions, build

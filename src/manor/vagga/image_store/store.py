@@ -77,9 +77,8 @@ class Image:
     def require_whole(self) -> Image:
         """Return the image, if `root` has all of its files. Raises PreparationError."""
         if self.meta().below:
-            raise PreparationError(
-                f"container `{self.name}` is `layered`, so it can only be deployed; remove that option"
-            )
+            remedy = f"remove its option `layered`, and run `vagga _build {self.name}`"
+            raise PreparationError(f"container `{self.name}` was built in layers, so it can only be deployed; {remedy}")
         return self
 
 
