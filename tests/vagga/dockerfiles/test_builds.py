@@ -139,6 +139,19 @@ def test_old_steps_are_deleted_while_those_of_every_current_stage_stay_cached(bu
     assert counts == [*range(1, BUILDS_MAX + 1), BUILDS_KEPT, BUILDS_KEPT + 1]
 
 
+@pytest.mark.parametrize(("command", "succeeds"), [("true", True), ("false", False)])
+def test_a_cache_above_the_limit_is_emptied_after_the_build(project, command, succeeds):
+    write_project(project.root)
+    project.settings = "{ layers-max-size: 100ki }"
+    step = {"context": "app", "text": f"FROM oci:base\nRUN {command}\n"}
+    project.config(f"containers: {{ c: {{ setup: [!Dockerfile {json.dumps(step)}] }} }}")
+    result = project.run("_build", "c")
+    assert (result.returncode == 0) == succeeds and b"STEP 1" in result.stderr
+    [stamp] = project.root.glob(".vagga/.cache/buildah/*/measured")
+    assert not stamp.with_name("data").exists()
+    assert not succeeds or (project.image("c") / "bin/busybox").stat().st_size > 100_000
+
+
 def test_a_mount_leaves_the_files_that_it_covered(build):
     text = """\
         FROM oci:base

@@ -13,12 +13,12 @@ from typing import Final
 from manor.vagga.build.builder import Builder, BuildRequest
 from manor.vagga.build.deploy_checks import find_warnings, is_deployment
 from manor.vagga.build.explain import changes_of
-from manor.vagga.build.garbage_collection import evict_layers, remove_images, remove_paths
+from manor.vagga.build.garbage_collection import evict_layers, remove_images, remove_paths, trim_buildah_caches
 from manor.vagga.build.image_lookup import Images, image_key
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.build.workers import run_all
 from manor.vagga.builder_choice import BuilderKind
-from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion, warn
+from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion, WorkerFailed, warn
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Image, exclusive_lock
 from manor.vagga.inputs.downloads import Fetcher
@@ -104,7 +104,11 @@ def build(
             stale.add(name)
     jobs = how.jobs or min(JOBS_MAX, os.cpu_count() or 1)
     needed = {name: needs[name] for name in order if name in stale}
-    built = run_all(needed, lambda name: _build_one(images, name, how), jobs)
+    try:
+        built = run_all(needed, lambda name: _build_one(images, name, how), jobs)
+    except WorkerFailed:
+        trim_buildah_caches(images, needed)  # they may have filled the disk
+        raise
     if built:
         images.look_again()
     for name, version in built.items():
@@ -122,6 +126,7 @@ def build(
     if built:
         remove_paths(images, release_old_pulls(store, auto_clean, started))
         evict_layers(images)
+        trim_buildah_caches(images, built)
     return found
 
 

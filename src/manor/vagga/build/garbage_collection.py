@@ -32,6 +32,8 @@ from manor.vagga.image_store.store import (
     rename_for_deletion,
 )
 from manor.vagga.settings import LAYERS_MAX_BYTES
+from manor.vagga.steps.buildah_cache import trim_cache
+from manor.vagga.steps.dockerfile import Dockerfile
 
 if TYPE_CHECKING:
     from manor.vagga.build.image_lookup import Images
@@ -87,10 +89,30 @@ def unused_layers(images: Images, without: set[Path]) -> list[Path]:
     return [path for path in free if path.name not in needed]
 
 
+def _size_limit(images: Images) -> int:
+    most = images.project.settings.layers_max_size
+    return LAYERS_MAX_BYTES if most is None else most
+
+
+def trim_buildah_caches(images: Images, names: Iterable[str]) -> None:
+    """Trim the caches of these containers' Dockerfiles. That can take many seconds, so no image waits for it."""
+
+    def trim(name: str, file: str) -> None:
+        path, limit = images.project.root / file, _size_limit(images)
+        try:
+            run_in_user_namespace(images.maps(name), lambda _: trim_cache(images.store, path, limit))
+        except ManorError as error:
+            warn(f"cannot trim the build cache of {file}: {error}")
+
+    for name in names if (images.store.cache / "buildah").exists() else ():
+        for step in images.project.containers[name].setup:
+            if isinstance(step, Dockerfile):
+                trim(name, step.file)
+
+
 def evict_layers(images: Images) -> None:
     """Evict the least recently used layers until the build cache fits `layers-max-size`."""
-    most = images.project.settings.layers_max_size
-    most = LAYERS_MAX_BYTES if most is None else most
+    most = _size_limit(images)
     layers = images.store.layers
     if most == 0 or not layers.is_dir():
         return

@@ -17,6 +17,7 @@ from manor.vagga.image_store.store import refuse_link
 
 BUILDS_KEPT: Final = 2
 BUILDS_MAX: Final = 4  # more than are kept, so that most builds spend no time on deleting
+HISTORY_FILE: Final = "builds.json"  # beside the cache
 MEASURE_EVERY_S: Final = 600
 ID_DIGITS: Final = 11  # buildah prints at least these
 _STEP_RESULT: Final = re.compile(rb"(?m)^--> (?:Using cache )?([0-9a-f]{%d})[0-9a-f]*$" % ID_DIGITS)
@@ -41,20 +42,30 @@ def is_due_for_measuring(cache: Path) -> bool:
     return True
 
 
-def record_build(cache: Path, history_file: Path, variant: str, steps: list[str]) -> list[str]:
-    """Record a successful build, and return the images to delete now. Each target and architecture is a `variant`."""
-    refuse_link(history_file)
+def _read_history(cache: Path) -> dict[str, list[list[str]]]:
+    refuse_link(file := cache.with_name(HISTORY_FILE))
     try:
-        history = msgspec.json.decode(history_file.read_bytes(), type=dict[str, list[list[str]]])
+        return msgspec.json.decode(file.read_bytes(), type=dict[str, list[list[str]]])
     except (OSError, msgspec.MsgspecError):
-        history = {}
-    builds = history.setdefault(variant, [])
-    builds[:] = [*(build for build in builds if build != steps), steps]
-    is_due = bool(steps) and len(builds) > BUILDS_MAX
-    del builds[: -BUILDS_KEPT if is_due else 0]
-    write_whole(history_file, msgspec.json.encode(history))
-    if not is_due:
+        return {}
+
+
+def record_build(cache: Path, variant: str, steps: list[str]) -> None:
+    """Record a successful build. Each target and architecture is a `variant`."""
+    history = _read_history(cache)
+    history[variant] = [*(build for build in history.get(variant, ()) if build != steps), steps]
+    write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
+
+
+def forget_old_builds(cache: Path) -> list[str]:
+    """Shorten the history if that is due, and return the images to delete."""
+    history = _read_history(cache)
+    due = [builds for builds in history.values() if len(builds) > BUILDS_MAX and builds[-1]]
+    if not due:
         return []
+    for builds in due:
+        del builds[:-BUILDS_KEPT]
+    write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
     used = {step for builds in history.values() for build in builds for step in build}
     try:
         images = msgspec.json.decode(

@@ -43,6 +43,16 @@ CERTIFICATE_VARIABLES: Final = (
 EPOCH_MIN: Final = 315_532_800  # 1980, the earliest time that zip files and wheels can store
 LAST_LINES: Final = 50
 SKELETON: Final = ("dev", "etc", "proc", "run", "sys", "tmp", "work")
+DIES_WITH_CALLER: Final = (
+    "setpriv",
+    "--pdeathsig",
+    "KILL",
+    "unshare",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+)
 HOST_FILES: Final = ("/etc/resolv.conf", "/etc/hosts")
 BLOCK_BYTES: Final = 65536
 
@@ -290,17 +300,7 @@ class BuildRoot:
         self, words: Sequence[str], *, environ: Mapping[str, str] = {}, observe: Callable[[bytes], None] | None = None
     ) -> None:
         """Run a host program in the build's user namespace, in a PID namespace that dies with this process."""
-        wrapped = [
-            "setpriv",
-            "--pdeathsig",
-            "KILL",
-            "unshare",
-            "--pid",
-            "--fork",
-            "--kill-child",
-            "--mount-proc",
-            *words,
-        ]
+        wrapped = [*DIES_WITH_CALLER, *words]
         variables = {"PATH": PATH, "HOME": "/", "LANG": "C.UTF-8", **self.proxies(), **environ}
         with subprocess.Popen(
             wrapped, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables

@@ -13,12 +13,11 @@ import hashlib
 import json
 import os
 import re
-import shlex
 import shutil
 import stat
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
@@ -26,15 +25,12 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import msgspec
 
 from manor.config.units import Pattern
-from manor.container.launch import BWRAP
-from manor.kernel.files import remove_tree
-from manor.vagga.errors import ConfigurationError, PreparationError, StepFailed, is_quiet
-from manor.vagga.image_store.buildah_history import is_due_for_measuring, record_build, step_ids
+from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
+from manor.vagga.image_store.buildah_history import record_build
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import host_architecture, link_for_buildah, read_layout
-from manor.vagga.image_store.sparse import size_of
-from manor.vagga.image_store.store import LAST_USE, exclusive_lock, refuse_link
+from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
@@ -46,8 +42,10 @@ from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
 from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.redaction import read_secrets
-from manor.vagga.settings import LAYERS_MAX_BYTES, Settings, expanded
-from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, HOST_FILES, PATH
+from manor.vagga.settings import Settings, expanded
+from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
+from manor.vagga.steps.buildah_cache import locked_cache
+from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, import_image, split_import
 from manor.vagga.steps.step import Action, CacheInputs, Step, content_fields
@@ -58,30 +56,6 @@ if TYPE_CHECKING:
 IMAGE_CONTEXT: Final = "docker-image://"
 HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
-CA_BUNDLE: Final = "/dev/.ca-bundle"  # RUN sees the sandbox's /dev, so no mount point is left in the image
-SYSTEM: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/sys", "/etc/ssl/certs", "/etc/ld.so.cache", *HOST_FILES)
-SANDBOX_FILES: Final = {
-    "passwd": "root:x:0:0::/job:/bin/sh\n",
-    "group": "root:x:0:\n",
-    "subuid": "root:1:65535\n",
-    "subgid": "root:1:65535\n",
-    "containers/policy.json": '{"default": [{"type": "insecureAcceptAnything"}]}',  # skopeo has applied the user's
-    "containers/storage.conf": '[storage]\ndriver = "overlay"\ngraphroot = "/cache/storage"\nrunroot = "/job/run"\n',
-    "containers/containers.conf": (
-        '[engine]\nhelper_binaries_dir = ["/etc/containers"]\n'
-        '[network]\nnetwork_backend = "netavark"\nnetwork_config_dir = "/job/network"\n'
-    ),
-    "containers/netavark": "",  # buildah insists on finding it, but does not run it for the host's network
-    "containers/ignore": "",
-}
-SANDBOX_ENVIRON: Final = {
-    "HOME": "/job",
-    "TMPDIR": "/cache/tmp",  # also holds `--mount=type=cache`
-    "XDG_RUNTIME_DIR": "/run",
-    "CONTAINERS_STORAGE_CONF": "/etc/containers/storage.conf",
-    "BUILDAH_ISOLATION": "chroot",
-    "_CONTAINERS_USERNS_CONFIGURED": "done",  # rootless, and already inside its user namespace
-}
 
 MountId = Annotated[str, Pattern(r"\w[\w.-]*", "write letters, digits, `_`, `.` and `-`")]
 
@@ -113,16 +87,16 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     @property
     def words(self) -> str:
-        return self._file
+        return self.file
 
     @property
-    def _file(self) -> str:
+    def file(self) -> str:
         return os.path.normpath(self.path or f"{self.context or '.'}/Dockerfile")
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
         return {
             "format": IMPORT_FORMAT,
-            "dockerfile": self.text or files.content(files.behind_links(self._file)),
+            "dockerfile": self.text or files.content(files.behind_links(self.file)),
             "target": self.target,
             "args": {name: hashlib.sha256(value.encode()).hexdigest() for name, value in self.args.items()},
             "architecture": self.architecture,
@@ -175,7 +149,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         context = self._select_context(files)
         (job / "project").mkdir()
         copy_inputs(files, context, job / "project")
-        (job / "Dockerfile").write_text(self.text or files.text(self._file))
+        (job / "Dockerfile").write_text(self.text or files.text(self.file))
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
         options += [f"--target={self.target}"] * bool(self.target) + ["--no-cache"] * fetcher.force
@@ -189,7 +163,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             options += [f"--ssh={name}={path}" for name, path in self._ssh_paths(settings, parsed).items()]
             options.append(str(job / "project" / context[0].place))
             if exports_layouts():
-                with fetcher.kept_layout(f"{self._file} {self.context} {self.target} {self.architecture}") as layout:
+                with fetcher.kept_layout(f"{self.file} {self.context} {self.target} {self.architecture}") as layout:
                     build_into_layout(options, read_secrets(paths.values()), layout, self.architecture, job / "image")
             else:
                 build_image(options, read_secrets(paths.values()), job / "image")
@@ -223,7 +197,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         guest.tell("vagga: building with buildah")
         bases = {BaseImage(name, architecture): Path(place) for name, architecture, place in fetched}
         if bases.keys() != parsed.images.keys():
-            raise InputChanged(f"`{self._file}` keeps changing during the build; run it again when it is stable")
+            raise InputChanged(f"`{self.file}` keeps changing during the build; run it again when it is stable")
         job = guest.own_directory(guest.cache("buildah"))
         context = self._select_context(guest.files)
         (job / "project").mkdir()
@@ -265,35 +239,32 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             ["sh", "-c", f"skopeo inspect --raw --config {RESULT} > /job/config.json"],
         ]  # fmt: skip
         result = guest.own_directory(job.parent) / "image"
-        with _layer_cache(guest, self._file) as cache:
+        with locked_cache(guest, self.file) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
-            steps = _run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation.volumes)
             restore_holes(export.take_image(self.architecture, result, config), cache / "storage")
             steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
-            if unused := record_build(cache, cache.parent / "builds.json", f"{self.target} {self.architecture}", steps):
-                # Deleting an image also deletes its unused parents, so buildah reports some as missing.
-                remove = ["sh", "-c", 'buildah rmi -- "$@" > /dev/null 2>&1 || true', "sh", *reversed(unused)]
-                _run_sandboxed(guest, cache, guest.own_directory(job.parent), [remove], {})
+            record_build(cache, f"{self.target} {self.architecture}", steps)
         return result
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
         args: dict[str, str] = {}
         for side, name in (("BUILD", host_architecture()), ("TARGET", self.architecture or host_architecture())):
             args |= {f"{side}PLATFORM": f"linux/{name}", f"{side}OS": "linux", f"{side}ARCH": name}
-        parsed = ParsedDockerfile(self.text or files.text(self._file), self._file, self.target, args | self.args)
+        parsed = ParsedDockerfile(self.text or files.text(self.file), self.file, self.target, args | self.args)
         parsed.images = {image: line for image, line in parsed.images.items() if image.name not in self.contexts}
         for image, line in parsed.images.items():
             if problem := image_problem(self._reference(image)):
-                raise ConfigurationError(f"{self._file}:{line}:1: {problem}")
+                raise ConfigurationError(f"{self.file}:{line}:1: {problem}")
         return parsed
 
     def _reference(self, image: BaseImage) -> str:
         return image_reference(self.image_contexts.get(image.name, image.name))
 
     def _select_context(self, files: ProjectFiles) -> list[SelectedFile]:
-        return _select(files, self.context or os.path.dirname(self._file), f"{self._file}.dockerignore")
+        return _select(files, self.context or os.path.dirname(self.file), f"{self.file}.dockerignore")
 
     def _select_others(self, files: ProjectFiles) -> dict[str, list[SelectedFile]]:
         return {name: _select(files, path) for name, path in self.contexts.items()}
@@ -364,49 +335,3 @@ def _credential_options(
     if uses_ssh and not ssh:
         guest.tell("vagga: `--mount=type=ssh` needs a running ssh-agent and `forward-ssh-agent: true` in your settings")
     return options, mounts
-
-
-@contextlib.contextmanager
-def _layer_cache(guest: BuildRoot, file: str) -> Iterator[Path]:
-    """Lock the directory in which buildah keeps this Dockerfile's layers."""
-    owner = f"{guest.files.root / file} {Path('/proc/self/uid_map').read_text()}"
-    entry = guest.cache(f"buildah/{hashlib.sha256(os.fsencode(owner)).hexdigest()[:24]}")
-    with exclusive_lock(entry / LAST_USE, f"builds {file}"):
-        limit = LAYERS_MAX_BYTES if guest.settings.layers_max_size is None else guest.settings.layers_max_size
-        if limit and is_due_for_measuring(entry) and size_of(entry) > limit:
-            remove_tree(entry / "data")
-        yield guest.cache(f"buildah/{entry.name}/data/tmp").parent
-
-
-def _run_sandboxed(
-    guest: BuildRoot, cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]
-) -> list[str]:
-    """Run commands with the host's programs, the job directory, this Dockerfile's layer cache and read-only mounts.
-
-    Returns the ids of the steps that buildah has built or reused.
-    """
-    steps: list[str] = []
-    (job / "etc/containers").mkdir(parents=True)
-    for name, text in SANDBOX_FILES.items():
-        (job / "etc" / name).write_text(text)
-    (job / "etc/containers/netavark").chmod(0o755)
-    (job / "script").write_text("".join(f"{shlex.join(words)}\n" for words in commands))
-    words = [BWRAP, "--cap-add", "ALL", "--unshare-pid", "--unshare-ipc", "--new-session", "--chdir", "/"]
-    words += ["--proc", "/proc", "--dev", "/dev", "--dir", "/run", "--dir", "/tmp"]
-    words += ["--bind", str(job), "/job", "--bind", str(cache), "/cache", "--bind", str(job / "etc"), "/etc"]
-    words += ["--symlink", "/cache/tmp", "/var/tmp"]
-    if any(word.startswith("--secret=") for command in commands for word in command):
-        words += ["--tmpfs", "/cache/storage/overlay-containers"]  # where buildah copies a secret during its RUN
-    words += [word for path in SYSTEM for word in ("--ro-bind-try", path, path)]
-    words += [word for path, host in mounts.items() for word in ("--ro-bind", host, path)]
-    environ = SANDBOX_ENVIRON | ({"SSL_CERT_FILE": CA_BUNDLE} if CA_BUNDLE in mounts else {})
-    try:
-        guest.run_on_host(
-            [*words, "/bin/sh", "-e", "/job/script"],
-            environ=environ,
-            observe=lambda lines: steps.extend(step_ids(lines)),
-        )
-    except StepFailed as error:
-        causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
-        raise StepFailed(f"buildah failed: {causes[-1][:1000]}") from None
-    return steps
