@@ -1,6 +1,7 @@
 /** Every page in a browser, against the mock server. `incident.test.ts` covers failures. */
 import assert from "node:assert/strict"
 import { test } from "node:test"
+import type { Request } from "playwright-core"
 import { HOSTILE } from "../dev/world.ts"
 import { accessible, visit } from "./browser.ts"
 
@@ -268,10 +269,17 @@ test("what happens in the playground is shown within three seconds, by the page'
   const { page, server } = await visit(t, "/playground")
   await page.clock.install()
   await page.reload()
+  const requests: Request[] = []
+  page.on("request", (request) => requests.push(request))
+  await page.waitForRequest("**/playground/state")
   await page.getByText("requests a second").first().waitFor()
   await page.clock.pauseAt(Date.now() + 60_000)
   await fetch(`${server.url}/playground/actions/kill-node`, { method: "POST" })
-  await page.clock.runFor(3000)
+  for (let passed = 0; passed < 3000; passed += 100) {
+    // Responses take real time, and the next poll is planned only after one.
+    await Promise.all(requests.splice(0).map((request) => request.response()))
+    await page.clock.runFor(100)
+  }
   await page.getByRole("log").getByText("node3 has no power").waitFor()
   await page.getByText("no power", { exact: true }).waitFor()
 })
