@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -117,3 +118,20 @@ def test_images_of_a_role_that_never_ran_here_are_collected(machine: Machine) ->
     wait_until(lambda: arriving.touch() or arriving.stat().st_ctime > used.stat().st_mtime)
     unused = machine.run(*clean)
     assert (unused.returncode, unused.stdout) == (0, quoted(machine, "shop/old"))
+
+
+def test_a_deletion_that_ends_halfway_leaves_no_image_and_the_next_run_finishes_it(machine):
+    for name in ("now", "older"):
+        machine.image(name, {"web": SLEEPER})
+    machine.processes(WEB)
+    history(machine, now=1)
+    clean = ("lithos_clean", "-C", machine.config, "--delete-unused")
+    (machine.images / "older/busy").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "manor-test", machine.images / "older/busy"], check=True)
+    try:
+        assert machine.run(*clean).returncode == 3
+    finally:
+        subprocess.run(["umount", *machine.images.glob("*/busy")], check=True)
+    assert not (machine.images / "older").exists()
+    assert machine.run(*clean).returncode == 0
+    assert os.listdir(machine.images) == ["now"]

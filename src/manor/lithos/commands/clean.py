@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.delivery.layers import lower_layers
-from manor.kernel.files import remove_tree
+from manor.kernel.files import remove_tree, sync_directory
 from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import LithosError
 from manor.lithos.formats.master_config import Places
@@ -27,6 +27,7 @@ from manor.lithos.process_config import DELIVERED_OBJECTS, active_sandbox_names,
 PROGRAM = "lithos_clean"
 UNLISTABLE, UNDELETABLE = 2, 3  # exit statuses beside those of all commands
 DAY_S: Final = 86_400
+DELETED: Final = ".deleted."  # prefix of an image that is being deleted
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -81,13 +82,14 @@ class Images(NamedTuple):
 def run(options: argparse.Namespace) -> int:
     _, places = read_master_config(options.config)
     directories = read_images(places, options, time.time())
-    unused: list[Path] = []
+    unused, leftovers = list[Path](), list[Path]()
     for directory, images in directories.items():
         if images.problem is not None:
             print(f"{PROGRAM}: {directory} is left alone: {images.problem}", file=sys.stderr)
         elif not options.used:
             try:
                 found = sorted(_images_in(directory, images.levels))
+                leftovers += _images_in(directory, images.levels, deleted=True)
             except OSError as error:
                 print(f"{PROGRAM}: cannot list {error.filename}: {error.strerror}", file=sys.stderr)
                 return UNLISTABLE
@@ -97,33 +99,41 @@ def run(options: argparse.Namespace) -> int:
             unused += (path for path in found if path not in kept)
     failed = 1 if any(images.problem is not None for images in directories.values()) else 0
     if options.delete_unused:
-        return _delete(unused, verbose=options.verbose or is_verbose()) or failed
+        return _delete(unused, leftovers, verbose=options.verbose or is_verbose()) or failed
     for path in unused if options.unused else sorted(path for one in directories.values() for path in one.used):
         print(json.dumps(str(path), ensure_ascii=False))
     return failed
 
 
-def _delete(paths: Sequence[Path], *, verbose: bool) -> int:
-    status = 0
-    for path in paths:
+def _delete(images: Sequence[Path], leftovers: Sequence[Path], *, verbose: bool) -> int:
+    """Images lose their names first: deliveries and containers take whatever has an image's name for complete."""
+    hidden, errors = list(leftovers), dict[Path, OSError]()
+    for path in images:
         if verbose:
             print(f"deleting {json.dumps(str(path), ensure_ascii=False)}")
         try:
+            hidden.append(path.rename(path.with_name(f"{DELETED}{os.urandom(8).hex()}")))
+        except FileNotFoundError:
+            pass  # another run was faster
+        except OSError as error:
+            errors[path] = error
+    for path in hidden:
+        try:
+            sync_directory(path.parent)
             remove_tree(path)
         except OSError as error:
-            print(f"{PROGRAM}: cannot delete {path}: {error.strerror}", file=sys.stderr)
-            status = UNDELETABLE
-    return status
+            errors[path] = error
+    for path, cause in errors.items():
+        print(f"{PROGRAM}: cannot delete {path}: {cause.strerror}", file=sys.stderr)
+    return UNDELETABLE if errors else 0
 
 
-def _images_in(directory: Path, levels: int) -> Iterator[Path]:
-    """Real directories, not hidden, exactly so many levels below."""
+def _images_in(directory: Path, levels: int, *, deleted: bool = False) -> Iterator[Path]:
+    """Real directories, not hidden, exactly so many levels below. With `deleted`, what an interrupted run left."""
     for path in directory.iterdir():
-        if path.is_dir() and not path.is_symlink() and not path.name.startswith("."):
-            if levels == 1:
-                yield path
-            else:
-                yield from _images_in(path, levels - 1)
+        is_wanted = path.name.startswith(DELETED) if deleted and levels == 1 else not path.name.startswith(".")
+        if is_wanted and path.is_dir() and not path.is_symlink():
+            yield from [path] if levels == 1 else _images_in(path, levels - 1, deleted=deleted)
 
 
 def _with_layers(images: set[Path]) -> set[Path]:
