@@ -53,6 +53,23 @@ def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> li
     return sorted(tree.missing)
 
 
+def remove_unused_objects(store: Path, before: float) -> None:
+    """Delete the objects that no image has linked to since that time. A delivery that counted on one asks for it."""
+    unused, originals = [], set()
+    with contextlib.suppress(FileNotFoundError), os.scandir(store) as entries:
+        for entry in entries:
+            with contextlib.suppress(FileNotFoundError):  # a failed delivery took it back
+                status = entry.stat(follow_symlinks=False)
+                if status.st_nlink == 1 and status.st_ctime < before:
+                    unused.append(entry.name)
+                elif status.st_nlink > 1 and VARIANT in entry.name:  # other nodes download it by its plain name
+                    originals.add(entry.name.partition(VARIANT)[0])
+    for name in set(unused) - originals:
+        with contextlib.suppress(FileNotFoundError):
+            if os.lstat(path := f"{store}/{name}").st_ctime < before:  # no delivery has linked it meanwhile
+                os.unlink(path)
+
+
 def hash_pieces(pieces: Iterable[Piece]) -> Iterator[str]:
     """The SHA-256 of each piece that may be a whole object; empty for the others."""
     return ("" if piece.offset else hashlib.sha256(piece.content).hexdigest() for piece in pieces)

@@ -30,7 +30,7 @@ from manor.delivery.batches import Range, count_bytes, decode_batch
 from manor.delivery.errors import BadUsage, Corrupt, DiskFailed, NameTaken, NoSpace, NotBegun
 from manor.delivery.manifest import HASHERS, Manifest, build, hash_file, parse
 from manor.delivery.names import check_id, check_image_name, check_sandbox_name
-from manor.delivery.objects import VARIANT, ImageTree, hash_pieces
+from manor.delivery.objects import ImageTree, hash_pieces, remove_unused_objects
 from manor.delivery.times import parse_times
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 
@@ -89,6 +89,9 @@ class Receiver:
         with self._working_on(sandbox, name, manifest.id):
             if self.has(sandbox, name, manifest.id):
                 self._discard(sandbox, name, manifest.id)
+                with contextlib.suppress(OSError):  # it counts as delivered now, unless the disk is read-only
+                    self._scheduled_file(sandbox, name).unlink(missing_ok=True)
+                    os.utime(self._manifest_file(sandbox, name))
                 return {"state": "have", "id": manifest.id}
             delivery = self._coming.get((sandbox, name, manifest.id)) or self._start(sandbox, name, manifest)
             self._require_space(place.image_dir, delivery)
@@ -215,6 +218,14 @@ class Receiver:
             if path.stat().st_mtime >= since
         ]
 
+    def mark_scheduled(self, sandbox: str, name: str) -> None:
+        if not self.was_scheduled(sandbox, name):
+            self._scheduled_file(sandbox, name).touch()
+
+    def was_scheduled(self, sandbox: str, name: str) -> bool:
+        """Whether a schedule has named the image since its last delivery."""
+        return self._scheduled_file(sandbox, name).exists()
+
     def expire(self, sandbox: str) -> None:
         """Discard the deliveries that nobody has resumed in time. Cheap enough to call often."""
         before = time.time() - RESUMABLE_S
@@ -225,22 +236,18 @@ class Receiver:
             if path.name not in active and path.suffix != ".manifest" and path.is_file() and _is_idle(path, before):
                 remove_tree(path)
 
-    def sweep(self, sandbox: str) -> None:
-        """Garbage-collect failed deliveries, and unreferenced objects and manifests that are over a day old."""
-        place, before = self._places(sandbox), time.time() - KEPT_S
+    def sweep(self, sandbox: str, kept_s: float = KEPT_S) -> None:
+        """Garbage-collect failed deliveries, old manifests, and objects that have been unreferenced for `kept_s`."""
+        place, now = self._places(sandbox), time.time()
         if place is None:
             return
         self.expire(sandbox)
-        objects = {path: path.lstat() for path in (place.image_dir / OBJECTS).glob("*")}
-        # Other nodes download an object by its plain name, so that stays while a variant of it is used.
-        used = {path.name.partition(VARIANT)[0] for path, status in objects.items() if status.st_nlink > 1}
-        for path, status in objects.items():
-            if status.st_nlink == 1 and status.st_ctime < before and path.name not in used:
-                path.unlink()
+        remove_unused_objects(place.image_dir / OBJECTS, now - kept_s)
         root = self._state / sandbox
         for path in root.glob("**/*.manifest"):
             name = str(path.relative_to(root)).removesuffix(".manifest")
-            if not (place.image_dir / name).exists() and path.stat().st_mtime < before:
+            if not (place.image_dir / name).exists() and path.stat().st_mtime < now - KEPT_S:
+                self._scheduled_file(sandbox, name).unlink(missing_ok=True)
                 self._times_file(sandbox, name).unlink(missing_ok=True)
                 path.unlink()
 
@@ -283,8 +290,12 @@ class Receiver:
     def _times_file(self, sandbox: str, name: str) -> Path:
         return self._state / sandbox / f"{name}.times"
 
+    def _scheduled_file(self, sandbox: str, name: str) -> Path:
+        return self._state / sandbox / f"{name}.scheduled"
+
     def _keep_manifest(self, sandbox: str, name: str, manifest: Manifest) -> None:
         self._write_state(self._manifest_file(sandbox, name), manifest.text, durable=True)
+        self._scheduled_file(sandbox, name).unlink(missing_ok=True)
 
     def _write_state(self, path: Path, text: bytes, *, durable: bool) -> None:
         try:

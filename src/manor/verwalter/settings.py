@@ -129,6 +129,7 @@ class Delivery(_Options, frozen=True, kw_only=True):
     port: Port = 8378
     keep_recent: Time = 7200.0
     clean: bool = True
+    clean_above: Annotated[int, Range(1, 100)] = 85  # percent of a disk's space or inodes
 
 
 class Ingress(_Options, frozen=True, kw_only=True):

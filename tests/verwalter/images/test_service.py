@@ -9,13 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.delivery.receiver import Place, Receiver
+from manor.kernel import mounts
 from manor.trust.keys import generate_key
+from tests.delivery.test_receiver import Node
 from tests.verwalter.cluster import ALONE, SITE, Cluster, until
 
 pytestmark = pytest.mark.system
 
 
-def with_lithos(cluster: Cluster) -> Path:
+def with_lithos(cluster: Cluster, clean_above: int = 100) -> Path:
     """One sandbox, `site`; nothing runs in it. The image directory."""
     root = cluster.directory
     images, lithos, used = root / "images", root / "lithos", root / "alpha/var/used-images"
@@ -29,7 +33,8 @@ def with_lithos(cluster: Cluster) -> Path:
     cluster.write(
         "alpha",
         "verwalter.yaml",
-        f"{ALONE}lithos: {{master: {lithos}/master.yaml}}\ndelivery: {{port: {cluster.port + 2}}}\n",
+        f"{ALONE}lithos: {{master: {lithos}/master.yaml}}\n"
+        f"delivery: {{port: {cluster.port + 2}, clean-above: {clean_above}}}\n",
     )
     cluster.write("alpha", "scheduler/v1/roles.yaml", SITE.replace("sandbox: null", "sandbox: site"))
     return images
@@ -66,6 +71,61 @@ def test_an_image_that_the_schedule_does_not_name_goes_once_a_day(tmp_path: Path
         until(lambda: (cleaned.parent / "site.txt").read_text() == "", "the list of the removed role to be empty")
         a_day_passes()
         until(lambda: not os.listdir(images), "the images of the last role to go")
+    finally:
+        cluster.close()
+        print(cluster.log("alpha")[-3000:])
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    (images := tmp_path / "images").mkdir()
+    mounts.mount("manor-test", images, "tmpfs", 0, "size=10m,nr_inodes=1000")
+    yield images
+    mounts.unmount(images, lazy=True)
+
+
+@pytest.mark.parametrize("lacking", ["space", "inodes", "room in the report"])
+def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lacking):
+    cluster, node = Cluster(tmp_path, ["alpha"]), Node(tmp_path)
+    images, listed = with_lithos(cluster, clean_above=85), tmp_path / "alpha/var/used-images/site.txt"
+    node.receiver = Receiver({"site": Place(images)}.get, tmp_path / "alpha/var/delivery")
+
+    def deliver(name, *below):
+        (root := tmp_path / "built" / name).mkdir(parents=True, exist_ok=True)
+        (root / "name").write_text(name)
+        (root / LAYER_FILE).write_bytes(bytes(LayerFile(below)))
+        node.deliver(root, name)
+
+    def release(number):
+        deliver(f"code.{number}")
+        deliver(f"app.{number}", "base", f"code.{number}")
+        text = f"daemons: {{web: {{image: app.{number}, config: /config/web.yaml}}}}\n"
+        cluster.write("alpha", f"runtime/site/v{number}.yaml", text)
+        until(lambda: node.receiver.was_scheduled("site", f"code.{number}"), "a schedule with the release")
+
+    def stored():
+        return {path.read_text() for path in (images / ".objects").iterdir()}
+
+    try:
+        deliver("base")
+        cluster.write("alpha", "runtime/site/v1.yaml", "").unlink()
+        cluster.start()
+        cluster.wait_stable()
+        for number in range(1, 9):
+            release(number)
+        assert not {"app.3", "app.4"} & set(cluster.ask("alpha", "schedule")[1]["data"]["images"]["site"])
+        deliver("app.4", "base", "code.4")  # again, for a release that is yet to come
+        deliver("unreleased")
+        assert "app.3" in listed.read_text() and "code.3" in stored()
+        cleaned = (listed.parent / ".cleaned").stat().st_mtime
+        if lacking == "space":
+            (images / ".filler").write_bytes(b"x" * (9 << 20))
+        for number in range({"space": 0, "inodes": os.statvfs(images).f_favail - 100}.get(lacking, 500)):
+            (images / f"{'.' * (lacking == 'inodes')}filler{number}").mkdir()
+        until(lambda: (listed.parent / ".cleaned").stat().st_mtime > cleaned, "a collection")
+        assert not {"app.3", "code.3"} & {*os.listdir(images), *stored()}
+        assert {"base", "app.4", "code.4", "app.8", "code.8", "unreleased"} <= stored() & set(os.listdir(images))
+        assert (images / "site.0").exists(), "it has just been copied there by hand"
     finally:
         cluster.close()
         print(cluster.log("alpha")[-3000:])

@@ -1,19 +1,25 @@
-"""Image garbage collection: list the images in use for `lithos_clean`, and run it once a day."""
+"""Image garbage collection: list the images in use for `lithos_clean`, and run it daily or when room is short."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Final
 
+from manor.delivery.layers import lower_layers
+from manor.delivery.receiver import KEPT_S, Place
 from manor.kernel.files import write_whole
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.store import ImageStore
 from manor.verwalter.render.deployer import Deployer
+from manor.verwalter.render.node_report import IMAGES_MAX, image_directories
 from manor.verwalter.settings import Options
 
 CLEAN_EVERY_S: Final = 86_400.0
+UNDER_PRESSURE_EVERY_S: Final = 600.0  # and as soon as an image is no longer in use
 CLEANED: Final = ".cleaned"  # its mtime is the time of the last collection, across restarts
 
 
@@ -31,23 +37,57 @@ def scheduled_images(schedule: Mapping[str, Any]) -> dict[str, list[str]]:
     return images
 
 
+def _percent_used(directory: Path) -> float:
+    """Of the disk's space or of its inodes, whichever is higher, as `df` counts them."""
+    try:
+        disk = os.statvfs(directory)
+    except FileNotFoundError:
+        return 0
+    pairs = (disk.f_blocks - disk.f_bfree, disk.f_bavail), (disk.f_files - disk.f_ffree, disk.f_favail)
+    return max(100 * used / (used + free or 1) for used, free in pairs)
+
+
 class GarbageCollector:
     def __init__(self, node: Node, store: ImageStore, deployer: Deployer, options: Options) -> None:
         self._node, self._store, self._deployer, self._options = node, store, deployer, options
         self._directory = options.storage_dir / "used-images"
+        self._has_new_garbage = False
+        self._under_pressure: set[str] = set()  # sandboxes
 
     def write_used_images(self) -> None:
         """An image is in use if the schedule names it or it was delivered recently."""
-        scheduled = self._store.scheduled
+        scheduled, sandboxes = self._store.scheduled, self._store.sandboxes
         if not scheduled:
             return
         self._directory.mkdir(parents=True, exist_ok=True)
-        for sandbox in self._store.sandboxes:
-            recent = self._store.receiver.recent(sandbox, self._options.settings.delivery.keep_recent)
-            text = "".join(f"{name}\n" for name in sorted({*scheduled.get(sandbox, ()), *recent}))
+        self._under_pressure = {name for name, place in sandboxes.items() if self._lacks_room(place)}
+        for sandbox, place in sandboxes.items():
+            used = set(scheduled.get(sandbox, ()))
+            used |= self._protected(sandbox, place, used)
             path = self._directory / f"{sandbox}.txt"
-            if not path.exists() or path.read_text() != text:
-                write_whole(path, text.encode())
+            listed = set(path.read_text().splitlines()) if path.exists() else None
+            if listed != used:
+                write_whole(path, "".join(f"{name}\n" for name in sorted(used)).encode())
+                self._has_new_garbage |= bool(listed and listed - used)
+
+    def _lacks_room(self, place: Place) -> bool:
+        """On the disk, or in the node's report: the scheduler does not learn of images beyond its limit."""
+        if _percent_used(place.image_dir) > self._options.settings.delivery.clean_above:
+            return True
+        return len(list(image_directories(place.image_dir, place.levels))) > IMAGES_MAX // 2
+
+    def _protected(self, sandbox: str, place: Place, scheduled: set[str]) -> set[str]:
+        """The new images. Under pressure, only those that still wait for their release."""
+        receiver, within_s = self._store.receiver, self._options.settings.delivery.keep_recent
+        recent, root = set(receiver.recent(sandbox, within_s)), place.image_dir
+        layers = {os.path.relpath(layer, root) for name in scheduled for layer in lower_layers(root / name)}
+        for name in recent & (scheduled | layers):
+            receiver.mark_scheduled(sandbox, name)
+        if sandbox not in self._under_pressure:
+            return recent
+        by_hand = (name for name in image_directories(root, place.levels) if receiver.image_id(sandbox, name) is None)
+        recent |= {name for name in by_hand if (root / name).stat().st_ctime > time.time() - within_s}
+        return {name for name in recent if not receiver.was_scheduled(sandbox, name)}
 
     def expire_deliveries(self) -> None:
         for sandbox in () if self._options.dry_run else self._store.sandboxes:
@@ -60,10 +100,17 @@ class GarbageCollector:
             return
         if not stamp.exists():  # a new node waits a day: its first images may not be scheduled yet
             stamp.touch()
-        if time.time() - stamp.stat().st_mtime < CLEAN_EVERY_S or self._node.transport.stable is None:
+        is_due = time.time() - stamp.stat().st_mtime >= (
+            UNDER_PRESSURE_EVERY_S if self._under_pressure else CLEAN_EVERY_S
+        )
+        if not (is_due or (self._under_pressure and self._has_new_garbage)) or self._node.transport.stable is None:
             return
+        await asyncio.to_thread(self.write_used_images)  # an image or a schedule may have arrived since
+        self._has_new_garbage = False
         if self._options.settings.delivery.clean and self._store.scheduled:
             await self._deployer.clean()
         for sandbox in self._store.sandboxes:
-            await asyncio.to_thread(self._store.receiver.sweep, sandbox)
+            await asyncio.to_thread(
+                self._store.receiver.sweep, sandbox, 0 if sandbox in self._under_pressure else KEPT_S
+            )
         stamp.touch()

@@ -55,7 +55,7 @@ BETWEEN_PER_NODE_S: Final = 0.01  # the leader of a small cluster can take more
 RETRY_MAX_S: Final = 3.0
 SEND_WITHIN_S: Final = 3.0
 IMAGE_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
-IMAGES_MAX: Final = 1_000  # of one sandbox; lithos_clean keeps far fewer
+IMAGES_MAX: Final = 1_000  # of one sandbox; garbage collection begins at half as many
 PATH: Final = "/v1/node_report"
 
 
@@ -121,11 +121,11 @@ def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
 
 def images_of(place: Place) -> list[str]:
     """Names of the images that have all their layers, sorted. An image is a directory `place.levels` deep."""
-    names = sorted(_directories(place.image_dir, place.levels))[:IMAGES_MAX]
+    names = sorted(image_directories(place.image_dir, place.levels))[:IMAGES_MAX]
     return [name for name in names if not missing_layers(place.image_dir / name)]
 
 
-def _directories(directory: Path, levels: int) -> Iterator[str]:
+def image_directories(directory: Path, levels: int) -> Iterator[str]:
     try:
         entries = [
             entry
@@ -135,7 +135,7 @@ def _directories(directory: Path, levels: int) -> Iterator[str]:
     except OSError:  # not there yet
         return
     for entry in entries:
-        below = [""] if levels == 1 else [f"/{name}" for name in _directories(Path(entry.path), levels - 1)]
+        below = [""] if levels == 1 else [f"/{name}" for name in image_directories(Path(entry.path), levels - 1)]
         yield from (f"{entry.name}{name}" for name in below)
 
 
