@@ -238,7 +238,7 @@ def test_s11_a_quiet_cluster_costs_little() -> None:
     world = World(seed=11)
     nodes = size(1000, 100)
     world.start_converged_apart(nodes)
-    world.run(60)  # until reports are known and packets have their usual size
+    world.run(max(60, nodes / 5 + 10))  # until each has probed all others: the first answer costs an extra packet
     codec, sent, sizes = Codec(None), world.network.sent, []
     plain_send, rng = world.network.send, random.Random(11)
 
