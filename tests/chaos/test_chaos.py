@@ -152,7 +152,22 @@ def test_the_leader_follows_the_instances_of_a_node_that_only_a_follower_reaches
     with run.condition("network"), run.bed.network.losing([(leader, hidden), (hidden, leader)], 100):
         faults.kill_container(run, run.bed.nodes[hidden], Fault("kill_container", hidden, target="counter/web"))
         wait_until("the leader sees the restart", lambda: sum(restarts_of_ready()) > sum(before), within_s=60)
-        assert known()["state"] != "alive" or book.leader([leader]) != leader, "no schedule reaches it"
+        assert known()["state"] != "alive" or book.leader([leader]) != leader
+
+
+@pytest.mark.parametrize("hears_leader", [False, True])
+def test_a_node_that_only_a_follower_reaches_gets_new_schedules(run, hears_leader):
+    book = run.bed.book
+    leader, _ = wait_until("a leader", book.leader, within_s=60)
+    hidden = min(set(run.bed.nodes) - {leader})
+    link = (hidden, leader) if hears_leader else (leader, hidden)
+    with run.condition("network"), run.bed.network.losing([link], 100):
+        later_ms = (time.time() + 1) * 1000  # the cron job changes the schedule every few seconds
+        wait_until(
+            "a new schedule arrives",
+            lambda: book.verwalter(hidden).get("/v1/schedule")["timestamp"] > later_ms,
+            within_s=60,
+        )
 
 
 def test_the_network_and_disk_faults_have_their_effect(run):

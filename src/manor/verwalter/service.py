@@ -39,6 +39,7 @@ from manor.verwalter.certificates.service import CertificateService
 from manor.verwalter.daemon_metrics import DaemonMetrics
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.durability import ScheduleSyncer, are_writable
+from manor.verwalter.election.indirect_schedules import IndirectSchedules
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import Errors
@@ -221,6 +222,7 @@ class Daemon:
         )
         self.delivered.reporter = self.reporter
         self.indirect_reports = IndirectReports(self.node, self.rounds.reports, peers, self.rounds.wake_for_report)
+        self.indirect_schedules = IndirectSchedules(self.network, peers)
         self.syncer = ScheduleSyncer(self.storage, self.reporter.schedule_stored)
         self.counted = DaemonMetrics()
         self.rounds.noted, self.deployer.noted = self.counted.round, self.counted.deployment
@@ -332,6 +334,7 @@ class Daemon:
         yield "backups", watch_backups(self.errors)
         yield "reporter", self.reporter.run()
         yield "indirect reports", self.indirect_reports.run()
+        yield "indirect schedules", self.indirect_schedules.run()
         yield "delivery", self.delivered.run()
         yield "sharing", self.delivered.share()
         yield "loop watch", service_manager.LoopWatchdog().run()

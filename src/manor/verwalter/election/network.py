@@ -218,13 +218,13 @@ class Network(asyncio.DatagramProtocol):
     async def _download(self, order: Fetch, address: str) -> None:
         known = self.node.transport.last_known
         try:
-            envelope = await self._get(order, address, known)
+            envelope = await self.get_schedule(order, address, known)
         except DownloadFailed as error:
             self.node.fetch_failed(order, str(error), error.holders)
         else:
             self.node.fetched(envelope, order.source)
 
-    async def _get(self, order: Fetch, address: str, known: Envelope | None) -> Envelope:
+    async def get_schedule(self, order: Fetch, address: str, known: Envelope | None) -> Envelope:
         """Download a schedule, as a patch if one is known. Raises DownloadFailed."""
         path = f"/v1/schedule?hash={order.hash}" + (f"&from={known.hash}" if known is not None else "")
         what, most = f"schedule {order.hash[:8]} from {address}", self.node.settings.scheduler.max_schedule
@@ -241,7 +241,7 @@ class Network(asyncio.DatagramProtocol):
         except BadSchedule as error:
             if known is None:
                 raise DownloadFailed(str(error)) from error
-            return await self._get(order, address, None)  # the patch does not apply: fetch the full schedule
+            return await self.get_schedule(order, address, None)  # the patch does not apply: fetch the full schedule
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise DownloadFailed(f"{what}: {error or type(error).__name__}") from error
         if envelope.hash != order.hash:

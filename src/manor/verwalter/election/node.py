@@ -226,6 +226,9 @@ class Node:
     def fetched(self, envelope: Envelope, source: NodeId) -> None:
         self._carry(self.transport.fetched(envelope, source, self.outside.now()))
 
+    def relayed(self, envelope: Envelope) -> None:
+        self._carry(self.transport.relayed(envelope))
+
     def fetch_failed(self, order: Fetch, reason: str, holders: Iterable[str] = ()) -> None:
         """`holders` are alternative sources named by the queried node."""
         log.info("schedule.download_failed reason=%s", reason)

@@ -42,7 +42,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """This is the stable schedule now: write it if it is new here, and render it."""
+    """This schedule is in force now: write it if it is new here, and render it."""
 
     envelope: Envelope
     is_new: bool
@@ -203,6 +203,17 @@ class Replicator:
             self._collected[envelope.hash] = envelope
         return self.tick(now)
 
+    def relayed(self, envelope: Envelope) -> list[Action]:
+        """A peer has this schedule in force. It is taken only if nothing is lost, since only a leader can merge."""
+        known, state = self.last_known, self.state
+        if not self.lacks_schedule or (known is not None and known.key not in (envelope.key, *envelope.ancestors)):
+            return []
+        if isinstance(state, Replicating):  # a download under way may be older; the next ping says what is current
+            self.state = Replicating(state.leader)
+            self._wanted.clear()
+        self._become_known(envelope)
+        return [Adopt(envelope, is_new=known is None or known.key != envelope.key)]
+
     def failed(self, hash: str, source: NodeId, now: float, holders: Iterable[NodeId] = ()) -> list[Action]:
         """Handle a failed download. `holders` are alternative sources named by the queried node."""
         wanted = self._wanted.get(hash)
@@ -248,6 +259,11 @@ class Replicator:
         if isinstance(state, Prefetching):
             moments.append(self._end_of_phase(state))
         return min(moments, default=float("inf"))
+
+    @property
+    def lacks_schedule(self) -> bool:
+        """Whether this node neither leads nor has its leader's schedule."""
+        return self.stable is None and isinstance(self.state, Unstable | Replicating)
 
     @property
     def stamp(self) -> Stamp | None:

@@ -1,7 +1,7 @@
 """Fetch the reports of unmanaged nodes through followers.
 
 Such a node may have lost only its link to the leader. It still gets traffic, so the service map must follow its
-instances. It stays unmanaged, because no schedule reaches it.
+instances. It stays unmanaged, because it cannot confirm a schedule to the leader.
 """
 
 from __future__ import annotations
