@@ -113,7 +113,7 @@ class Node:
         self.errors_counted: Callable[[], int] = lambda: len(errors)  # of this node, for its leader
         self.heard: dict[NodeId, Packet] = {}  # the last one of each peer
         self.bad_packets: Counter[str] = Counter()
-        self.given_up: frozenset[str] = frozenset()  # names and ids of `give_up`, until a schedule has them
+        self._given_up: dict[str, object] = {}  # host name or id -> its last admission before that
         self._given_up_until = self._outbid_at = float("-inf")
         self._forgotten: frozenset[str] = frozenset()
         self._forgotten_in: Envelope | None = None
@@ -190,13 +190,13 @@ class Node:
         """Stop counting these members without a leader's decision, so that the others can elect one."""
         names = set(hostnames)
         names |= {id for id, member in self.membership.members.items() if member.hostname in names}
-        self.given_up |= names
+        self._given_up |= {name: self._admitted_at(name) for name in names}
         self._given_up_until = self.outside.now() + GIVEN_UP_FOR_S
 
     def learn(self, answer: Iterable[ListedPeer]) -> None:
         """Handle a valid response from cantal."""
         now = self.outside.now()
-        self.given_up = self.given_up - self.forgotten if now < self._given_up_until else frozenset()
+        self._given_up = {name: self._given_up[name] for name in self.given_up if now < self._given_up_until}
         self.membership.learn(answer, now, self.outside.wall_ms(), self.forgotten | self.given_up)
         self.transport.nodes = 1 + len(self.membership.known)
         self.errors.set("cantal", None)
@@ -265,6 +265,15 @@ class Node:
         if known is not None and known is not self._forgotten_in:
             self._forgotten, self._forgotten_in = _forgotten_names(known), known
         return self._forgotten
+
+    @property
+    def given_up(self) -> frozenset[str]:
+        """The names and ids of `give_up` that no schedule has forgotten, or admitted again, since."""
+        return frozenset(name for name, at in self._given_up.items() if self._admitted_at(name) == at) - self.forgotten
+
+    def _admitted_at(self, name: str) -> object:
+        known = self.transport.last_known
+        return None if known is None else found_at(known.data, "state", "_cluster", "admitted", name)
 
     @property
     def is_forgotten(self) -> bool:
