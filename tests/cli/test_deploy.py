@@ -145,7 +145,7 @@ def test_a_slow_first_release_is_followed_while_it_makes_progress(monkeypatch):
         polls.append(None)
         return {"site": {"version": "v1", "ready": len(polls), "wanted": 5}}
 
-    monkeypatch.setattr(follow, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), sleep=lambda _: None))
+    monkeypatch.setattr(follow, "time", SimpleNamespace(monotonic=lambda: 100 * len(polls), time=lambda: 0))
     monkeypatch.setattr(follow, "fetch_problems", lambda _: Problems(at=0, problems=[]))
     monkeypatch.setattr(Client, "get", get)
     assert follow.follow_all(None, Client("a"), {"site": "v1"}, JsonDisplay(), follow=True) == 0

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from manor.deployment.last_lines import without_repeated_runs
+from manor.deployment.last_lines import process_log_lines, without_repeated_runs
 from manor.deployment.release_diff import describe_differences
 from manor.deployment.rollout import Observation, Rollout, Row, Trouble
-from manor.verwalter.api.output_page import OutputLine
+from manor.verwalter.api.output_page import OutputLine, OutputPage
 from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
 from manor.verwalter.scheduler.versions import read_versions
 
@@ -162,3 +162,16 @@ def test_a_failure_is_explained_with_one_run_of_the_service():
 
     assert kept(start, "first", end, start, "second", end) == ["second", end]
     assert kept(start, "first", end, start, "second", end, start, "again") == ["second", end, "again"]
+
+
+def test_a_failure_is_not_explained_with_the_output_of_an_earlier_release():
+    start, end = (f'----- {word} "shop/web-b.0" -----' for word in ("Starting", "Process"))
+    earlier = [OutputLine(10, "web-b.0", text) for text in (start, "old", end)]
+    current = [OutputLine(30, "web-b.0", text) for text in (start, "new")]
+
+    class Nodes:
+        def get(self, path, into):
+            return OutputPage(earlier + current if "node=a" in path else earlier, "")
+
+    assert process_log_lines(Nodes(), "shop", "ab", [""], since_ms=20) == "\n    a web-b.0: new"
+    assert "b web-b.0: old" in process_log_lines(Nodes(), "shop", "ab", [""], since_ms=40), "there is nothing newer"

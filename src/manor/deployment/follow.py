@@ -29,6 +29,7 @@ from manor.provision.clusters import Cluster
 from manor.verwalter.health.client import fetch_problems
 from manor.verwalter.models import InstanceInfo, Problem, RoleInfo
 
+STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
 INSTANCES_EVERY_S: Final = 2.0  # the list covers the whole cluster, so it is fetched sooner only after a change
 
 
@@ -38,7 +39,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         return 0
     rollout, is_json = Rollout(targets, time.monotonic()), isinstance(display, JsonDisplay)
     listed = Observation(float("-inf"), {})  # the last one with instances
-    watch = ScheduleWatch()
+    watch, since_ms = ScheduleWatch(), int(1000 * (time.time() - STARTED_WITHIN_S))
     while rollout.left:
         try:
             seen = _observe(agent, targets, None if is_json else listed)
@@ -48,7 +49,7 @@ def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], disp
         listed = listed if seen.instances is None else seen
         for event in rollout.observe(seen):
             if isinstance(event, Trouble):
-                _explain(agent, event, seen.roles.get(event.role) or RoleInfo(), display)
+                _explain(agent, event, seen.roles.get(event.role) or RoleInfo(), display, since_ms)
             elif event.is_detail:
                 display.node(event.name, visible(event.text), event.percent)
             elif not is_json or event.name in targets:  # the rows of --json are roles
@@ -70,9 +71,9 @@ def _observe(agent: Client, targets: Mapping[str, str], listed: Observation | No
     return Observation(time.monotonic(), roles, problems, instances)
 
 
-def _explain(agent: Client, trouble: Trouble, role: RoleInfo, display: Display) -> None:
+def _explain(agent: Client, trouble: Trouble, role: RoleInfo, display: Display, since_ms: int) -> None:
     cause = "\n".join(map(visible, trouble.cause.splitlines()))
-    lines = process_log_lines(agent, trouble.role, role.nodes, trouble.processes)
+    lines = process_log_lines(agent, trouble.role, role.nodes, trouble.processes, since_ms)
     text = f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
     if trouble.is_final:
         end_rows(display, {trouble.role: "failed"})

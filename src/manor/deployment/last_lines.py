@@ -32,8 +32,11 @@ def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: s
     return process_log_lines(agent, name, role.get("nodes") or (), entries)
 
 
-def without_repeated_runs(lines: Sequence[OutputLine]) -> list[OutputLine]:
-    """Keep each instance's last run; and the one before it, while the last has not ended."""
+def without_repeated_runs(lines: Sequence[OutputLine], since_ms: int = 0) -> list[OutputLine]:
+    """Keep each instance's last run; and the one before it, while the last has not ended.
+
+    Runs that ended before `since_ms` are left out: releases take turns at the same instance names.
+    """
     runs: dict[str, list[list[OutputLine]]] = {}
     for line in lines:
         own = runs.setdefault(line.instance, [[]])
@@ -43,24 +46,34 @@ def without_repeated_runs(lines: Sequence[OutputLine]) -> list[OutputLine]:
             own[-1].append(line)
     kept: list[OutputLine] = []
     for own in runs.values():
-        has_ended = any(_END_MARKER.fullmatch(line.text) for line in own[-1])
-        kept += own[-1] if has_ended else itertools.chain(*own[-2:])
+        for run in own[-1:] if _has_ended(own[-1]) else own[-2:]:
+            if not _has_ended(run) or run[-1].at >= since_ms:
+                kept += run
     return kept
 
 
-def process_log_lines(agent: Client, name: str, nodes: Iterable[str], processes: Iterable[str]) -> str:
+def _has_ended(run: Sequence[OutputLine]) -> bool:
+    return any(_END_MARKER.fullmatch(line.text) for line in run)
+
+
+def process_log_lines(
+    agent: Client, name: str, nodes: Iterable[str], processes: Iterable[str], since_ms: int = 0
+) -> str:
     """The last output of some of a role's processes, as indented lines. `""` stands for all processes."""
 
-    def ask(place: tuple[str, str]) -> list[tuple[str, OutputLine]]:
+    def ask(place: tuple[str, str]) -> tuple[str, list[OutputLine]]:
         node, entry = place
         try:
             part = read_output(agent, name, node, last=3 * LAST_LINES, **({"process": entry} if entry else {}))
         except ClientError:
-            return []
-        return [(node, line) for line in without_repeated_runs(part.lines)]
+            return node, []
+        return node, part.lines
 
     preload_msgspec_types()
     with ThreadPoolExecutor(NODES_AT_ONCE) as pool:
-        found = [one for lines in pool.map(ask, itertools.product(nodes, processes)) for one in lines]
+        logs = list(pool.map(ask, itertools.product(nodes, processes)))
+    if not any(line.at >= since_ms for _, lines in logs for line in lines):
+        since_ms = 0  # the failure came earlier, or this machine's clock is ahead
+    found = [(node, line) for node, lines in logs for line in without_repeated_runs(lines, since_ms)]
     found.sort(key=lambda one: one[1].at)
     return "".join(f"\n    {node} {line.instance}: {line.shown}" for node, line in found[-LAST_LINES:])
