@@ -84,10 +84,18 @@ def small_disk(tmp_path):
     mounts.unmount(images, lazy=True)
 
 
-@pytest.mark.parametrize("lacking", ["space", "inodes", "room in the report"])
+def fill(directory):
+    with pytest.raises(OSError, match="No space left"):
+        (directory / ".filler").write_bytes(b"x" * (11 << 20))
+
+
+@pytest.mark.parametrize("lacking", ["space", "all space", "inodes", "room in the report"])
 def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lacking):
     cluster, node = Cluster(tmp_path, ["alpha"]), Node(tmp_path)
     images, listed = with_lithos(cluster, clean_above=85), tmp_path / "alpha/var/used-images/site.txt"
+    listed.parent.rmdir()
+    (images / ".lists").mkdir()
+    listed.parent.symlink_to(images / ".lists")  # on the same disk
     node.receiver = Receiver({"site": Place(images)}.get, tmp_path / "alpha/var/delivery")
 
     def deliver(name, *below):
@@ -120,7 +128,9 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
         cleaned = (listed.parent / ".cleaned").stat().st_mtime
         if lacking == "space":
             (images / ".filler").write_bytes(b"x" * (9 << 20))
-        for number in range({"space": 0, "inodes": os.statvfs(images).f_favail - 100}.get(lacking, 500)):
+        if lacking == "all space":
+            fill(images)
+        for number in range({"room in the report": 500, "inodes": os.statvfs(images).f_favail - 100}.get(lacking, 0)):
             (images / f"{'.' * (lacking == 'inodes')}filler{number}").mkdir()
         until(lambda: (listed.parent / ".cleaned").stat().st_mtime > cleaned, "a collection")
         assert not {"app.3", "code.3"} & {*os.listdir(images), *stored()}

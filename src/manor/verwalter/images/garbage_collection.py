@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Mapping
@@ -47,6 +48,23 @@ def _percent_used(directory: Path) -> float:
     return max(100 * used / (used + free or 1) for used, free in pairs)
 
 
+def _write_list(path: Path, used: set[str]) -> None:
+    """If the disk has no room for a new list, edit the old one, whose last block usually has room for a few names.
+
+    Unused names become empty lines. The others stay where they are, so neither a reader nor a crash can lose one.
+    """
+    names = {name.encode() for name in used}
+    try:
+        write_whole(path, b"".join(name + b"\n" for name in sorted(names)))
+    except OSError:
+        if not path.exists():
+            raise
+        listed = path.read_bytes().splitlines()
+        lines = [name if name in names else b"\n" * len(name) for name in listed] + sorted(names.difference(listed))
+        with path.open("r+b") as file:
+            file.write(b"".join(line + b"\n" for line in lines))
+
+
 class GarbageCollector:
     def __init__(self, node: Node, store: ImageStore, deployer: Deployer, options: Options) -> None:
         self._node, self._store, self._deployer, self._options = node, store, deployer, options
@@ -65,9 +83,9 @@ class GarbageCollector:
             used = set(scheduled.get(sandbox, ()))
             used |= self._protected(sandbox, place, used)
             path = self._directory / f"{sandbox}.txt"
-            listed = set(path.read_text().splitlines()) if path.exists() else None
+            listed = set(path.read_text().splitlines()) - {""} if path.exists() else None
             if listed != used:
-                write_whole(path, "".join(f"{name}\n" for name in sorted(used)).encode())
+                _write_list(path, used)
                 self._has_new_garbage |= bool(listed and listed - used)
 
     def _lacks_room(self, place: Place) -> bool:
@@ -82,7 +100,8 @@ class GarbageCollector:
         recent, root = set(receiver.recent(sandbox, within_s)), place.image_dir
         layers = {os.path.relpath(layer, root) for name in scheduled for layer in lower_layers(root / name)}
         for name in recent & (scheduled | layers):
-            receiver.mark_scheduled(sandbox, name)
+            with contextlib.suppress(OSError):  # on a full disk; the image only stays protected for longer
+                receiver.mark_scheduled(sandbox, name)
         if sandbox not in self._under_pressure:
             return recent
         by_hand = (name for name in image_directories(root, place.levels) if receiver.image_id(sandbox, name) is None)
@@ -109,6 +128,7 @@ class GarbageCollector:
         self._has_new_garbage = False
         if self._options.settings.delivery.clean and self._store.scheduled:
             await self._deployer.clean()
+            self._store.report_deletion()
         for sandbox in self._store.sandboxes:
             await asyncio.to_thread(
                 self._store.receiver.sweep, sandbox, 0 if sandbox in self._under_pressure else KEPT_S

@@ -60,11 +60,12 @@ class ImageService:
                 async with asyncio.timeout(MAINTAIN_EVERY_S):
                     await self._store.changed.wait()
             self._store.changed.clear()
-            with self._reporting("expiry"):  # separately: on a full disk, the next step fails
+            with self._reporting("expiry"):  # separately: on a full disk, one step may fail and the next make room
                 await asyncio.to_thread(self._collector.expire_deliveries)
             with self._reporting("upkeep"):
                 await asyncio.to_thread(self._collector.write_used_images)
                 await self._catch_up.run_once()
+            with self._reporting("collection"):
                 await self._collector.collect_if_due()
 
     @contextlib.contextmanager

@@ -59,3 +59,6 @@ class ImageStore:
         """An image has arrived."""
         self.changed.set()
         self._reporter().look_at_images_soon()
+
+    def report_deletion(self) -> None:
+        self._reporter().look_at_images_soon()

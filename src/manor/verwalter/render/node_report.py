@@ -201,7 +201,7 @@ class Reporter:
         self.woken.set()
 
     def look_at_images_soon(self) -> None:
-        """Signal that an image may have arrived."""
+        """Signal that an image may have arrived or gone."""
         self._images_at = float("-inf")
         self.woken.set()
 
