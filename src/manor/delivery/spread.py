@@ -14,7 +14,7 @@ from manor.delivery.progress import Display, say_once
 from manor.delivery.retry import RESTART_WITHIN_S, retrying
 from manor.http.client import Client
 
-FIRST_POLL_S: Final = 0.03  # the interval grows by half each time, up to POLL_S
+FIRST_POLL_S: Final = 0.03  # between requests to an older node, which responds at once; grows by half up to POLL_S
 POLL_S: Final = 0.2
 REPEAT_EVERY_S: Final = 5.0
 ERROR_PERSISTS_S: Final = 5.0  # a reported error may be that of an earlier attempt
@@ -45,11 +45,13 @@ class Spread:
         self._request_fetch(patience_s=0.0 if wait == "none" else RESTART_WITHIN_S)
         if wait == "none":
             return []
-        requested_at, poll_s = time.monotonic(), FIRST_POLL_S
+        requested_at = poll_at = time.monotonic()
+        poll_s = FIRST_POLL_S
         while self._pending and time.monotonic() < deadline:
-            time.sleep(poll_s)
-            poll_s = min(1.5 * poll_s, POLL_S)
-            self._poll()
+            if (pause_s := poll_at - time.monotonic()) > 0:
+                time.sleep(pause_s)
+            poll_at, poll_s = time.monotonic() + poll_s, min(1.5 * poll_s, POLL_S)
+            self._poll(total // 2 + 1 if wait == "majority" else self._ready + len(self._pending))
             if wait == "majority" and 2 * self._ready > total:
                 return []
             if self._pending and time.monotonic() - requested_at > REPEAT_EVERY_S:
@@ -76,8 +78,9 @@ class Spread:
                 self._pending.remove(host)
                 report_down(self._display, host)
 
-    def _poll(self) -> None:
-        path = f"/v1/delivery/status/{quote(self._image['sandbox'])}/{quote(self._image['name'])}"
+    def _poll(self, ready: int) -> None:
+        """The leader responds as soon as `ready` nodes have the image, or else with their progress."""
+        path = f"/v1/delivery/status/{quote(self._image['sandbox'])}/{quote(self._image['name'])}?ready={ready}"
         for host, status in retrying(lambda: self._agent.get(path)).items():
             if host in self._pending:
                 self._update(host, status, time.monotonic())

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
+import re
 import time
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
@@ -43,6 +45,7 @@ from manor.verwalter.scheduler.reports import Reports
 RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
 UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name
 DOWNLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{id}}"
+STATUS_WITHIN_S: Final = 0.25  # the client also shows progress
 LISTING_CACHED_S: Final = 1.0
 BEGIN_BYTES_MAX: Final = MANIFEST_BYTES_MAX * 5 // 4  # as a JSON string
 BROADCAST_WITHIN_S: Final = 15.0  # well below the timeout of the client that waits for the result
@@ -154,8 +157,19 @@ class DeliveryApi:
         text = await _in_thread(self._store.receiver.times, request.parameters["sandbox"], request.parameters["name"])
         return Response(body=text, content_type="text/plain; charset=us-ascii")
 
-    def _status(self, request: Request) -> dict[str, Any]:
-        return image_status(self._node, self._reports, request.parameters["sandbox"], request.parameters["name"])
+    async def _status(self, request: Request) -> dict[str, Any]:
+        """With `?ready=N`, the response waits a moment for N nodes to have the image."""
+        sandbox, name, ready = (
+            request.parameters["sandbox"],
+            request.parameters["name"],
+            request.query.get("ready", "0"),
+        )
+        if not re.fullmatch("[0-9]{1,5}", ready):
+            raise HttpProblem(400, "`ready` must be a number of nodes")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STATUS_WITHIN_S):
+                await wait_for_image(self._reports, sandbox, name, int(ready))
+        return image_status(self._node, self._reports, sandbox, name)
 
     async def _put_release(self, request: Request) -> Any:
         """Store a release and, unless a node sent it, pass it on. Unreachable nodes catch up later.
@@ -238,6 +252,20 @@ class DeliveryApi:
 
         await asyncio.gather(*map(send, ids))
         return errors
+
+
+async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int) -> None:
+    """Return once so many nodes have reported the image."""
+    revised = asyncio.Event()
+    reports.listeners.add(revised.set)
+    try:
+        while (
+            sum(name in one["sandboxes"].get(sandbox, {}).get("images", ()) for one in reports.by_id.values()) < nodes
+        ):
+            await revised.wait()
+            revised.clear()
+    finally:
+        reports.listeners.remove(revised.set)
 
 
 def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -104,6 +104,7 @@ class Reports:
     def __init__(self) -> None:
         self.by_id: dict[str, dict[str, Any]] = {}
         self.revision = 0  # counts changes other than that of `schedule`
+        self.listeners: set[Callable[[], None]] = set()  # called after each revision
         self.clock_offsets_ms: dict[str, int] = {}  # by id: how far the node's clock was ahead in its last report
 
     def accept(self, body: bytes, signer: str | None, now_ms: int) -> tuple[str, bool]:
@@ -135,6 +136,8 @@ class Reports:
         if before is not None and _essence(before) == _essence(document):
             return bool(before["schedule"] != report.schedule)
         self.revision += 1
+        for listener in self.listeners:
+            listener()
         return True
 
     def forget_others(self, own_id: str) -> None:
