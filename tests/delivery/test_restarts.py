@@ -1,9 +1,14 @@
 """Delivery to real daemons that crash and restart in the middle of it."""
 
 import contextlib
+import shutil
+import time
+from types import SimpleNamespace
 
 import pytest
 
+from manor.delivery import spread
+from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.manifest import build
 from manor.delivery.progress import LinesDisplay
 from manor.delivery.push import DEFAULT_TRANSPORT, Options, push
@@ -140,6 +145,53 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
     upload.deliver(None, release, LinesDisplay())
     assert_delivered(cluster, image, "v21")
     assert not differs(agent, release, {"version": "v21"})
+
+
+def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_path, monkeypatch):
+    entry, _, _ = settle(cluster)
+
+    def built(name, *below):
+        (root := tmp_path / ".roots" / name / "root").mkdir(parents=True)
+        (root / "name").write_text(name)
+        (root / LAYER_FILE).write_bytes(bytes(LayerFile(below)))
+        for file in ("uid_map", "gid_map"):
+            (root.parent / file).write_text("0 0 1\n")
+        (root.parent / "files").touch()
+        return root
+
+    def holders():
+        return sum(one["state"] == "ready" for one in cluster.ask(entry, "delivery/status/site/old.1")[1].values())
+
+    def push_and_collect(options, *arguments):
+        sent.append(options.name)
+        if options.name == "new.1":
+            for name in cluster.names:
+                shutil.rmtree(cluster.directory / name / "images/old.1")
+            until(lambda: holders() == 0, "the reports")
+        assert sent == ["new.1", "old.1", "v22"][: len(sent)]
+        return push(options, *arguments)
+
+    sent, old, _, image = [], built("old.1"), built("new.1"), built("v22", "old.1", "new.1")
+    agent = Client(f"{cluster.address[entry]}:{cluster.port}")
+    assert push(Options(image=old, sandbox="site"), agent, LinesDisplay()) == 0
+    until(lambda: holders() == 3, "the reports")
+    monkeypatch.setattr(upload, "open_upload_channel", lambda _cluster: (agent, DEFAULT_TRANSPORT))
+    monkeypatch.setattr(upload, "push", push_and_collect)
+    upload.deliver(
+        None, Release("site", ProjectRole(image="v22"), image, "v22", {"daemons": {}}, "v22"), LinesDisplay()
+    )
+    assert_delivered(cluster, image, "v22")
+    assert all((cluster.directory / name / "images/old.1/name").exists() for name in cluster.names)
+
+
+def test_the_sender_does_not_sleep_while_an_image_spreads(cluster, tmp_path, monkeypatch):
+    _, entry, _ = settle(cluster)
+    image, pauses = make_image(tmp_path, 5, "awake"), []
+    monkeypatch.setattr(spread, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    assert push_with_faults(cluster, entry, image, "v23", {}) == 0
+    assert pauses == []
+    assert_delivered(cluster, image, "v23")
+    assert cluster.ask(entry, "delivery/status/site/v23?ready=all")[0] == 400
 
 
 def test_other_nodes_restart_before_and_during_their_fetch(cluster, tmp_path):

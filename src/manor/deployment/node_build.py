@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -32,7 +33,7 @@ from manor.deployment.build_images import LAST_LINES, show_progress
 from manor.deployment.compose_project import ARCHITECTURES, ComposeDeployment
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
-from manor.deployment.release_diff import undelivered_images
+from manor.deployment.release_diff import images_to_send, reported_images
 from manor.http.client import Client, ClientError, Refused
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.registry_logins import auth_file_text, find_login
@@ -121,7 +122,7 @@ class NodeBuild:
     def deliver(self, release: Release) -> None:
         """Have the node store the images that some node lacks, and the others fetch them. Ends the build."""
         ids = {}
-        for name in undelivered_images(self._agent, release):
+        for name in chain.from_iterable(images_to_send(self._agent, release)):
             times: dict[bytes, int] = release.times_of(name) or {}
             path = f"{self._path}/import{self._query}"
             while not (id := self._agent.send("POST", path, msgspec.msgpack.encode((name, times)))["id"]):
@@ -130,9 +131,11 @@ class NodeBuild:
         self.close()
         nodes = self._agent.get("/v1/nodes")
         others = [name for name, node in nodes.items() if name != self._node and _accepts(node, release.sandbox)]
-        for name, id in ids.items():
-            image = {"sandbox": release.sandbox, "name": name, "id": id}
-            if Spread(self._agent, self._display, image, others, self._node).run("all", SPREAD_WITHIN_S):
+        ids = {**reported_images(nodes.get(self._node, {}), release.sandbox), **ids}
+        for name in chain.from_iterable(images_to_send(self._agent, release) if others else ()):
+            image = {"sandbox": release.sandbox, "name": name, "id": ids.get(name) or ""}
+            spread = Spread(self._agent, self._display, image, others, self._node)
+            if not image["id"] or spread.run("all", SPREAD_WITHIN_S):
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
     def _native_step(self, step: Tagged) -> Tagged:

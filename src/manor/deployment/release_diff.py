@@ -37,16 +37,32 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
     return False
 
 
+def reported_images(node: Mapping[str, Any], sandbox: str) -> dict[str, str | None]:
+    """The ids of a sandbox's images by name, from an entry of `/v1/nodes`."""
+    return dict(((node.get("report") or {}).get("sandboxes") or {}).get(sandbox, {}).get("images", {}))
+
+
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
     nodes = retrying(lambda: agent.get("/v1/nodes")).values()
-    reports = [node["report"] or {} for node in nodes if node.get("state") != "dead"] or [{}]
-    held = [(report.get("sandboxes") or {}).get(release.sandbox, {}).get("images", ()) for report in reports]
+    held = [reported_images(node, release.sandbox) for node in nodes if node.get("state") != "dead"] or [{}]
     return {
         name: path
         for name, path in (release.layers() | release.other_images | {release.image_name: release.image}).items()
         if find_source(path).name is None or not all(name in images for images in held)
     }
+
+
+def images_to_send(agent: Client, release: Release) -> Iterator[dict[str, Path]]:
+    """Yield the undelivered images in groups, layers first, and ask the nodes again after each group.
+
+    An upload can fill a disk, whose node then deletes an unused image that this release was going to reuse.
+    """
+    layers, sent = release.layers(), set[str]()
+    while missing := {name: path for name, path in undelivered_images(agent, release).items() if name not in sent}:
+        group = {name: path for name, path in missing.items() if name in layers} or missing
+        sent.update(group)
+        yield group
 
 
 def describe_changes(

@@ -19,7 +19,7 @@ from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source, shared_layers
 from manor.deployment.publish_release import publish_release
 from manor.deployment.release import DeployFailed, Release
-from manor.deployment.release_diff import undelivered_images
+from manor.deployment.release_diff import images_to_send
 from manor.deployment.updates import seen_release
 from manor.http.client import Client
 from manor.provision.clusters import Cluster
@@ -74,9 +74,6 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
         assert not publish, "`deliver_all` publishes it"
         return release.deliver_images(release)
     agent, way = retrying(lambda: open_upload_channel(cluster))
-    layers, missing = release.layers(), {release.image_name: release.image}
-    if release.other_images or layers:
-        missing = undelivered_images(agent, release)
 
     def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:
         options = Options(
@@ -86,14 +83,16 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
         if push(options, agent, display):
             raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
-    if publish:
-        missing.pop(release.image_name, None)
-    small = {name: path for name, path in missing.items() if _is_small_top_layer(path)}
-    for name, path in missing.items():
-        if name not in small:
-            send(name, path)
-    with ThreadPoolExecutor(PARALLEL) as pool:  # these cost only round trips
-        list(pool.map(send, small, small.values()))
+    has_several = release.other_images or release.layers()
+    for missing in images_to_send(agent, release) if has_several else [{release.image_name: release.image}]:
+        if publish:
+            missing.pop(release.image_name, None)
+        small = {name: path for name, path in missing.items() if _is_small_top_layer(path)}
+        for name, path in missing.items():
+            if name not in small:
+                send(name, path)
+        with ThreadPoolExecutor(PARALLEL) as pool:  # these cost only round trips
+            list(pool.map(send, small, small.values()))
     if publish:
         send(release.image_name, release.image, release.metadata)
 
