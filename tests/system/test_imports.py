@@ -6,7 +6,8 @@ import sys
 import pytest
 
 UNNEEDED = {
-    "manor.cli.deploy": "asyncio manor.delivery.push manor.deployment.follow manor.vagga.image_store.store",
+    "manor.cli.deploy": "asyncio manor.delivery.push manor.deployment.follow manor.vagga.image_store.store "
+    "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.verwalter.scheduler.roles.role",
     "manor.verwalter.ingress.runner": "asyncio prometheus_client ssl yaml",
 }
 

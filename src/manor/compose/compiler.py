@@ -21,7 +21,7 @@ from manor.compose.secret_arguments import SecretArguments, hide_in_backups
 from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
 from manor.compose.support import check_keys, check_usage
-from manor.compose.traefik.translation import translate_traefik
+from manor.compose.traefik.labels import has_routers
 from manor.compose.yaml_output import Tagged, dump, given
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
@@ -79,7 +79,10 @@ class NativeProject:
 
 def compile_project(project: Project, target: Target, diagnostics: Diagnostics) -> NativeProject:
     """Raises ConfigError with all errors, including those that `diagnostics` already holds."""
-    project = translate_traefik(project, target, diagnostics)
+    if has_routers(project):
+        from manor.compose.traefik.translation import translate_traefik
+
+        project = translate_traefik(project, target, diagnostics)
     if not 1 <= len(project.spec.services) <= SERVICES_MAX:
         diagnostics.error(project.at("services"), f"a project needs 1 to {SERVICES_MAX} services; check `--profile`")
         diagnostics.raise_errors()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -49,6 +48,8 @@ def find_image_volumes(
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         known = {} if refresh else msgspec.json.decode(cache.read_bytes(), type=dict[str, list[str]])
     if missing := {key: recipe for recipe, key in keys.items() if key not in known}:
+        from concurrent.futures import ThreadPoolExecutor
+
         with ThreadPoolExecutor(THREADS_MAX) as pool:
             known |= zip(missing, pool.map(lambda recipe: _inspect(recipe, root), missing.values()), strict=True)
         write_whole(cache, msgspec.json.encode({key: known[key] for key in keys.values()}), mode=0o600)

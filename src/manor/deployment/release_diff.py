@@ -15,7 +15,6 @@ from manor.deployment.release import Release
 from manor.deployment.updates import destination
 from manor.http.client import Client, Refused
 from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.scheduler.roles.role import daemon_setup
 from manor.verwalter.scheduler.versions import Version, read_versions
 
 
@@ -91,6 +90,8 @@ def describe_differences(
     old: Version, new: Version, *, is_first: bool = False, manual_counts: Mapping[str, int | None] = {}
 ) -> Iterator[str]:
     """What the scheduler does when `new` follows `old`, by its own rule for which instances are replaced."""
+    from manor.verwalter.scheduler.roles.role import daemon_setup
+
     before, after = (declared_role(one.role or {}, one.daemons, one.commands) for one in (old, new))
     for name in sorted(old.daemons | new.daemons):
         if name not in old.daemons or name not in new.daemons:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from manor.config.errors import ManorError
-from manor.deployment.last_lines import process_log_lines
 from manor.deployment.services import ClusterView, ServiceStatus, manual_counts, role_state
 from manor.deployment.updates import send_action
 from manor.http.client import Client
@@ -61,6 +60,8 @@ def set_counts(
     agent: Client, project: str, counts: Mapping[str, int | None], report: Callable[[ServiceStatus], None]
 ) -> None:
     """Override counts, or with None return to the file's. `report` gets each service when it has settled."""
+    from manor.deployment.last_lines import process_log_lines
+
     for name, count in counts.items():
         send_action(agent, project, action="scale", daemon=name, count="auto" if count is None else count)
     left, started_at = dict(counts), time.monotonic()

@@ -12,7 +12,6 @@ from manor.compose.compiler import NativeProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
 from manor.delivery.layers import read_layer_file
-from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.source import shared_layers
 from manor.deployment.formats import FORMAT_KEY
 from manor.deployment.release import Release
@@ -116,6 +115,8 @@ def _unused_notice(project: Project, volume: str) -> str:
 
 def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str | None:
     """Hash the image's files that a volume covers. None if there are none."""
+    from manor.delivery.manifest import read_cached_hashes
+
     prefix, hidden = os.fsencode(mount_point[1:] + "/"), {os.fsencode(path[1:]) for path in config.hidden_files}
     files: dict[bytes, str] = {}
     for layer in (*shared_layers(root).values(), root):

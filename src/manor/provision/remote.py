@@ -7,7 +7,6 @@ import re
 import shlex
 import subprocess
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Final
 
@@ -92,6 +91,8 @@ def connect_all(remotes: Sequence[Remote]) -> list[str]:
 
 def connection_errors(remotes: Sequence[Remote]) -> list[str | None]:
     """Like `connect_all`, with a result for each machine."""
+    from concurrent.futures import ThreadPoolExecutor
+
     with ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
         errors = list(pool.map(lambda remote: remote.connect(prompt=False), remotes))
     for index, error in enumerate(errors):

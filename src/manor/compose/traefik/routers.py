@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from manor.compose.parser.model import Data, Diagnostics, Project, located
 from manor.compose.traefik import middlewares
+from manor.compose.traefik.labels import labels_of
 from manor.compose.traefik.middlewares import is_true, items
 from manor.compose.traefik.rules import Match, Untranslatable, parse_rule
 from manor.compose.traefik.static_config import StaticConfig
@@ -34,17 +35,6 @@ class Translated:
     @property
     def is_protected(self) -> bool:
         return "basic-auth" in self.route or "allow" in self.route
-
-
-def labels_of(service: Data) -> dict[str, tuple[tuple[str, ...], str]]:
-    """Traefik's labels by name, with their key paths and values."""
-    places = {("labels",): service.get("labels"), ("deploy", "labels"): (service.get("deploy") or {}).get("labels")}
-    return {
-        key: ((*place, key), value or "")
-        for place, labels in places.items()
-        for key, value in (labels or {}).items()
-        if key.lower().startswith("traefik.")
-    }
 
 
 class Routers:

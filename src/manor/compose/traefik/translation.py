@@ -6,7 +6,8 @@ from dataclasses import replace
 
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Target
-from manor.compose.traefik.routers import Routers, labels_of
+from manor.compose.traefik.labels import has_routers, labels_of
+from manor.compose.traefik.routers import Routers
 from manor.compose.traefik.rules import Untranslatable
 from manor.compose.traefik.static_config import StaticConfig, find_traefik, read_static_config
 
@@ -14,8 +15,7 @@ from manor.compose.traefik.static_config import StaticConfig, find_traefik, read
 def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics) -> Project:
     """Return the project to compile. One that has its own domains or proxy, and no Traefik to leave out, stays."""
     services, traefik = project.data["services"], find_traefik(project)
-    has_routers = any(key.lower().startswith("traefik.http.") for data in services.values() for key in labels_of(data))
-    if not has_routers or (traefik is None and _routes_by_itself(project)):
+    if not has_routers(project) or (traefik is None and _routes_by_itself(project)):
         return project
     config = StaticConfig()
     if traefik is not None:
