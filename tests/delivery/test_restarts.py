@@ -147,17 +147,26 @@ def test_a_deployment_survives_a_lost_connection_at_each_request(cluster, tmp_pa
     assert not differs(agent, release, {"version": "v21"})
 
 
+def built(tmp_path, name, *below):
+    (root := tmp_path / ".roots" / name / "root").mkdir(parents=True)
+    (root / "name").write_text(name)
+    (root / LAYER_FILE).write_bytes(bytes(LayerFile(below)))
+    for file in ("uid_map", "gid_map"):
+        (root.parent / file).write_text("0 0 1\n")
+    (root.parent / "files").touch()
+    return root
+
+
+def test_a_node_that_missed_a_layer_fetches_it_for_the_image_above(cluster, tmp_path):
+    entry, other, returned = settle(cluster)
+    layer, image = built(tmp_path, "missed.1"), built(tmp_path, "v24", "missed.1")
+    assert push_with_faults(cluster, entry, layer, "missed.1", {}, metadata=None, nodes=(entry, other)) == 0
+    assert push_with_faults(cluster, entry, image, "v24", {}, metadata=None, timeout_s=60) == 0
+    assert build(cluster.directory / returned / "images/missed.1") == build(layer)
+
+
 def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_path, monkeypatch):
     entry, _, _ = settle(cluster)
-
-    def built(name, *below):
-        (root := tmp_path / ".roots" / name / "root").mkdir(parents=True)
-        (root / "name").write_text(name)
-        (root / LAYER_FILE).write_bytes(bytes(LayerFile(below)))
-        for file in ("uid_map", "gid_map"):
-            (root.parent / file).write_text("0 0 1\n")
-        (root.parent / "files").touch()
-        return root
 
     def holders():
         return sum(one["state"] == "ready" for one in cluster.ask(entry, "delivery/status/site/old.1")[1].values())
@@ -171,7 +180,8 @@ def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_
         assert sent == ["new.1", "old.1", "v22"][: len(sent)]
         return push(options, *arguments)
 
-    sent, old, _, image = [], built("old.1"), built("new.1"), built("v22", "old.1", "new.1")
+    old, _ = built(tmp_path, "old.1"), built(tmp_path, "new.1")
+    sent, image = [], built(tmp_path, "v22", "old.1", "new.1")
     agent = Client(f"{cluster.address[entry]}:{cluster.port}")
     assert push(Options(image=old, sandbox="site"), agent, LinesDisplay()) == 0
     until(lambda: holders() == 3, "the reports")

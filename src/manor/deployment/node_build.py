@@ -33,7 +33,7 @@ from manor.deployment.build_images import LAST_LINES, show_progress
 from manor.deployment.compose_project import ARCHITECTURES, ComposeDeployment
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, Release
-from manor.deployment.release_diff import images_to_send, reported_images
+from manor.deployment.release_diff import images_to_send
 from manor.http.client import Client, ClientError, Refused
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.registry_logins import auth_file_text, find_login
@@ -131,11 +131,9 @@ class NodeBuild:
         self.close()
         nodes = self._agent.get("/v1/nodes")
         others = [name for name, node in nodes.items() if name != self._node and _accepts(node, release.sandbox)]
-        ids = {**reported_images(nodes.get(self._node, {}), release.sandbox), **ids}
-        for name in chain.from_iterable(images_to_send(self._agent, release) if others else ()):
-            image = {"sandbox": release.sandbox, "name": name, "id": ids.get(name) or ""}
-            spread = Spread(self._agent, self._display, image, others, self._node)
-            if not image["id"] or spread.run("all", SPREAD_WITHIN_S):
+        for name, id in ids.items():
+            image = {"sandbox": release.sandbox, "name": name, "id": id}
+            if Spread(self._agent, self._display, image, others, self._node).run("all", SPREAD_WITHIN_S):
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
     def _native_step(self, step: Tagged) -> Tagged:

@@ -36,15 +36,11 @@ def differs(agent: Client, release: Release, present: Mapping[str, Any]) -> bool
     return False
 
 
-def reported_images(node: Mapping[str, Any], sandbox: str) -> dict[str, str | None]:
-    """The ids of a sandbox's images by name, from an entry of `/v1/nodes`."""
-    return dict(((node.get("report") or {}).get("sandboxes") or {}).get(sandbox, {}).get("images", {}))
-
-
 def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
     nodes = retrying(lambda: agent.get("/v1/nodes")).values()
-    held = [reported_images(node, release.sandbox) for node in nodes if node.get("state") != "dead"] or [{}]
+    reports = [node["report"] or {} for node in nodes if node.get("state") != "dead"] or [{}]
+    held = [(report.get("sandboxes") or {}).get(release.sandbox, {}).get("images", ()) for report in reports]
     return {
         name: path
         for name, path in (release.layers() | release.other_images | {release.image_name: release.image}).items()

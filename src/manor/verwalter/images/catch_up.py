@@ -1,7 +1,7 @@
 """Anti-entropy for deliveries: get the releases and images that arrived while a node was down.
 
 Each follower compares its releases with the leader's and copies in both directions, because the node that was down may
-be the new leader. Every node fetches the scheduled images that it lacks.
+be the new leader. Every node fetches the scheduled images that it lacks, and the layers of those just delivered.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class CatchUp:
             if not self._node.is_leader:
                 await self._exchange_releases(leader)
         with contextlib.suppress(DeliveryError):
-            for sandbox, name in self._store.missing():
+            layers = await asyncio.to_thread(self._store.layers_missing_from_new_images)
+            for sandbox, name in dict.fromkeys([*self._store.missing(), *layers]):
                 await self._fetch_image(leader, sandbox, name)
 
     async def _exchange_releases(self, leader: str) -> None:

@@ -16,6 +16,8 @@ from manor.verwalter.settings import Options
 
 T = TypeVar("T")
 
+AWAITED_FOR_S: Final = 1800.0  # as long as a sender waits for a node to report an image
+
 _THREADS: Final = ThreadPoolExecutor(16, thread_name_prefix="delivery")
 
 
@@ -54,6 +56,16 @@ class ImageStore:
                 paths = missing_layers(image) if image.exists() else [image]
                 found += [(sandbox, os.path.relpath(path, place.image_dir)) for path in paths]
         return list(dict.fromkeys(found))
+
+    def layers_missing_from_new_images(self) -> list[tuple[str, str]]:
+        """A node may be down while a layer spreads. The release is not scheduled until it reports the image above."""
+        found = {
+            (sandbox, os.path.relpath(layer, place.image_dir))
+            for sandbox, place in self.sandboxes.items()
+            for name in self.receiver.recent(sandbox, AWAITED_FOR_S)
+            for layer in missing_layers(place.image_dir / name)
+        }
+        return sorted(found)
 
     def report_change(self) -> None:
         """An image has arrived."""
