@@ -267,10 +267,11 @@ def _request_until(address: str, port: int, wanted: str, may_end: threading.Even
 
 
 def _median(updates: tuple[Update, ...]) -> Update:
-    """The median run by the time until the new code answers, with the most failed requests of any."""
+    """The median run by the time until the new code answers, with each stage's median and the most failed requests."""
     middle = statistics.median_low(update.answered_s for update in updates)
     median = next(update for update in updates if update.answered_s == middle)
-    return replace(median, failed_requests=max(update.failed_requests for update in updates))
+    stages = {stage: statistics.median_low(update.stages[stage] for update in updates) for stage in median.stages}
+    return replace(median, stages=stages, failed_requests=max(update.failed_requests for update in updates))
 
 
 def _profile(update: Update) -> str:
