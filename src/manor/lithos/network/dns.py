@@ -5,9 +5,8 @@ from __future__ import annotations
 import random
 import socket
 import struct
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
-
-import msgspec
 
 ADDRESS: Final = "127.0.0.11"  # Docker's, which many nginx and HAProxy configurations name
 PORT: Final = 53
@@ -24,11 +23,12 @@ _LABEL_BYTES_MAX: Final = 63
 _QUESTION_NAME: Final = 0xC000 | _HEADER.size  # a compression pointer
 
 
-class Zone(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)  # msgspec would add 1.5 MiB to the DNS server
+class Zone:
     """The names of one container: `hosts` are in /etc/hosts and in DNS, `tasks` only in DNS."""
 
-    hosts: dict[str, str] = {}
-    tasks: dict[str, list[str]] = {}
+    hosts: dict[str, str] = field(default_factory=dict)
+    tasks: dict[str, list[str]] = field(default_factory=dict)
 
 
 class Query(NamedTuple):

@@ -16,14 +16,13 @@ if __name__ == "__main__":
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 import socket
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
-
-import msgspec
 
 from manor.kernel import cgroups
 from manor.lithos.network import dns
@@ -54,7 +53,8 @@ class _Container:
     def _current_records(self) -> dns.Records:
         found = self.zone_file.stat()
         if (stamp := (found.st_ino, found.st_mtime_ns)) != self._stamp:
-            self._records = dns.Records(msgspec.json.decode(self.zone_file.read_bytes(), type=dns.Zone))
+            zone = json.loads(self.zone_file.read_bytes())
+            self._records = dns.Records(dns.Zone(zone.get("hosts", {}), zone.get("tasks", {})))
             self._stamp = stamp
         return self._records
 
