@@ -16,7 +16,7 @@ from manor.config.loader import Document, parse
 from manor.config.plain_data import core_value
 from manor.delivery.progress import Display
 from manor.delivery.releases import read_release
-from manor.delivery.source import find_source, shared_layers
+from manor.delivery.source import Source, find_source, shared_layers
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.file_times import image_times
 from manor.deployment.manifest import FILE, ProjectRole
@@ -55,6 +55,7 @@ class Release:
     mounted: dict[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
     adopted: set[str] = field(default_factory=set)  # new volumes that take over the data of anonymous ones
     deliver_images: Callable[[Release], None] | None = None  # set if they were built on a node
+    _sources: dict[Path, Source] = field(default_factory=dict, init=False, repr=False, compare=False)
     _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -63,15 +64,21 @@ class Release:
     def sandbox(self) -> str:
         return self.role.sandbox or self.name
 
+    def source_of(self, image: Path) -> Source:
+        """`find_source`, once for each of its images and layers."""
+        if image not in self._sources:
+            self._sources[image] = find_source(image)
+        return self._sources[image]
+
     def layers(self) -> dict[str, Path]:
         """The shared layers of its images, by name."""
-        roots = (find_source(path).root for path in (*self.other_images.values(), self.image))
+        roots = (self.source_of(path).root for path in (*self.other_images.values(), self.image))
         return {name: layer for root in roots for name, layer in shared_layers(root).items()}
 
     def root_of(self, image_name: str) -> Path | None:
         """The root directory of one of its images; None for an image that is delivered by other means."""
         path = self.image if image_name == self.image_name else self.other_images.get(image_name)
-        return None if path is None else find_source(path).root
+        return None if path is None else self.source_of(path).root
 
     def read_config(self, root: Path, file: str) -> Document[ContainerConfig]:
         """A container config in one of its images, which several checks need. Raises ConfigError."""
@@ -141,7 +148,7 @@ def _processes(release: Release) -> Iterator[tuple[str, dict[str, Any]]]:
 def _add_process(release: Release, name: str, image_name: str, image: Path) -> None:
     """Give a daemon or command an image of its own, and add it to the release if it is not listed."""
     release.other_images[image_name] = image
-    root = find_source(image).root
+    root = release.source_of(image).root
     only_generated = not (root / f"config/{name}.yaml").exists() and (root / IMAGE_CONFIG[1:]).exists()
     config = IMAGE_CONFIG if only_generated else f"/config/{name}.yaml"
     process = dict(_processes(release)).get(name)

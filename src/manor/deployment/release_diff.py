@@ -10,7 +10,6 @@ import msgspec
 
 from manor.delivery.releases import encode_release
 from manor.delivery.retry import retrying
-from manor.delivery.source import find_source
 from manor.deployment.release import Release
 from manor.deployment.updates import destination
 from manor.http.client import Client, Refused
@@ -44,7 +43,7 @@ def undelivered_images(agent: Client, release: Release) -> dict[str, Path]:
     return {
         name: path
         for name, path in (release.layers() | release.other_images | {release.image_name: release.image}).items()
-        if find_source(path).name is None or not all(name in images for images in held)
+        if release.source_of(path).name is None or not all(name in images for images in held)
     }
 
 

@@ -16,7 +16,7 @@ from manor.delivery.progress import Display
 from manor.delivery.push import Options, push
 from manor.delivery.retry import retrying
 from manor.delivery.rsync import RsyncTransport
-from manor.delivery.source import find_source, shared_layers
+from manor.delivery.source import shared_layers
 from manor.deployment.publish_release import publish_release
 from manor.deployment.release import DeployFailed, Release
 from manor.deployment.release_diff import images_to_send
@@ -87,7 +87,7 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
     for missing in images_to_send(agent, release) if has_several else [{release.image_name: release.image}]:
         if publish:
             missing.pop(release.image_name, None)
-        small = {name: path for name, path in missing.items() if _is_small_top_layer(path)}
+        small = {name: path for name, path in missing.items() if _is_small_top_layer(release.source_of(path).root)}
         for name, path in missing.items():
             if name not in small:
                 send(name, path)
@@ -97,8 +97,7 @@ def deliver(cluster: Cluster, release: Release, display: Display, *, publish: bo
         send(release.image_name, release.image, release.metadata)
 
 
-def _is_small_top_layer(image: Path) -> bool:
-    root = find_source(image).root
+def _is_small_top_layer(root: Path) -> bool:
     if not shared_layers(root):
         return False
     return sum(size for size, _, _ in read_cached_hashes(root.parent / "files").values()) <= BATCH_BYTES_MAX
