@@ -1,9 +1,9 @@
 # `make demo` and `make test` are the two commands to know; each target installs only what it needs (scripts/packages/).
 ARGS ?=
 PYTEST_WORKERS ?= 4
-SEEDS ?= $(if $(CI),few,full)
+SEEDS ?= full
 
-.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
+.PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
 setup:
 	@scripts/setup demo
 
@@ -17,15 +17,25 @@ deb: web
 test: MAY_BE_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 test:
 	@scripts/setup demo test
-	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not (slow or serial)" $(ARGS) $(MAY_BE_EMPTY)
-	.venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY)
+	.venv/bin/python -m pytest -n $(PYTEST_WORKERS) --dist worksteal -m "not (slow or serial)" $(ARGS) $(MAY_BE_EMPTY); \
+		status=$$?; .venv/bin/python -m pytest -m serial $(ARGS) $(MAY_BE_EMPTY) && exit $$status
 
 test-quick: venv
 	.venv/bin/python -m pytest -q -n auto --dist worksteal -m "not (system or slow or simulate)" $(ARGS)
 
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 3 --dist worksteal -m slow $(ARGS)
+	.venv/bin/python -m pytest -n 3 --dist worksteal -m "slow and not benchmark" $(ARGS)
+
+# Every benchmark at a small size, to see that it still runs
+test-benchmarks:
+	@scripts/setup demo test slow
+	.venv/bin/python -m pytest -m benchmark $(ARGS)
+
+# What takes too long for .ci/run. Every target runs, also after a failure.
+NIGHTLY = test-benchmarks simulate fuzz test-install test-targets test-backups test-machines sequences chaos bench
+nightly:
+	@scripts/run-stages $(NIGHTLY:%="make %")
 
 # The package on QEMU virtual machines. CI runs the quick subset.
 DEBIAN ?= 12 13

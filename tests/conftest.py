@@ -16,6 +16,8 @@ from manor.container.launch import INIT
 from manor.packaging.targets import compile_init, local_architecture
 from tests.no_docker import keep_from_docker
 
+pytest_plugins = ["tests.failure_log"]
+
 # Byte code makes every started command faster; an environment that switches it off would slow hundreds of them.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 

@@ -25,6 +25,7 @@ MARKS = {
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.benchmark
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in NAMES])
 def test_a_benchmark_in_small_size_measures_something(name: str) -> None:
     result = subprocess.run(

@@ -1,0 +1,34 @@
+"""A pytest plugin that appends each failure's name and cause to $MANOR_FAILURE_LOG, for scripts/run-stages."""
+
+import os
+
+_CAUSE_LINES_MAX = 8
+_LINE_CHARACTERS_MAX = 300
+
+
+def pytest_configure(config):
+    # Removed from the environment, because xdist's workers would record each failure a second time.
+    if path := os.environ.pop("MANOR_FAILURE_LOG", None):
+        config.pluginmanager.register(_FailureLog(path))
+
+
+class _FailureLog:
+    def __init__(self, path):
+        self._path = path
+
+    def pytest_runtest_logreport(self, report):
+        if report.failed:
+            with open(self._path, "a", errors="backslashreplace") as log:
+                print(report.nodeid, *_cause(report), sep="\n    ", file=log)
+
+    pytest_collectreport = pytest_runtest_logreport
+
+
+def _cause(report):
+    """Return both ends of a long message: it often quotes a command's output, which ends with the error."""
+    crash = getattr(report.longrepr, "reprcrash", None)
+    message = crash.message if crash else report.longreprtext
+    lines = [line[:_LINE_CHARACTERS_MAX] for line in message.splitlines() if line.strip()]
+    if len(lines) > _CAUSE_LINES_MAX:
+        lines[2 : 3 - _CAUSE_LINES_MAX] = ["..."]
+    return lines

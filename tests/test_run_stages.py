@@ -1,0 +1,49 @@
+"""The script behind .ci/run and `make nightly`."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+TESTS = """
+import pytest
+
+@pytest.fixture
+def node():
+    raise OSError("no boot")
+
+def test_passes(): pass
+def test_fails(): raise ValueError("output\\n" * 50 + "disk full")
+def test_needs_a_node(node): pass
+"""
+
+
+def run_stages(directory, *stages):
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [ROOT / "scripts/run-stages", *stages]
+    result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
+    return result.returncode, result.stdout.partition("==== Summary\n")[2]
+
+
+def test_all_stages_run_and_the_summary_names_each_failure_once(tmp_path):
+    (tmp_path / "test_a.py").write_text(TESTS)
+    (tmp_path / "test_b.py").write_text("import missing")
+    tests = f"{shlex.quote(sys.executable)} -m pytest -p tests.failure_log -p xdist.plugin -n 1 --basetemp=temporary"
+    status, summary = run_stages(tmp_path, tests, "exit 3", "true")
+    assert status == 1
+    assert re.findall(r"(?m)^(\w+) +\d+:\d\d ", summary) == ["FAILED", "FAILED", "ok", "FAILED"]
+    assert re.findall(r"::(\w+)\n +(.*)", summary) == [
+        ("test_fails", "ValueError: output"),
+        ("test_needs_a_node", "OSError: no boot"),
+    ]
+    for cause in ("disk full", "No module named 'missing'", "exit 3: exit status 3\n  no test failed"):
+        assert summary.count(cause) == 1
+
+
+def test_the_status_is_zero_if_all_stages_pass(tmp_path):
+    status, summary = run_stages(tmp_path, "true", "true")
+    assert status == 0
+    assert [line.split()[0] for line in summary.splitlines()] == ["ok", "ok", "ok"]
