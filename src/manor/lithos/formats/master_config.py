@@ -135,6 +135,10 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Links to the volumes with shipped files that containers use."""
         return self.runtime / "shipped"
 
+    @property
+    def shipped_updates(self) -> Path:
+        return self.runtime / "shipped-updates"
+
     @cached_property
     def pid_file(self) -> Path:
         return self.runtime / "master.pid"

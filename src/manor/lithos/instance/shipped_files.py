@@ -1,31 +1,35 @@
 """Update the files that a release ships in a directory to which a service may also write.
 
-A three-way merge of what was shipped before, what is shipped now, and what the directory holds. A file that the service
-has created or changed is never replaced or deleted. Containers may be using the directory, so no symlink is followed.
+A three-way merge of what was shipped before, what is shipped now, and what the directory holds:
+
+- A file that the service has created or changed is never replaced or deleted.
+- Once the service has written anything, no file of an existing database is replaced, deleted or added,
+- and every other file that is replaced or deleted is set aside.
+
+Containers may be using the directory, so no symlink is followed.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import hashlib
 import os
 import posixpath
 import shutil
 import stat
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal
+from typing import Literal
 
 import msgspec
 
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.lithos.instance.database_files import Databases, is_open_in_wal_mode, marks_database_directory
+from manor.lithos.instance.live_tree import opened_path, walk_tree
 from manor.lithos.instance.own_ids import closing_fd
-
-_NOT_THERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -49,27 +53,29 @@ Listing = dict[str, Entry]  # by relative path, parents first
 
 def list_tree(top: int) -> Listing:
     """Hash the directories, files and symlinks below a directory."""
-    entries = {path: _read_entry(top, path) for path, _ in _walk(top)}
+    entries = {path: _read_entry(top, path) for path, _ in walk_tree(top)}
     return {path: entry for path, entry in sorted(entries.items()) if entry is not None}
 
 
 def has_changes(top: int, shipped: Mapping[str, Entry], ignored: Collection[str]) -> bool:
     """Whether anything but the `ignored` paths was created, written or deleted. Owners and modes do not count."""
     found = 0
-    for path, status in _walk(top):
+    for path, status in walk_tree(top):
         if path in shipped:
             found += 1
             if not _looks_untouched(shipped[path], status):
                 return True
         elif path not in ignored:
             return True
+    if len(shipped) == 1 and is_open_in_wal_mode(top, *shipped):  # mounted by itself, so its journal is elsewhere
+        return True
     return found < len(shipped)
 
 
 def give_to(top: int, paths: Collection[str], owner: tuple[int, int]) -> None:
     """Change the owner of the directory, and of those paths in it, where they belong to root."""
     for path in (".", *paths):
-        with _opened(top, path) as fd:
+        with opened_path(top, path) as fd:
             if fd is not None and os.fstat(fd).st_uid == 0:
                 os.chown(f"/proc/self/fd/{fd}", *owner)
 
@@ -86,6 +92,10 @@ class Update:
     scratch: Path
     owner: tuple[int, int]
     kept: list[str] = field(default_factory=list)  # shipped files of which the service's version stays
+    is_written: bool = False  # known beforehand; otherwise the merge checks
+    mount_points: Collection[str] = ()  # created by lithos, so not the service's writes
+    replaced_dir: Path | None = None  # created when the first file is set aside
+    databases: set[str] = field(default_factory=set)  # those whose changes were skipped
 
     def run(self, before: Listing, wanted: Listing) -> Listing:
         """Return the `before` of the next update. Raises OSError."""
@@ -93,19 +103,50 @@ class Update:
         if len(unchanged) == len(wanted) == len(before):
             return before
         changed = [path for path, entry in wanted.items() if path not in unchanged or entry.kind == "directory"]
+        changed.sort(key=lambda path: _install_order(path, wanted[path]))
+        removed = [path for path in reversed(before) if _must_be_removed(before[path], wanted.get(path))]
         remove_tree(self.scratch)
         self.scratch.mkdir()
         for number, path in enumerate(changed):
             self._stage(path, wanted[path], self.scratch / str(number))
         sync_file_system(self.scratch)  # a file that a power loss has truncated would pass for the service's own
-        for path in reversed(before):
-            if path not in wanted or (wanted[path].kind == "directory") != (before[path].kind == "directory"):
-                self._remove(path, before[path])
+        self.is_written = self.is_written or self._has_new_writes(before, wanted)
+        protected = self._find_databases([*removed, *changed]) if self.is_written else {}
+        for path, database in protected.items():
+            if path not in unchanged and database not in self.databases and not self._holds(path, wanted.get(path)):
+                self.databases.add(database)
+        for path in removed:
+            if path not in protected:
+                self._remove(path, before[path], wanted.get(path))
         for number, path in enumerate(changed):
-            self._install(path, before.get(path), wanted[path], self.scratch / str(number))
+            if path not in protected:
+                self._install(path, before.get(path), wanted[path], self.scratch / str(number))
         remove_tree(self.scratch)
         sync_file_system(self.scratch.parent)
         return wanted | unchanged
+
+    def _has_new_writes(self, before: Listing, wanted: Listing) -> bool:
+        """Whether the service has written while the files were staged, or since a merge was interrupted."""
+        try:
+            return not all(
+                path in self.mount_points
+                or any(path in listing and _looks_untouched(listing[path], status) for listing in (before, wanted))
+                for path, status in walk_tree(self.target)
+            )
+        except (FileNotFoundError, NotADirectoryError):  # deleted while we looked
+            return True
+
+    def _find_databases(self, paths: list[str]) -> dict[str, str]:
+        databases = Databases(self.target)
+        return {path: database for path in paths if (database := databases.containing(path)) is not None}
+
+    def _holds(self, path: str, entry: Entry | None) -> bool:
+        with opened_path(self.target, path) as fd:
+            if fd is None or entry is None:
+                return fd is None and entry is None
+            if entry.is_file and os.fstat(fd).st_size != entry.size:  # spares hashing a large database
+                return False
+        return _has_content(_read_entry(self.target, path), entry)
 
     def _stage(self, path: str, entry: Entry, staged: Path) -> None:
         if entry.kind == "symlink":
@@ -120,11 +161,17 @@ class Update:
             staged.chmod(0o644 if entry.kind == "file" else 0o755)
         os.utime(staged, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
 
-    def _remove(self, path: str, shipped: Entry) -> None:
-        with _opened(self.target, posixpath.dirname(path) or ".") as parent:
-            if parent is None or not _has_content(_read_entry(self.target, path), shipped):
+    def _remove(self, path: str, shipped: Entry, successor: Entry | None) -> None:
+        with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
+            present = _read_entry(self.target, path)
+            if parent is None or present is None:
+                return
+            if not _has_content(present, shipped):
+                if successor is None:  # otherwise `_install` decides
+                    self.kept.append(path)
                 return
             if shipped.kind != "directory":
+                self._set_aside(path, parent)
                 os.unlink(posixpath.basename(path), dir_fd=parent)
                 return
             with contextlib.suppress(OSError):  # it holds files of the service
@@ -134,14 +181,42 @@ class Update:
         present = _read_entry(self.target, path)
         if present is not None and present.kind == wanted.kind == "directory":
             return
+        if self.is_written and wanted.is_same(present):  # the service may have it open
+            return
         is_replaceable = present is None or (
             present.kind != "directory" and (_has_content(present, before) or _has_content(present, wanted))
         )
-        with _opened(self.target, posixpath.dirname(path) or ".") as parent:
+        with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
             if is_replaceable and parent is not None and os.path.isdir(parent):
+                if present is not None:
+                    self._set_aside(path, parent)
                 os.rename(staged, posixpath.basename(path), dst_dir_fd=parent)
             else:
                 self.kept.append(path)
+
+    def _set_aside(self, path: str, parent: int) -> None:
+        """A hard link also gets what a process that has the file open writes later."""
+        if not self.is_written or self.replaced_dir is None:
+            return
+        self.replaced_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        *directories, name = path.split("/")
+        with contextlib.ExitStack() as opened:
+            fd = opened.enter_context(closing_fd(os.open(self.replaced_dir, os.O_PATH)))
+            for directory in directories:
+                with contextlib.suppress(FileExistsError):
+                    os.mkdir(directory, dir_fd=fd)
+                fd = opened.enter_context(closing_fd(open_beneath_no_symlinks(fd, directory, os.O_PATH)))
+            os.link(name, name, src_dir_fd=parent, dst_dir_fd=fd, follow_symlinks=False)
+
+
+def _must_be_removed(shipped: Entry, wanted: Entry | None) -> bool:
+    return wanted is None or (wanted.kind == "directory") != (shipped.kind == "directory")
+
+
+def _install_order(path: str, entry: Entry) -> tuple[bool, int]:
+    """A new database's marker comes last, or an interrupted merge would leave half a database that it may not touch."""
+    is_marker = entry.is_file and marks_database_directory(path)
+    return is_marker, -path.count("/") if is_marker else 0
 
 
 def _has_content(present: Entry | None, shipped: Entry | None) -> bool:
@@ -159,7 +234,7 @@ def _looks_untouched(shipped: Entry, status: os.stat_result) -> bool:
 
 def _read_entry(top: int, path: str) -> Entry | None:
     """None if it is missing, or is a socket, pipe or device."""
-    with _opened(top, path) as fd:
+    with opened_path(top, path) as fd:
         if fd is None:
             return None
         status = os.fstat(fd)
@@ -172,29 +247,3 @@ def _read_entry(top: int, path: str) -> Entry | None:
         with open(f"/proc/self/fd/{fd}", "rb", buffering=0) as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
         return Entry("executable" if status.st_mode & 0o100 else "file", digest, status.st_size, status.st_mtime_ns)
-
-
-def _walk(top: int) -> Iterator[tuple[str, os.stat_result]]:
-    waiting = [""]
-    while waiting:
-        prefix = waiting.pop()
-        with closing_fd(open_beneath_no_symlinks(top, prefix or ".", os.O_RDONLY | os.O_DIRECTORY)) as directory:
-            for name in os.listdir(directory):
-                status = os.lstat(name, dir_fd=directory)
-                if stat.S_ISDIR(status.st_mode):
-                    waiting.append(f"{prefix}{name}/")
-                yield prefix + name, status
-
-
-@contextlib.contextmanager
-def _opened(top: int, path: str) -> Iterator[int | None]:
-    """An O_PATH descriptor, or None if the path is missing or leads through a symlink."""
-    try:
-        fd = open_beneath_no_symlinks(top, path, os.O_PATH | os.O_NOFOLLOW)
-    except OSError as error:
-        if error.errno not in _NOT_THERE:
-            raise
-        yield None
-        return
-    with closing_fd(fd):
-        yield fd

@@ -4,7 +4,7 @@ Until then the copy is VOLUMES_DIR/.shipped/NAME/data. No node reports it, so it
 looks for writes, and renames a changed copy to VOLUMES_DIR/NAME, which its mounts survive. The scheduler then pins it.
 
 The directory has the files of its newest container. When that is gone, as after a failed update, the master brings back
-those of the one before.
+those of the one before. What an update replaces or deletes in a named volume is kept in .shipped/NAME/replaced/TIME.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ import hashlib
 import json
 import os
 import posixpath
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 
 import msgspec
@@ -24,6 +25,7 @@ import msgspec
 from manor.kernel.files import locked_directory, sync_directory, write_whole
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
+from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedUpdate, append_shipped_update
 from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree
@@ -91,8 +93,10 @@ class _ShippedVolume:
             self.directory.rename(self.named)
             sync_directory(self.named.parent)
 
-    def update(self, record: _Record, user: _User) -> list[str]:
-        """Install a container's files, and return those of which the service's version stays."""
+    def update(self, record: _Record, user: _User) -> ShippedUpdate:
+        """Install a container's files."""
+        now = datetime.now(UTC)
+        replaced_dir = self.state / "replaced" / f"{now:%Y%m%dT%H%M%S.%fZ}"
         with (
             closing_fd(open_inside(user.image, user.source, os.O_PATH | os.O_DIRECTORY)) as source,
             closing_fd(os.open(self.directory, os.O_PATH)) as target,
@@ -100,20 +104,45 @@ class _ShippedVolume:
             record.is_updating = True
             self.write(record)
             top = os.fstat(target)
-            update = Update(source, target, self.state / "incoming", (top.st_uid, top.st_gid))
+            update = Update(
+                source,
+                target,
+                self.state / "incoming",
+                (top.st_uid, top.st_gid),
+                is_written=self.named.exists(),
+                mount_points=record.mount_points,
+                replaced_dir=replaced_dir,
+            )
             record.shipped = update.run(record.shipped, list_tree(source))
         record.is_updating = False
         self.write(record)
-        return update.kept
+        return ShippedUpdate(
+            volume=self.state.name,
+            at=int(now.timestamp() * 1000),
+            databases=_first_paths(update.databases),
+            conflicts=_first_paths(update.kept),
+            unlisted=sum(max(0, len(paths) - PATHS_MAX) for paths in (update.databases, update.kept)),
+            replaced_dir=str(replaced_dir) if replaced_dir.exists() else None,
+        )
+
+
+def _first_paths(paths: Iterable[str]) -> list[str]:
+    return [os.fsencode(path).decode(errors="backslashreplace") for path in sorted(paths)[:PATHS_MAX]]
 
 
 @contextlib.contextmanager
 def with_shipped_files(
-    instance: Instance, image: Path, files: Path, watched: Path, warn: Callable[[str], None]
+    instance: Instance,
+    image: Path,
+    files: Path,
+    watched: Path,
+    warn: Callable[[str], None],
+    updates: Path | None = None,
 ) -> Iterator[Instance]:
     """Update the instance's shipped volumes, and yield it with their present paths. Mount them inside the block.
 
-    `files` is the container's runtime directory, and `watched` lists the volumes for `check_shipped_volumes`.
+    `files` is the container's runtime directory, and `watched` lists the volumes for `check_shipped_volumes`. What was
+    skipped or set aside goes to `warn`, and is published in the directory `updates`.
     """
     by_name: dict[HostPath, list[PlannedVolume]] = {}
     for planned in instance.volumes:
@@ -127,8 +156,12 @@ def with_shipped_files(
             volume.state.mkdir(parents=True, exist_ok=True)
             locks.enter_context(locked_directory(volume.state))
             _watch(volume, watched)
-            for path in _add_user(volume, instance, mounts, image, files):
-                warn(f"volume `{place.beneath}`: `{path}` is not updated, because the service has changed it")
+            update = _add_user(volume, instance, mounts, image, files)
+            notices = [*update.describe_skipped(), *update.describe_replaced()]
+            for notice in notices:
+                warn(f"volume `{place.beneath}`: {notice}")
+            if notices and updates is not None:
+                append_shipped_update(updates, instance.name.sandbox, update)
             moved[place] = HostPath(base=place.base, beneath=os.path.relpath(volume.directory, place.base))
         volumes = (replace(one, host=moved[one.host]) if one.host in moved else one for one in instance.volumes)
         yield replace(instance, volumes=tuple(volumes)) if moved else instance
@@ -136,7 +169,7 @@ def with_shipped_files(
 
 def _add_user(
     volume: _ShippedVolume, instance: Instance, mounts: list[PlannedVolume], image: Path, files: Path
-) -> list[str]:
+) -> ShippedUpdate:
     options = [planned.volume for planned in mounts if isinstance(planned.volume, DataVolume)]
     user, record = _User(files=str(files), image=str(image), source=options[0].ship or ""), volume.read()
     volume.keep_if_written(record)

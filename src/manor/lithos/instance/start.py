@@ -175,7 +175,9 @@ def _with_volumes(request: Request, prepared: Prepared, output: int | None, host
 
     adopt_volumes(request.instance, host.places.output)
     instance = follow_adoptions(request.instance)
-    with with_shipped_files(instance, prepared.image, prepared.files, host.places.shipped, warn) as instance:
+    with with_shipped_files(
+        instance, prepared.image, prepared.files, host.places.shipped, warn, host.places.shipped_updates
+    ) as instance:
         yield replace(request, instance=instance)
 
 

@@ -1,0 +1,65 @@
+"""RUNTIME_DIR/shipped-updates/SANDBOX.json: what the latest updates of written shipped volumes skipped or set aside."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel.files import locked_directory, write_whole
+
+PATHS_MAX: Final = 20  # of each kind, in one update
+_UPDATES_MAX: Final = 100
+
+
+class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
+    """One update of a volume's shipped files.
+
+    Attributes:
+        at: ms since 1970, on the node's clock.
+        databases: those to which the release's changes were not applied.
+        conflicts: files that both the release and the service have changed; the service's version stays.
+        unlisted: how many more of those two kinds there are.
+        replaced_dir: the directory on the node that has the files which were replaced or deleted.
+    """
+
+    volume: str
+    at: int
+    databases: list[str] = []
+    conflicts: list[str] = []
+    unlisted: int = 0
+    replaced_dir: str | None = None
+
+    def describe_skipped(self) -> Iterator[str]:
+        for path in self.databases:
+            subject = "the directory" if path == "." else f"`{path}`"
+            yield f"{subject} is not updated, because it is a database; if the service only reads it, mount it `:ro`"
+        for path in self.conflicts:
+            yield f"`{path}` is not updated, because the service has changed it"
+        if self.unlisted:
+            yield f"{self.unlisted} more files are not updated"
+
+    def describe_replaced(self) -> Iterator[str]:
+        if self.replaced_dir is not None:
+            yield f"replaced and deleted files are kept in {self.replaced_dir}"
+
+
+def read_shipped_updates(directory: Path, sandbox: str) -> list[ShippedUpdate]:
+    """Oldest first. Needs no root. Raises OSError."""
+    try:
+        return msgspec.json.decode((directory / f"{sandbox}.json").read_bytes(), type=list[ShippedUpdate])
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return []
+
+
+def append_shipped_update(directory: Path, sandbox: str, update: ShippedUpdate) -> None:
+    """Raises OSError."""
+    directory.mkdir(exist_ok=True)
+    directory.chmod(0o755)
+    lock = directory / ".lock"  # private, so that no reader can hold up a start
+    lock.mkdir(mode=0o700, exist_ok=True)
+    with locked_directory(lock):
+        updates = [*read_shipped_updates(directory, sandbox), update]
+        write_whole(directory / f"{sandbox}.json", msgspec.json.encode(updates[-_UPDATES_MAX:]))

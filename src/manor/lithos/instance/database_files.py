@@ -1,0 +1,109 @@
+"""Recognize the files of databases in a directory that containers may be using.
+
+A database's files are valid only together: one that looks unchanged may have its newest rows in a journal beside it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import posixpath
+import re
+import struct
+from typing import Final
+
+from manor.lithos.instance.live_tree import opened_file, opened_path
+
+_SQLITE: Final = b"SQLite format 3\0"
+_HEADER_BYTES: Final = 32
+_SIGNATURES: Final = (  # offset and bytes
+    (0, _SQLITE),
+    (0, b"H:2,"),  # H2
+    (0, b"REDIS00"),
+    (1, b"\x9a\x57\x13"),  # GDBM
+    (8, b"DUCK"),
+    (12, struct.pack("<I", 0x053162)),  # Berkeley DB, B-tree
+    (12, struct.pack("<I", 0x061561)),  # Berkeley DB, hash
+    (16, struct.pack("<I", 0xBEEFC0DE)),  # LMDB
+    (16, struct.pack("<I", 0xED0CDAED)),  # bbolt
+)
+_EXTENSIONS: Final = (".db", ".db3", ".sqlite", ".sqlite3", ".duckdb", ".mdb", ".fdb", ".rdb", ".aof")
+_COMPANIONS: Final = ("-wal", "-shm", "-journal", ".wal")
+_DIRECTORY_MARKER: Final = re.compile(
+    r"""
+    PG_VERSION
+    | ibdata1 | aria_log_control  # MySQL, MariaDB
+    | WiredTiger                  # MongoDB
+    | .+\.aof\.manifest           # Redis
+    | schema\.DAT                 # Mnesia
+    | MANIFEST-[0-9]+             # LevelDB, RocksDB, Pebble
+    | KEYREGISTRY                 # Badger
+    | segments_[0-9a-z]{1,3} | _[0-9a-z]+\.si  # Lucene
+    | README_DO_NOT_TOUCH_FILES\.txt  # Derby
+    | chunks_head                 # Prometheus
+    """,
+    re.VERBOSE,
+)
+_FLOCK: Final = struct.Struct("hhqqi4x")  # struct flock of fcntl(2)
+
+
+class Databases:
+    """The databases below a directory. Methods raise OSError."""
+
+    def __init__(self, top: int) -> None:
+        self._top = top
+        self._has_marker: dict[str, bool] = {}
+
+    def containing(self, path: str) -> str | None:
+        """Return the directory or main file of the existing database that a path belongs to, or would if it existed."""
+        names = path.split("/")
+        for depth in range(len(names)):
+            directory = "/".join(names[:depth]) or "."
+            if self._is_database_directory(directory):
+                return directory
+        for suffix in _COMPANIONS:
+            main_file = path.removesuffix(suffix)
+            if main_file != path and main_file and self._is_main_file(main_file):
+                return main_file
+        return path if self._is_main_file(path) else None
+
+    def _is_database_directory(self, path: str) -> bool:
+        if path not in self._has_marker:
+            with opened_path(self._top, path) as fd:
+                names = os.listdir(f"/proc/self/fd/{fd}") if fd is not None and os.path.isdir(fd) else []
+            self._has_marker[path] = any(map(marks_database_directory, names))
+        return self._has_marker[path]
+
+    def _is_main_file(self, path: str) -> bool:
+        header = self._read_header(path)
+        is_named_so = path.lower().endswith(_EXTENSIONS)  # an empty or encrypted database has no signature
+        if header is not None and (is_named_so or any(header.startswith(magic, at) for at, magic in _SIGNATURES)):
+            return True
+        companions = (self._read_header(path + suffix) for suffix in _COMPANIONS)
+        return any(start is not None and (is_named_so or not _is_text(start)) for start in companions)
+
+    def _read_header(self, path: str) -> bytes | None:
+        with opened_file(self._top, path) as fd:
+            return None if fd is None else os.read(fd, _HEADER_BYTES)
+
+
+def _is_text(start: bytes) -> bool:
+    """Tells a script called `rotate-journal` from a journal."""
+    return bool(start) and b"\0" not in start
+
+
+def marks_database_directory(path: str) -> bool:
+    """Whether this file shows that its whole directory is one database."""
+    return _DIRECTORY_MARKER.fullmatch(posixpath.basename(path)) is not None
+
+
+def is_open_in_wal_mode(top: int, path: str) -> bool:
+    """Whether this is a SQLite database in WAL mode with a connection, which holds a lock for as long as it is open."""
+    with opened_file(top, path) as fd:
+        if fd is None:
+            return False
+        header = os.read(fd, _HEADER_BYTES)
+        if not header.startswith(_SQLITE) or header[18:19] != b"\2":  # the file format's write version
+            return False
+        conflict = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        return bool(_FLOCK.unpack(conflict)[0] != fcntl.F_UNLCK)
