@@ -2,16 +2,12 @@
 
 import argparse
 from datetime import datetime
-from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 
 from manor.backup.daemon import RETRY_AFTER_MS, is_due
 from manor.backup.model import RECOVERY_WITHIN_MS, Snapshot, choose_snapshot
-from manor.backup.protocol import Response
-from manor.cli.backup_restore import _choose, parse_time
-from manor.config.errors import ManorError
+from manor.cli.backup_restore import parse_time
 from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus
 
 
@@ -42,37 +38,6 @@ def test_a_restore_does_not_hide_the_history_of_an_established_volume():
     late = 2 * RECOVERY_WITHIN_MS
     history = [snapshot("old", 10), snapshot("new", late), snapshot("new", late + 10, restored=True)]
     assert chosen(history, at=late, now=late + 20) == late
-
-
-def choose(snapshots, name="a", volumes=(), excluded=(), **options):
-    """The times of the backups that the command takes, and its warnings."""
-    warnings, pins = [], dict.fromkeys(volumes, SimpleNamespace(backups=[]))
-    schedule = {"roles": {"a": {"sandbox": "a", "no_backup": excluded}}}
-    transfer = SimpleNamespace(pins=lambda: pins, schedule=lambda: schedule, say=warnings.append)
-    nodes = SimpleNamespace(transfer=transfer, list_snapshots=lambda: Response(id="new", snapshots=snapshots))
-    defaults = dict.fromkeys(("stored", "snapshot", "at", "from_cluster", "project_name"))
-    found = _choose(nodes, name, argparse.Namespace(**defaults | options))
-    return [one.time for one in found.values()], "\n".join(warnings)
-
-
-def test_the_command_does_not_guess_between_clusters_or_snapshots():
-    history = [replace(snapshot("old", 10), id="ab"), replace(snapshot("trial", 20, restored=True), id="ac")]
-    with pytest.raises(ManorError, match="by the clusters old, trial"):
-        choose(history)
-    with pytest.raises(ManorError, match="several snapshots"):
-        choose(history, snapshot="a")
-    assert choose(history, from_cluster="old") == choose(history, snapshot="ab") == ([10], "")
-    history[1] = replace(snapshot("new", 2**61), since=2**61)
-    assert "passed over" in choose(history)[1]
-    assert choose(history, from_cluster="this") == ([2**61], "")
-
-
-def test_a_project_is_restored_without_outdated_backups_and_names_what_it_leaves():
-    history = [replace(snapshot("new", 110), volume="a/cache"), snapshot("new", 900)]
-    times, warnings = choose(history, volumes=["a/b", "a/cache", "a/fresh"], excluded=["cache"])
-    assert times == [900]
-    assert "a/cache is no longer backed up" in warnings and "a/fresh has no backup" in warnings
-    assert choose(history, "a/cache", excluded=["cache"]) == ([110], "")
 
 
 def test_a_missed_backup_is_made_up_for_and_a_failed_one_is_repeated():

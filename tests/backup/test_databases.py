@@ -175,7 +175,8 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         cluster.kill_node(first)
         wait_until("its death", lambda: "(dead)" in manor("volumes", status=None), within_s=180)
         manor("backup", "restore", "shop", "--node", third if copy == second else second)
+        assert query("select n from t") == "3"  # the stored dump is the newer one
+        [off_site] = json.loads(manor("backup", "list", "shop", "--json"))
+        manor("backup", "restore", "shop", "--snapshot", off_site["id"])
         assert query("select n from t") == "2"
-        manor("backup", "restore", "shop", "--stored", "--snapshot", [one for one in stored() if one > earlier][1])
-        assert query("select n from t") == "3"
         assert "(command)" in manor("backup", "now", "shop")

@@ -134,8 +134,9 @@ def test_a_refusal_is_one_line_and_changes_nothing(manor, words, status, message
 
 def test_down_deletes_volumes_only_for_the_typed_name_and_never_an_external_one(manor, monkeypatch, tmp_path):
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    monkeypatch.setattr("builtins.input", lambda _: "y")
-    assert manor("down -v") == (1, "manor down: not confirmed; nothing was changed\n")
+    monkeypatch.setattr("builtins.input", lambda: "y")
+    status, output = manor("down -v")
+    assert status == 1 and output.endswith("manor down: not confirmed; nothing was changed\n")
     with open(tmp_path / "compose.yaml", "a") as file:
         file.write("  db: {image: db, volumes: ['rows:/rows']}\nvolumes: {rows: {external: true, name: data}}\n")
     assert manor("down -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")

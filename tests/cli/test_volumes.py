@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.backup.volume_mount import mount_privately
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import ON_NODE, Transfer
 from manor.config.errors import ManorError
@@ -164,17 +165,25 @@ def test_load_restores_a_saved_archive_and_a_truncated_one_changes_nothing(tmp_p
     assert not (data / "later").exists() and len(list(data.parent.glob(".replaced/*/later"))) == 1
 
 
-def test_a_mounted_volume_is_not_removed(tmp_path):
+@pytest.mark.parametrize("subpath", ["", "a/b"])
+def test_a_mounted_volume_is_not_removed(tmp_path, subpath):
     data, point = tmp_path / "data", tmp_path / "mount point"
-    data.mkdir()
+    (data / subpath).mkdir(parents=True)
     point.mkdir()
-    words = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" "$1"; echo; exec cat', data, point]
+    words = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" "$1"; echo; exec cat', data / subpath, point]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
         user.stdout.readline()
         with pytest.raises(ManorError, match=f"in use by process {user.pid}"):
             Volume(data).remove()
     Volume(data).remove()
     assert not data.exists()
+
+
+def test_a_backup_is_not_taken_for_a_user(tmp_path):
+    (data := tmp_path / "data").mkdir()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, preexec_fn=lambda: mount_privately(data, tmp_path)) as backup:
+        assert data.samefile(f"/proc/{backup.pid}/cwd/files")
+        assert not Volume(data).is_mounted_by(backup.pid)
 
 
 class Shell:

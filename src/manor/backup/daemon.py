@@ -8,26 +8,24 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-import msgspec
-
 from manor.backup import deferred, drill
 from manor.backup.model import BackupFailed, excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import is_being_replaced
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
-from manor.verwalter.backup_status import BackupFailure, VolumeBackupStatus, read_backup_status
-from manor.verwalter.schedule import found_at
+from manor.verwalter.backup_status import LATE_AFTER_MS, BackupFailure, VolumeBackupStatus, read_backup_status
 from manor.verwalter.scheduler.roles.cron import last_due, next_due
-from manor.verwalter.scheduler.roles.state import VolumePin
+from manor.volumes.pin import State, VolumePin, read_pins
 
 TICK_S: Final = 2.0
+_HOUR_MS: Final = 3_600_000
 RETRY_AFTER_MS: Final = 3_600_000
 
 
 def _own_pins(node: Node, schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
     """Without the volumes that are locked for a move or a restore."""
-    pins = msgspec.convert(found_at(schedule, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+    pins = read_pins(schedule)
     return {key: pin for key, pin in pins.items() if pin.host == node.name and pin.lock is None}
 
 
@@ -35,11 +33,11 @@ def live_volumes(node: Node) -> list[str]:
     """A stale copy is never backed up."""
     schedule = node.schedule()
     excluded = excluded_volumes(schedule)
-    return [key for key, pin in _own_pins(node, schedule).items() if pin.exists and key not in excluded]
+    return [key for key, pin in _own_pins(node, schedule).items() if pin.state is State.PRESENT and key not in excluded]
 
 
 def load_deferred_dumps(node: Node) -> None:
-    waiting = [key for key, pin in _own_pins(node, node.schedule()).items() if pin.awaits_dump]
+    waiting = [key for key, pin in _own_pins(node, node.schedule()).items() if pin.state is State.AWAITING_DUMP]
     for key, status in read_backup_status(node.status_file).volumes.items():
         if status.load_failure is not None and key not in waiting:
             node.update_status(key, load_failure=None)
@@ -95,10 +93,14 @@ def expire_backups(node: Node, keys: list[str]) -> None:
 def publish_due_times(node: Node) -> None:
     """From these, verwalter tells that a backup is late, also if this daemon hangs."""
     schedule = node.config().schedule
+    for key, pin in _own_pins(node, node.schedule()).items():
+        node.follow_pin(key, pin)
     statuses = {key: node.status(key) for key in live_volumes(node)}
-    node.publish_due_times(
-        {key: next_due(schedule, "UTC", status.last_good or status.since) for key, status in statuses.items()}
-    )
+    due = {key: next_due(schedule, "UTC", status.last_good or status.since) for key, status in statuses.items()}
+    now = now_ms()
+    expected_since = last_due(schedule, "UTC", now - now % _HOUR_MS - LATE_AFTER_MS) or 0  # each change is reported
+    enabled_at = node.config_file.stat().st_mtime * 1000
+    node.publish_due_times(due, expected_since if expected_since > enabled_at else 0)
 
 
 def run_due_drill(node: Node) -> None:
@@ -141,6 +143,7 @@ def main() -> None:
             with _logging_errors(task.__name__):
                 task(node)
         time.sleep(TICK_S)
+        node = Node()  # verwalter may only now have written the node's name
     node.publish_due_times({})
 
 

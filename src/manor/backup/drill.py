@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from manor.backup import dumps, isolated
+from manor.backup import dumps, history, isolated
 from manor.backup.config import NEVER
 from manor.backup.model import Snapshot, Target
 from manor.backup.node import Node, now_ms
@@ -39,10 +39,10 @@ def run_drill(node: Node, key: str) -> Drill:
     with node.locked(key) as directory:
         _clean_up(target, directory)
         try:
-            snapshots = [snapshot for snapshot in node.restic().snapshots(key) if snapshot.cluster == cluster]
-            if not snapshots:
+            newest = history.newest_own(node.restic().snapshots(key), cluster, node.pin(key))
+            if newest is None:
                 raise ManorError("the repository has no backup of it; run `manor backup now`")
-            newest = max(snapshots, key=lambda snapshot: snapshot.time)
+            node.update_status(key, drilled=newest.id)
             drill = Drill(time=now_ms(), text=_restore_and_start(node, target, newest, directory))
             node.update_status(key, verified=newest.id)
         except (ManorError, OSError) as error:

@@ -89,7 +89,7 @@ def try_service(
     def run() -> str | None:
         netlink.route_to_loopback((), source="127.0.0.1")
         Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
-        started = start(Request(instance=instance, record=record), host)
+        started = start(Request(instance=instance, record=record, scratch_volumes=True), host)
         try:
             RecordStore(host.places.records).write(replace(started.record, state="running"))
             stays_up_s = STAYS_UP_S if use is None else 0

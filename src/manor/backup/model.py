@@ -14,6 +14,7 @@ from manor.config.errors import ManorError
 from manor.verwalter.backup_status import BackupFailure, FailureCause
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Setup
+from manor.volumes.pin import excluded_volumes as excluded_volumes
 
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
@@ -50,6 +51,10 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     owner: tuple[int, int, int] = (0, 0, 0o755)  # uid, gid and mode of the volume's top directory
     since: int = 0  # when its node first saw the volume
     restored: bool = False  # the volume's content came from an earlier backup
+    volume_id: str = ""  # this and the generation are those of the volume's pin; older releases record neither
+    generation: int = 0
+    size: int | None = None  # in bytes: of the volume on disk, or of a stored file
+    stale: bool = False  # set by `history.trace`
 
     def apply_owner(self, directory: Path) -> None:
         uid, gid, mode = self.owner
@@ -111,12 +116,6 @@ class Restored:
     dump: Path | None
     method: str
     service: str
-
-
-def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:
-    """The volumes that roles list in `no-backup`, as `SANDBOX/NAME`."""
-    roles = (schedule.get("roles") or {}).values()
-    return {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}
 
 
 def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:

@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from manor.backup.config import CONFIG_FILE, NOT_ENABLED, STORED_DIRECTORY, UPLOADS_DIRECTORY, BackupConfig, Repository
 from manor.backup.model import Target
@@ -22,20 +22,29 @@ from manor.kernel.files import locked_directory, write_whole
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
 from manor.verwalter.backup_status import STATUS_FILE, NodeBackups, VolumeBackupStatus, read_backup_status
 from manor.verwalter.volume_files import find_volume
+from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
+
+_STORAGE: Final = Path("/var/lib/verwalter")
 
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def _name_in_cluster() -> str:
+    """verwalter keeps its name when the machine gets another one."""
+    return read_own_volumes(_STORAGE / OWN_VOLUMES_FILE).node or socket.gethostname()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
     """Volumes are named `SANDBOX/NAME`. Methods raise ManorError and OSError."""
 
-    name: str = field(default_factory=socket.gethostname)
+    name: str = field(default_factory=_name_in_cluster)
     config_file: Path = Path(CONFIG_FILE)
     status_file: Path = STATUS_FILE
-    schedule_file: Path = Path("/var/lib/verwalter/schedule.json")
+    schedule_file: Path = _STORAGE / "schedule.json"
     directory: Path = Path("/var/lib/manor/backup")
     stored: Path = Path(STORED_DIRECTORY)
     uploads: Path = Path(UPLOADS_DIRECTORY)
@@ -57,6 +66,9 @@ class Node:
             return dict(msgspec.json.decode(self.schedule_file.read_bytes())["data"])
         except (FileNotFoundError, KeyError, msgspec.MsgspecError):
             return {}
+
+    def pin(self, key: str) -> VolumePin | None:
+        return read_pins(self.schedule()).get(key)
 
     def target(self, key: str) -> Target:
         sandbox, _, name = key.partition("/")
@@ -82,10 +94,16 @@ class Node:
             self._write_status(replace(backups, volumes=backups.volumes | {key: status}))
         return status
 
-    def publish_due_times(self, due: dict[str, int | None]) -> None:
+    def follow_pin(self, key: str, pin: VolumePin | None) -> None:
+        """Forget the results of a deleted volume, once there is a new one of its name."""
+        if pin is not None and pin.id not in ("", self.status(key).volume_id):
+            self.update_status(key, **asdict(VolumeBackupStatus(since=now_ms(), volume_id=pin.id)))
+
+    def publish_due_times(self, due: dict[str, int | None], expected_since: int = 0) -> None:
         with locked_directory(self._private()):
-            if (backups := read_backup_status(self.status_file)).due != due:
-                self._write_status(replace(backups, due=due))
+            backups = read_backup_status(self.status_file)
+            if (backups.due, backups.expected_since) != (due, expected_since):
+                self._write_status(replace(backups, due=due, expected_since=expected_since))
 
     def _write_status(self, backups: NodeBackups) -> None:
         write_whole(self.status_file, msgspec.json.encode(backups), durable=True)

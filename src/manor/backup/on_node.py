@@ -7,7 +7,7 @@ import sys
 import msgspec
 
 from manor.backup import drill, methods, restore, stored, take
-from manor.backup.model import BackupFailed, DumpDeferred, failure_of
+from manor.backup.model import STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
 from manor.backup.restic import Restic
@@ -39,9 +39,21 @@ def perform(node: Node, request: Request) -> Response:
         case "drill":
             drill.run_drill(node, request.volume)
             return Response(status=read_backup_status(node.status_file))
+        case "measure":
+            return Response(space=restore.measure(node, request.snapshot, request.volume))
+        case "remove" if request.snapshot is not None:
+            _remove(node, request.snapshot)
         case "mark-restored":
+            node.follow_pin(request.volume, node.pin(request.volume))
             node.update_status(request.volume, restored=True)
     return Response()
+
+
+def _remove(node: Node, snapshot: Snapshot) -> None:
+    if snapshot.method == STORED:
+        stored.remove(node, snapshot)
+    else:
+        node.restic().run_unlocking(["forget", "--prune", "--quiet", "--", snapshot.id])
 
 
 def _check(restic: Restic) -> Response:

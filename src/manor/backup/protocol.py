@@ -9,10 +9,23 @@ import msgspec
 from manor.backup.config import Repository
 from manor.backup.model import Snapshot
 from manor.verwalter.backup_status import BackupFailure, NodeBackups
+from manor.volumes.space import Space
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    operation: Literal["init", "check", "list", "list-stored", "status", "back-up", "stage", "mark-restored", "drill"]
+    operation: Literal[
+        "init",
+        "check",
+        "list",
+        "list-stored",
+        "status",
+        "back-up",
+        "stage",
+        "mark-restored",
+        "drill",
+        "measure",
+        "remove",
+    ]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""
     snapshot: Snapshot | None = None
@@ -25,5 +38,6 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
     id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
     deferred: bool = False  # after `stage`
+    space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
     snapshots: list[Snapshot] = []
     status: NodeBackups = NodeBackups()

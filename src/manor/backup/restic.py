@@ -18,14 +18,17 @@ from typing import IO, Final
 
 import msgspec
 
+from manor.backup import history
 from manor.backup.config import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_destination
 from manor.backup.model import BackupFailed, Snapshot
 from manor.kernel.process import set_parent_death_signal
 from manor.verwalter.backup_status import FailureCause
+from manor.volumes.pin import VolumePin
 
 QUERY_WITHIN_S: Final = 120.0
 LOCK_WITHIN_S: Final = 120.0
 SOME_FILES_UNREAD: Final = 3
+_BLOCK_BYTES: Final = 4096
 _STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
 # Before 0.17, restic exits with 1 whatever went wrong, so its messages are all there is. The first match counts.
 _CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
@@ -50,8 +53,9 @@ class _Listed(msgspec.Struct):
     tags: list[str] | None = None
 
 
-class _Group(msgspec.Struct):
-    remove: list[_Listed] | None = None
+class _Stats(msgspec.Struct):
+    total_size: int = 0
+    total_file_count: int = 0
 
 
 def classify(errors: str) -> BackupFailed:
@@ -67,6 +71,9 @@ def tags_of(snapshot: Snapshot) -> list[str]:
     uid, gid, mode = snapshot.owner
     tags = [*_volume_tags(snapshot.volume), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
+    tags += [f"volume-id={snapshot.volume_id}", f"generation={snapshot.generation}"]
+    if snapshot.size is not None:
+        tags.append(f"size={snapshot.size}")
     return [*tags, "restored"] if snapshot.restored else tags
 
 
@@ -90,6 +97,9 @@ def _snapshot_of(listed: _Listed) -> Snapshot:
         owner=(int(uid), int(gid), int(mode, 8)),
         since=int(tags["since"]),
         restored="restored" in tags,
+        volume_id=tags.get("volume-id", ""),
+        generation=int(tags.get("generation", 0)),
+        size=int(tags["size"]) if "size" in tags else None,
     )
 
 
@@ -113,13 +123,15 @@ class Restic:
                 found.append(_snapshot_of(listed))
         return sorted(found, key=lambda snapshot: snapshot.time)
 
-    def expired(self, key: str, cluster: str, keep: dict[str, int]) -> set[str]:
-        """The snapshots of a volume that the policy does not keep. Those of other clusters never expire."""
-        tags = ",".join([*_volume_tags(key), f"cluster={cluster}"])
-        policy = [f"--keep-{unit}={count}" for unit, count in (keep | {"last": max(1, keep.get("last", 1))}).items()]
-        output = self.run_unlocking(["forget", "--dry-run", "--json", "--group-by=", f"--tag={tags}", *policy])
-        groups = msgspec.json.decode(output.strip() or b"null", type=list[_Group] | None) or ()
-        return {listed.id for group in groups for listed in group.remove or ()}
+    def expired(self, key: str, cluster: str, keep: dict[str, int], pin: VolumePin | None = None) -> set[str]:
+        """The snapshots of a volume that the policy does not keep; see `history.py`."""
+        return history.expired(self.snapshots(key), cluster, pin, keep)
+
+    def restored_size(self, id: str) -> int:
+        """An estimate of the bytes on disk: on average, a file wastes half a block."""
+        output = self.run(["stats", "--json", "--no-lock", "--mode=restore-size", id], within_s=TRANSFER_WITHIN_S)
+        stats = msgspec.json.decode(output, type=_Stats)
+        return stats.total_size + stats.total_file_count * _BLOCK_BYTES // 2
 
     def run_unlocking(
         self,

@@ -15,6 +15,7 @@ from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.verwalter.volume_files import Volume
+from manor.volumes.space import Space
 
 SWAP_WITHIN_S: Final = 3600.0  # then staged content counts as abandoned
 
@@ -42,10 +43,24 @@ def _move_copies(copies: Path, data: Path) -> None:
             os.close(parent)
 
 
+def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
+    """What `stage` needs, and what the volume `key` has available. Either may be left out."""
+    available = Volume(node.target(key).path).available() if key else 0
+    if snapshot is None:
+        return Space(available=available)
+    if snapshot.method == STORED:
+        size = stored.unpacked_size(node, snapshot)
+        loaded = 0 if snapshot.id.endswith(".tar.gz") else size
+    else:
+        size = node.restic().restored_size(snapshot.id)
+        loaded = (snapshot.size or size) if snapshot.method in ("dump", "command") else 0
+    return Space(needed=size + loaded, available=available)
+
+
 def is_being_replaced(node: Node, key: str) -> bool:
-    """Whether a restore may be under way. A backup mounts the volume, which would stop a project's swap halfway."""
+    """Whether a restore may be under way. A backup would delay its swap."""
     try:
-        with node.locked(key, wait=False):
+        with node.locked(key, wait=False), Volume(node.target(key).path).locked(wait=False):
             staging = Volume(node.target(key).path).hidden(".incoming")
             return (staging / "data").exists() and time.time() - (staging / "complete").stat().st_mtime < SWAP_WITHIN_S
     except BlockingIOError:
@@ -62,6 +77,7 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
     target = node.target(key)
     with node.locked(key), Volume(target.path).staging(transfer) as data:  # a running backup would block the swap
         scratch = data.with_name("snapshot")
+        remove_tree(data)  # an earlier attempt would take space
         if scratch.exists():  # of a restore that was killed
             isolated.remove_containers(target)
         try:
@@ -75,7 +91,6 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
                     node.update_status(key, load_failure=None)
                     raise DumpDeferred
                 dumps.feed(target, restored)
-            remove_tree(data)
             restored.data.rename(data)
             deferred.discard(target)
         finally:

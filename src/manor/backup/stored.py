@@ -3,26 +3,61 @@
 from __future__ import annotations
 
 import contextlib
+import gzip
 import os
 import shutil
+import zlib
 from datetime import UTC, datetime
 from pathlib import Path
 
 from manor.backup.model import STORED, Restored, Snapshot, Target
 from manor.backup.node import Node
+from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.verwalter.backup_files import read_volume_id
 from manor.verwalter.volume_files import unpack
 
 
 def list_stored(node: Node) -> list[Snapshot]:
     found = []
     for file in sorted(node.stored.glob("*/*/[0-9]*")):
-        with contextlib.suppress(ValueError):  # not a backup
+        with contextlib.suppress(ValueError, FileNotFoundError):  # not a backup, or just expired
             time = datetime.strptime(file.name.partition(".")[0], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
             volume, ms = str(file.parent.relative_to(node.stored)), int(time.timestamp() * 1000)
-            found.append(Snapshot(id=file.name, time=ms, volume=volume, node=node.name, cluster="", method=STORED))
+            found.append(
+                Snapshot(
+                    id=file.name,
+                    time=ms,
+                    volume=volume,
+                    node=node.name,
+                    cluster="",
+                    method=STORED,
+                    volume_id=read_volume_id(file),
+                    size=file.stat().st_size,
+                )
+            )
     return found
+
+
+def remove(node: Node, snapshot: Snapshot) -> None:
+    """The directory belongs to verwalter's user, so root follows no link in it."""
+    directory = open_beneath_no_symlinks(node.stored, snapshot.volume, os.O_PATH)
+    try:
+        os.unlink(os.path.basename(snapshot.id), dir_fd=directory)
+    finally:
+        os.close(directory)
+
+
+def unpacked_size(node: Node, snapshot: Snapshot) -> int:
+    """Of a file on this node. gzip's own length field has only 32 bits, so this reads all of it."""
+    with open(open_beneath_no_symlinks(node.stored, f"{snapshot.volume}/{snapshot.id}"), "rb") as file:
+        if not file.peek(2).startswith(b"\x1f\x8b"):
+            return file.seek(0, os.SEEK_END)
+        try:
+            return gzip.GzipFile(fileobj=file).seek(0, os.SEEK_END)
+        except (EOFError, zlib.error) as error:
+            raise ManorError(f"{snapshot.id} is damaged: {error}") from error
 
 
 def fetch(node: Node, snapshot: Snapshot, target: Target, scratch: Path) -> Restored:

@@ -23,18 +23,22 @@ from manor.backup.volume_mount import mount_privately
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.verwalter.volume_files import Volume
+from manor.volumes.pin import read_pins
 
 
 def back_up(node: Node, key: str) -> Snapshot:
     """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
     node.config()  # an attempt before `enable` must not become a problem after it
     with node.locked(key) as directory:
+        node.follow_pin(key, node.pin(key))
         node.update_status(key, last_attempt=now_ms(), running_since=now_ms())
         work = directory / "work"
         try:
             remove_tree(work)
             work.mkdir()
-            snapshot = _take(node, key, work)
+            with Volume(node.target(key).path).locked():
+                snapshot = _take(node, key, work)
         except (ManorError, OSError) as error:
             node.update_status(key, running_since=None, failure=failure_of(error))
             raise
@@ -48,6 +52,7 @@ def back_up(node: Node, key: str) -> Snapshot:
 
 def _take(node: Node, key: str, work: Path) -> Snapshot:
     target, status, restic = node.target(key), node.status(key), node.restic()
+    pin = read_pins(target.schedule).get(key)
     top = target.path.stat()
     capture = methods.capture(target, work)
     snapshot = Snapshot(
@@ -60,7 +65,10 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         service=capture.service,
         owner=(top.st_uid, top.st_gid, stat.S_IMODE(top.st_mode)),
         since=status.since,
-        restored=status.restored,
+        restored=status.restored or (pin is not None and pin.restored),
+        volume_id="" if pin is None else pin.id,
+        generation=0 if pin is None else pin.generation,
+        size=Volume(target.path).size(),
     )
     words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]
     if capture.stream is not None:
@@ -107,7 +115,8 @@ def apply_retention(node: Node, key: str) -> bool:
     """Forget a volume's expired snapshots, and return whether there were any. Raises ManorError."""
     config, restic, status = node.config(), node.restic(), node.status(key)
     protected = tuple(filter(None, (status.snapshot, status.verified)))  # restic 0.14 reports abbreviated ids
-    expired = sorted(id for id in restic.expired(key, config.cluster, config.keep) if not id.startswith(protected))
+    unwanted = restic.expired(key, config.cluster, config.keep, node.pin(key))
+    expired = sorted(id for id in unwanted if not id.startswith(protected))
     if expired:
         restic.run_unlocking(["forget", *expired])
     return bool(expired)

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import sys
+import time
+from collections.abc import Mapping
+from typing import Final
 
-import msgspec
-
-from manor.backup.config import NOT_ENABLED
+from manor.backup.history import UnclearChoice
 from manor.backup.model import excluded_volumes
-from manor.backup.protocol import Request, Response
+from manor.backup.protocol import Request
 from manor.cli.backup_enable import disable, enable, enable_arguments
-from manor.cli.backup_nodes import THIS_CLUSTER, BackupNodes, is_selected, short_id
-from manor.cli.backup_restore import format_time, parse_time, restore
+from manor.cli.backup_list import list_backups, remove_backups
+from manor.cli.backup_nodes import BackupNodes, is_selected
+from manor.cli.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
-from manor.cli.volume_transfer import Transfer
+from manor.cli.volume_transfer import POLL_S, Transfer
 from manor.config.errors import ManorError
+
+_LISTED_WITHIN_S: Final = 10.0
 
 
 def _nodes(context: Context) -> BackupNodes:
@@ -27,6 +31,7 @@ def _now(context: Context) -> int:
     keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
     if not keys:
         raise ManorError("there is no such volume to back up; see `manor volumes`")
+    taken = {}
     for key in keys:
         try:
             snapshot = nodes.back_up(key)
@@ -35,38 +40,28 @@ def _now(context: Context) -> int:
             status = FAILED
         else:
             print(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})" if snapshot else f"{key}: excluded")
+            if snapshot is not None:
+                taken[key] = snapshot.time
+    _wait_until_listed(nodes, taken)
     return status
 
 
+def _wait_until_listed(nodes: BackupNodes, taken: Mapping[str, int]) -> None:
+    """Let `manor volumes` show the backups of these times. An older node never reports them."""
+    deadline = time.monotonic() + _LISTED_WITHIN_S
+    while time.monotonic() < deadline:
+        listed = {key: pin.off_site.ts for key, pin in nodes.transfer.pins().items() if pin.off_site is not None}
+        if all(listed.get(key, 0) >= at for key, at in taken.items()):
+            return
+        time.sleep(POLL_S)
+
+
 def _list(context: Context) -> None:
-    nodes, name = _nodes(context), context.options.name or context.options.project_name
-    if context.options.stored:
-        listing = Response(snapshots=list({(one.volume, one.id): one for one in nodes.list_stored(name)}.values()))
-    elif not (listing := nodes.list_snapshots()).id:
-        raise ManorError(f"{NOT_ENABLED}, or list those inside the cluster with --stored")
-    snapshots, inventory = [one for one in listing.snapshots if is_selected(one.volume, name)], nodes.inventory()
-    rows = [
-        [
-            one.volume,
-            format_time(one.time),
-            one.method,
-            short_id(one),
-            THIS_CLUSTER if one.cluster == listing.id else one.cluster[:8],
-        ]
-        for one in snapshots
-    ]
-    context.print_listing(msgspec.to_builtins(snapshots), ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER"), rows)
-    volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, name)]
-    for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
-        statuses = nodes.call(node, Request(operation="status")).status.volumes
-        for key in (volume.name for volume in volumes if volume.node == node and volume.name in statuses):
-            status = statuses[key]
-            if status.failure:
-                context.warn(f"the last backup of {key} failed: {status.failure.text}")
-            if status.retention_failure:
-                context.warn(f"old backups of {key} cannot be deleted: {status.retention_failure.text}")
-            if status.load_failure:
-                context.warn(f"the dump of {key} cannot be loaded: {status.load_failure.text}")
+    list_backups(context, _nodes(context))
+
+
+def _remove(context: Context) -> None:
+    remove_backups(context, _nodes(context))
 
 
 def _drill(context: Context) -> int:
@@ -93,6 +88,12 @@ def _drill(context: Context) -> int:
 
 
 def _restore(context: Context) -> None:
+    source = context.options.name.partition("/")[0]
+    if context.options.project_name is None and (selected := context.project.switched_name) not in (None, source):
+        raise UnclearChoice(
+            f"the project `{selected}` is selected here, but these backups are of `{source}`; "
+            f"add `-p {selected}` to copy them into it, or `-p {source}` to replace the data of {source}"
+        )
     restore(_nodes(context), context.options.name, context.options)
 
 
@@ -102,13 +103,20 @@ def _name_argument(parser: Parser) -> None:
 
 def _stored_argument(parser: Parser) -> None:
     parser.add_argument(
-        "--stored", action="store_true", help="use the backups that a volume's `schedule` keeps on nodes"
+        "--stored", action="store_true", help="use only the backups that a volume's `schedule` keeps on nodes"
     )
 
 
 def _list_arguments(parser: Parser) -> None:
     _name_argument(parser)
     _stored_argument(parser)
+    parser.add_argument("--all", action="store_true", help="with --json: list both kinds, as the table does")
+
+
+def _remove_arguments(parser: Parser) -> None:
+    parser.add_argument("name", metavar="NAME", help="PROJECT or PROJECT/VOLUME")
+    parser.add_argument("ids", metavar="SNAPSHOT", nargs="+", help="as `manor backup list` shows it")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _restore_arguments(parser: Parser) -> None:
@@ -118,7 +126,14 @@ def _restore_arguments(parser: Parser) -> None:
     which.add_argument("--at", metavar="TIME", type=parse_time, help=text)
     which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
     parser.add_argument("--from-cluster", metavar="ID", help="use only this CLUSTER of `manor backup list`")
-    parser.add_argument("--node", help="the node for volumes that have no live one")
+    parser.add_argument("--node", help="the node for lost and new volumes; implies --lost")
+    scope = parser.add_mutually_exclusive_group()
+    text = "restore only the volumes whose node is dead or no longer has them"
+    scope.add_argument("--lost", dest="scope", action="store_const", const="lost", help=text)
+    scope.add_argument("--all", dest="scope", action="store_const", const="all", help="also replace the intact ones")
+    parser.add_argument("--allow-empty", action="store_true", help="start a lost volume empty if it has no backup")
+    parser.add_argument("--dry-run", action="store_true", help="only print the plan")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation on a terminal")
     _stored_argument(parser)
 
 
@@ -139,5 +154,6 @@ main = Command(
         Command("list", "list the backups", _list, _list_arguments, json="print the list as JSON"),
         Command("drill", "check that the newest backups restore, and their services start", _drill, _name_argument),
         Command("restore", "restore a project or a volume; with -p, into that project", _restore, _restore_arguments),
+        Command("remove", "delete backups, such as those of a deleted volume", _remove, _remove_arguments),
     ],
 )

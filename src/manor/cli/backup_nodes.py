@@ -8,30 +8,25 @@ from dataclasses import dataclass
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
+from manor.backup.history import THIS_CLUSTER as THIS_CLUSTER
+from manor.backup.history import short_id as short_id
 from manor.backup.model import STORED, BackupFailed, Snapshot
 from manor.backup.protocol import Request, Response
+from manor.backup.restore_plan import is_selected as is_selected
 from manor.cli.volume_transfer import Transfer, run_on
 from manor.config.errors import ManorError
-from manor.provision.remote import Remote
+from manor.provision.remote import Remote, RemoteFailed
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import Inventory, take_inventory
+from manor.volumes.space import Space
 
-THIS_CLUSTER: Final = "this"  # in place of its id
 _CALL: Final = """
 [ -e /lib/systemd/system/manor-backup.service ] || { echo 'has an older release; run `manor setup`' >&2; exit 1; }
 exec /usr/lib/manor/bin/python3 -Im manor.backup.on_node
 """
-
-
-def is_selected(key: str, name: str | None) -> bool:
-    """Whether a volume is the one named, or belongs to the project named."""
-    return name in (None, key, key.partition("/")[0])
-
-
-def short_id(snapshot: Snapshot) -> str:
-    return snapshot.id if snapshot.method == STORED else snapshot.id[:8]
 
 
 def call(remote: Remote, request: Request) -> Response:
@@ -53,14 +48,49 @@ class BackupNodes:
     def call(self, node: str, request: Request) -> Response:
         return call(self.transfer.remote(node), request)
 
+    def nearest(self) -> str:
+        """The node that this command talks to."""
+        return str(self.transfer.agent.get("/v1/status")["hostname"])
+
     def list_snapshots(self) -> Response:
-        return self.call(self.transfer.agent.get("/v1/status")["hostname"], Request(operation="list"))
+        return self.call(self.nearest(), Request(operation="list"))
 
     def list_stored(self, name: str | None) -> list[Snapshot]:
         """The files that roles' `backups` keep on the live nodes, once for each node that has one."""
-        nodes = sorted(self.inventory().live_nodes)
-        found = (one for node in nodes for one in self.call(node, Request(operation="list-stored")).snapshots)
-        return [one for one in found if is_selected(one.volume, name)]
+
+        def list_on(node: str) -> list[Snapshot]:
+            try:
+                return self.call(node, Request(operation="list-stored")).snapshots
+            except ManorError as error:
+                self.transfer.say(f"warning: the backups on {node} are left out: {error}")
+                return []
+
+        found = (snapshot for node in sorted(self.inventory().live_nodes) for snapshot in list_on(node))
+        return [snapshot for snapshot in found if is_selected(snapshot.volume, name)]
+
+    def list_all(self, name: str | None, *, stored_only: bool = False, on_all_nodes: bool = False) -> Response:
+        """Off-site and stored backups. Of a file's two copies, that on the volume's own node comes first."""
+        listing = Response() if stored_only else self.list_snapshots()
+        snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
+        pins = {key: pin for key, pin in self.transfer.pins().items() if is_selected(key, name)}
+        has_deleted = any(snapshot.volume not in pins for snapshot in snapshots)
+        if on_all_nodes or has_deleted or not snapshots or any(pin.backups for pin in pins.values()):
+            homes = {(key, pin.host) for key, pin in pins.items()}
+            restored = {pin.id for pin in pins.values() if pin.restored}
+            for file in sorted(self.list_stored(name), key=lambda file: (file.volume, file.node) not in homes):
+                snapshots.append(replace(file, cluster=listing.id, restored=file.volume_id in restored))
+        return Response(id=listing.id, snapshots=snapshots)
+
+    def measure(self, snapshot: Snapshot, key: str, node: str) -> Space | None:
+        """What a restore needs on `node`, and what it has. None if a node is too old to tell."""
+        try:
+            if snapshot.method != STORED or snapshot.node == node:
+                return self.call(node, Request(operation="measure", volume=key, snapshot=snapshot)).space
+            needed = self.call(snapshot.node, Request(operation="measure", snapshot=snapshot)).space.needed
+            space = self.call(node, Request(operation="measure", volume=key)).space
+        except RemoteFailed:
+            return None
+        return replace(space, needed=needed + (snapshot.size or 0))
 
     def stage(self, snapshot: Snapshot, key: str, node: str, *, may_defer: bool = False) -> Response:
         """Prepare a snapshot on `node` as the next content of the volume `key`."""

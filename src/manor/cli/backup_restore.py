@@ -1,28 +1,50 @@
-"""`manor backup restore`: download snapshots while the services run, then stop them and swap the volumes."""
+"""`manor backup restore`: show the plan of `backup/restore_plan.py`, and have it carried out."""
 
 from __future__ import annotations
 
 import argparse
 import re
+import tarfile
+import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from collections.abc import Collection, Sequence
+from datetime import datetime, timedelta
+from typing import Final
 
 from manor.backup.config import NOT_ENABLED
-from manor.backup.model import BackupFailed, Snapshot, choose_snapshot, excluded_volumes, rival_clusters
+from manor.backup.history import format_time as format_time
+from manor.backup.model import BackupFailed, excluded_volumes
 from manor.backup.protocol import Request, Response
-from manor.cli.backup_nodes import THIS_CLUSTER, BackupNodes, is_selected, short_id
+from manor.backup.restore_plan import (
+    ClusterFacts,
+    NoBackup,
+    RestorePlan,
+    RestoreRequest,
+    RestoreStep,
+    describe_step,
+    plan_restore,
+)
+from manor.cli.backup_nodes import BackupNodes
+from manor.cli.confirmation import confirm
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.scaling import POLL_S, is_stuck
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
-from manor.verwalter.projects.volumes import Inventory
+from manor.verwalter.models import NodeInfo
+from manor.verwalter.projects.volumes import take_inventory
+from manor.volumes.pin import read_pins
+from manor.volumes.space import Space, require_space
+
+_END_OF_TIME_MS: Final = 2**62
+_REASON: Final = "`manor backup restore`"
 
 
 def parse_time(text: str, now: datetime | None = None) -> int:
     """The last millisecond that `--at` includes. A day means its end; times are local unless they have an offset."""
     now = now or datetime.now()
+    if text == "now":
+        return _END_OF_TIME_MS  # a node's clock may be ahead
     text = str(now.date() - timedelta(days=1)) if text == "yesterday" else text
     try:
         if text.endswith(" ago"):
@@ -33,119 +55,113 @@ def parse_time(text: str, now: datetime | None = None) -> int:
         raise argparse.ArgumentTypeError("write `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00`") from None
 
 
-def format_time(ms: int) -> str:
-    return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-
-
 def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
-    transfer, chosen = nodes.transfer, _choose(nodes, name, options)
-    inventory = nodes.inventory()
-    hosts = _place(chosen, inventory, options.node)
-    pins = transfer.pins()
-    for key, host in hosts.items():
-        if key in pins and pins[key].host != host:
-            together = transfer.act("check_volume_move", key, node=host).split()
-            if left := [other for other in together if other in pins and hosts.get(other, pins[other].host) != host]:
-                raise ManorError(f"{key} shares a service with {', '.join(left)}; restore the whole project")
-    deferred = []
-    for key, snapshot in chosen.items():
-        is_new = key not in pins or (pins[key].awaits_dump and pins[key].host == hosts[key])
-        transfer.say(f"{key}: preparing {short_id(snapshot)} of {format_time(snapshot.time)} on {hosts[key]}")
-        try:
-            if nodes.stage(snapshot, key, hosts[key], may_defer=is_new).deferred:
-                deferred.append(key)
-        except BackupFailed as error:
-            raise ManorError(f"nothing was changed: {error}") from error
-    for key in deferred:
-        transfer.act("pin_volume_for_dump", key, node=(host := hosts.pop(key)))
-        print(f"{key} is a dump; {host} loads it when you deploy, before its service starts")
-    for key in hosts.keys() - pins.keys():
-        transfer.act("pin_volume", key, node=hosts[key])
-    if hosts:
-        _swap(nodes, hosts, inventory)
-
-
-def _swap(nodes: BackupNodes, hosts: Mapping[str, str], inventory: Inventory) -> None:
-    """Replace the volumes with their staged content, and wait for their services."""
-    transfer = nodes.transfer
-    with transfer.stopped(list(hosts), "`manor backup restore`"):
-        for key, host in hosts.items():
-            if replaced := transfer.on_node(host, "activate", key):
-                transfer.say(f"the previous content is kept; to go back: manor volumes load {key} {host}:{replaced}")
-            nodes.call(host, Request(operation="mark-restored", volume=key))
-    for key, host in hosts.items():
-        transfer.act("unlock_volume", key, node=host)
-    users = {user for key in hosts if key in inventory.volumes for user in inventory.volumes[key].users}
-    wait_until_ready(transfer.agent, sorted(users))
-    for key, host in hosts.items():
-        print(f"{key} is restored on {host}")
-
-
-def _choose(nodes: BackupNodes, name: str, options: argparse.Namespace) -> dict[str, Snapshot]:
-    """The snapshot for each volume to restore into."""
-    listing = Response() if options.stored else nodes.list_snapshots()
-    snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
-    off_site, pins = {snapshot.volume for snapshot in snapshots}, nodes.transfer.pins()
-    if not off_site or any(pin.backups and is_selected(key, name) for key, pin in pins.items() if key not in off_site):
-        stored = [one for one in nodes.list_stored(name) if one.volume not in off_site]
-        # Of a file's two copies, the first wins: that on the volume's own node.
-        snapshots += sorted(stored, key=lambda one: one.volume not in pins or pins[one.volume].host != one.node)
-    if options.from_cluster is not None:
-        wanted = listing.id if options.from_cluster == THIS_CLUSTER else options.from_cluster
-        snapshots = [snapshot for snapshot in snapshots if wanted in (snapshot.cluster, snapshot.cluster[:8])]
-    if options.snapshot is not None:
-        snapshots = [snapshot for snapshot in snapshots if snapshot.id.startswith(options.snapshot)]
-        if len({snapshot.id for snapshot in snapshots}) > 1:
-            raise ManorError(f"several snapshots begin with `{options.snapshot}`; see `manor backup list`")
-    chosen, say, excluded = {}, nodes.transfer.say, excluded_volumes(nodes.transfer.schedule())
-    keys = {snapshot.volume for snapshot in snapshots}
-    if snapshots and options.snapshot is None:
-        keys |= {key for key in pins if is_selected(key, name) and key not in excluded}
-    for key in sorted(keys):
-        project, _, volume = key.partition("/")
-        if key in excluded and key in off_site and key != name and options.snapshot is None:
-            say(f"warning: {key} is no longer backed up, and is left as it is; name it to restore it")
-        elif snapshot := _choose_one([one for one in snapshots if one.volume == key], listing.id, options.at, say):
-            chosen[f"{options.project_name or project}/{volume}"] = snapshot
+    request = RestoreRequest(
+        name=name,
+        into=options.project_name,
+        at=options.at,
+        snapshot=options.snapshot,
+        from_cluster=options.from_cluster,
+        node=options.node,
+        scope=getattr(options, "scope", None),
+        allow_empty=getattr(options, "allow_empty", False),
+    )
+    facts = _gather_facts(nodes, name, stored_only=options.stored)
+    try:
+        plan = plan_restore(request, facts)
+    except NoBackup as error:
+        remedy = "see `manor backup list`" if facts.id or facts.snapshots or options.stored else NOT_ENABLED
+        raise NoBackup(f"{error}; {remedy}") from None
+    _check_nodes(nodes, plan, facts)
+    _show(nodes, plan, facts)
+    if getattr(options, "dry_run", False):
+        return
+    if not getattr(options, "yes", True):
+        confirm(refusal=None)
+    deferred = _carry_out(nodes, plan, facts)
+    volumes = facts.inventory.volumes
+    users = {user for step in plan.steps if step.volume in volumes for user in volumes[step.volume].users}
+    wait_until_ready(nodes.transfer.agent, sorted(users))
+    for step in plan.steps:
+        if step.volume in deferred:
+            print(f"{step.volume} is a dump; {step.node} loads it when you deploy, before its service starts")
         else:
-            say(f"warning: {key} has no backup{'' if options.at is None else ' that old'}, and is left as it is")
-    if not chosen:
-        remedy = "see `manor backup list`" if listing.id or options.stored else NOT_ENABLED
-        raise ManorError(f"no backup of `{name}` matches; {remedy}")
-    return chosen
+            print(f"{step.volume} is {'restored' if step.snapshot else 'empty'} on {step.node}")
 
 
-def _choose_one(
-    snapshots: Sequence[Snapshot], cluster: str, at: int | None, say: Callable[[str], None]
-) -> Snapshot | None:
-    """Among the snapshots of one volume. Raises ManorError if only the operator can know the right cluster."""
-    at = max((snapshot.time for snapshot in snapshots), default=0) if at is None else at
-    if (chosen := choose_snapshot(snapshots, cluster, at, int(time.time() * 1000))) is None:
-        return None
-    if rivals := rival_clusters(snapshots, chosen, cluster):
-        names = ", ".join(sorted(name[:8] for name in (*rivals, chosen.cluster)))
-        remedy = "see `manor backup list`, and choose one with --from-cluster"
-        raise ManorError(f"{chosen.volume} was backed up by the clusters {names}; {remedy}")
-    if any(snapshot.cluster == cluster and chosen.time < snapshot.time <= at for snapshot in snapshots):
-        remedy = f"`--from-cluster {THIS_CLUSTER}` uses them"
-        say(f"warning: {chosen.volume} is new in this cluster, so its newer backups are passed over; {remedy}")
-    return chosen
+def _gather_facts(nodes: BackupNodes, name: str, *, stored_only: bool) -> ClusterFacts:
+    listing = nodes.list_all(name, stored_only=stored_only)
+    members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
+    schedule = nodes.transfer.schedule()
+    return ClusterFacts(
+        id=listing.id,
+        now=int(time.time() * 1000),
+        snapshots=listing.snapshots,
+        pins=read_pins(schedule),
+        inventory=take_inventory(schedule, members),
+        excluded=excluded_volumes(schedule),
+        draining={host for host, member in members.items() if member.mode.mode != "active"},
+    )
 
 
-def _place(chosen: Mapping[str, Snapshot], inventory: Inventory, wanted: str | None) -> dict[str, str]:
-    """A volume stays on its node if that is alive. The others join those that they shared a node with."""
-    live = inventory.live_nodes
-    if wanted is not None and wanted not in live:
-        raise ManorError(f"`{wanted}` is not a live node; choose one of {', '.join(sorted(live))}")
-    pinned = {key: inventory.volumes[key].node or "" for key in chosen if key in inventory.volumes}
-    hosts = {key: host for key, host in pinned.items() if host in live}
-    if wanted is not None and len(hosts) == len(chosen) and set(hosts.values()) != {wanted}:
-        raise ManorError("its node is alive; leave out --node, and use `manor volumes move` afterwards")
-    successors = {chosen[key].node: host for key, host in hosts.items()}
-    for key, snapshot in chosen.items():
-        default = snapshot.node if snapshot.node in live else min(live)
-        hosts.setdefault(key, wanted or successors.get(snapshot.node, default))
-    return hosts
+def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:
+    """Ask the scheduler whether the services could run where their volumes will be."""
+    homes = {key: pin.host for key, pin in facts.pins.items()} | {step.volume: step.node for step in plan.steps}
+    for step in plan.steps:
+        if step.volume in facts.pins and facts.pins[step.volume].host != step.node:
+            together = nodes.transfer.act("check_volume_move", step.volume, node=step.node).split()
+            if left := [key for key in together if homes.get(key, step.node) != step.node]:
+                is_lost = facts.condition(left[0]) == "lost"
+                remedy = "name the project, with --lost" if is_lost else f"use --node {homes[left[0]]}"
+                raise ManorError(f"{step.volume} shares a service with {', '.join(left)}; {remedy}")
+
+
+def _show(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:
+    """Print the plan. Raises ManorError if it does not fit on a node."""
+    spaces: dict[str, list[Space]] = {}
+    for step in plan.steps:
+        space = None if step.snapshot is None else nodes.measure(step.snapshot, step.volume, step.node)
+        print(describe_step(step, facts, space), flush=True)
+        if space is not None:
+            spaces.setdefault(step.node, []).append(space)
+    for warning in plan.warnings:
+        nodes.transfer.say(f"warning: {warning}")
+    for node, needs in spaces.items():
+        require_space(node, needs)
+
+
+def _carry_out(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> Collection[str]:
+    """Return the volumes whose dump waits for a deployment."""
+    transfer = nodes.transfer
+    try:
+        deferred = [step.volume for step in plan.steps if _stage(nodes, step).deferred]
+    except BackupFailed as error:
+        raise ManorError(f"nothing was changed: {error}") from error
+    for step in plan.steps:
+        if step.volume in deferred:
+            transfer.act("pin_volume_for_dump", step.volume, node=step.node)
+        elif step.volume not in facts.pins:
+            transfer.act("pin_volume", step.volume, node=step.node)
+    if hosts := {step.volume: step.node for step in plan.steps if step.volume not in deferred}:
+        with transfer.stopped(list(hosts), _REASON):
+            for key, host in hosts.items():
+                if replaced := transfer.on_node(host, "activate", key):
+                    transfer.say(
+                        f"the previous content is kept; to go back: manor volumes load {key} {host}:{replaced}"
+                    )
+                nodes.call(host, Request(operation="mark-restored", volume=key))
+        for key, host in hosts.items():
+            transfer.act("unlock_volume", key, node=host, filled="yes")
+    return deferred
+
+
+def _stage(nodes: BackupNodes, step: RestoreStep) -> Response:
+    if step.snapshot is not None:
+        return nodes.stage(step.snapshot, step.volume, step.node, may_defer=step.replaces == "new")
+    with tempfile.TemporaryFile() as empty_archive:
+        empty_archive.truncate(tarfile.RECORDSIZE)
+        nodes.transfer.on_node(step.node, "extract", step.volume, stdin=empty_archive)
+    return Response()
 
 
 def wait_until_ready(agent: Client, users: Sequence[str]) -> None:

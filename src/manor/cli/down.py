@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 from typing import Final
 
+from manor.cli.confirmation import confirm
 from manor.cli.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
@@ -83,11 +83,7 @@ def _is_confirmed(context: Context, effect: str, *, to_type: str | None) -> bool
         return False
     if context.options.yes:
         return True
-    if not sys.stdin.isatty():
-        raise ManorError(f"this would {effect}; confirm it with --yes")
-    question, answers = ("Type the project's name:", [to_type]) if to_type else ("Continue? [y/N]", ["y", "yes"])
-    if input(f"This will {effect}.\n{question} ").strip().lower() not in map(str.lower, answers):
-        raise ManorError("not confirmed; nothing was changed")
+    confirm(f"This will {effect}.", refusal=f"this would {effect}; confirm it with --yes", to_type=to_type)
     return True
 
 

@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from manor.cli.confirmation import confirm
 from manor.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
@@ -38,7 +39,7 @@ systemctl stop manor-backup 2>/dev/null || true
 rm -rf backup.json /var/lib/manor/backup /var/lib/manor/backup-status.json
 rm -rf /etc/lithos/keys/* /etc/lithos/processes/* /etc/verwalter/runtime/* /var/lib/manor-ingress/*
 cd /var/lib/verwalter
-rm -rf certificates.json deployed.json election.json history schedule.json* schedules services.json
+rm -rf certificates.json deployed.json election.json history schedule.json* schedules services.json volumes.json
 """
 WIPE_BACKUPS: Final = "rm -rf /var/lib/verwalter/backups"
 
@@ -208,12 +209,8 @@ class NodeRemoval:
             print(f"warning: {risk.text}", file=sys.stderr)
         if not risks or self.confirmed:
             return
-        if sys.stdin.isatty():
-            print("Continue? [y/N] ", end="", file=sys.stderr, flush=True)
-            if input().strip().lower() not in ("y", "yes"):
-                raise SetupFailed("not confirmed; nothing was changed")
-        elif any(risk.needs_consent for risk in risks):
-            raise SetupFailed("nothing was changed; accept this with --yes")
+        needs_consent = any(risk.needs_consent for risk in risks)
+        confirm(refusal="nothing was changed; accept this with --yes" if needs_consent else None, error=SetupFailed)
 
     def _is_reachable(self, host: Host) -> bool:
         try:

@@ -131,6 +131,21 @@ class ProjectSelection:
         return self.compose.name if self.compose else os.environ.get("COMPOSE_PROJECT_NAME") or None
 
     @property
+    def switched_name(self) -> str | None:
+        """The project that a variable or an option selects, if the Compose file alone would not."""
+        from manor.compose.parser.loader import Selection, load_project
+        from manor.compose.parser.model import Diagnostics
+
+        name = self.compose_name
+        if name is None or self.files or os.environ.get("COMPOSE_PROJECT_NAME"):
+            return name
+        try:
+            plain = load_project(Path.cwd(), {}, Selection(env_files=[Path(os.devnull)]), Diagnostics())
+        except ManorError:
+            return name
+        return None if plain.name == name else name
+
+    @property
     def name(self) -> str:
         """The one selected project. Raises NoProject."""
         if not self.roles:

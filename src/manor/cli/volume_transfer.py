@@ -18,16 +18,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
-import msgspec
-
 from manor.cli.clusters import Cluster, act
 from manor.cli.remote import Remote
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
 from manor.provision.new_members import learn_logins
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import VolumePin
+from manor.volumes.pin import VolumePin, read_pins
 
 ON_NODE: Final = "/usr/lib/manor/bin/python3 -Im manor.verwalter.volume_files"
 RENEW_EVERY_S: Final = 20.0
@@ -48,7 +45,7 @@ class Transfer:
         return retrying(lambda: self.agent.get("/v1/schedule"))["data"]
 
     def pins(self) -> dict[str, VolumePin]:
-        return msgspec.convert(found_at(self.schedule(), "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+        return read_pins(self.schedule())
 
     def act(self, action: str, key: str, **fields: str) -> str:
         answer = retrying(lambda: act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields))
@@ -148,7 +145,7 @@ class Transfer:
         """Replace a volume's content with what this transfer has uploaded."""
         with self.stopped([key], "`manor volumes load`"):
             replaced = self.on_node(node, "activate", key)
-        self.act("unlock_volume", key, node=node)
+        self.act("unlock_volume", key, node=node, filled="yes")
         if replaced:
             self.say(f"the previous content is kept in {node}:{replaced}")
 

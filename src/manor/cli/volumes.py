@@ -18,6 +18,7 @@ from typing import IO, Final
 import msgspec
 
 from manor.cli.backup_restore import wait_until_ready
+from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -29,6 +30,7 @@ from manor.verwalter.ctl.tables import ago
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
+from manor.volumes.space import format_size
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 UNLISTED_WITHIN_S: Final = 30.0
@@ -58,7 +60,7 @@ class Volumes:
             raise ManorError(f"{volume.name} is not pinned to one node; it exists on {', '.join(volume.copies)}")
         if volume.node not in self._alive:
             raise ManorError(
-                f"{volume.name} is on {volume.node}, which is dead; use `save --last-backup` and `load --node`"
+                f"{volume.name} is on {volume.node}, which is dead; use `manor backup restore --lost`, or `load --node`"
             )
         return volume.node
 
@@ -73,16 +75,16 @@ class Volumes:
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
-            print_rows(
-                ("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP IN CLUSTER"), [self._row(one) for one in volumes]
-            )
+            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
 
     def _row(self, volume: VolumeInfo) -> list[str]:
-        nodes = [] if volume.node is None else [volume.node if volume.node in self._alive else f"{volume.node} (dead)"]
+        nodes = []
+        if volume.node is not None:
+            loss = "missing" if volume.node in self._alive else "dead"
+            nodes.append(f"{volume.node} ({loss})" if volume.lost else volume.node)
         nodes += [host if volume.node is None else f"{host} (stale)" for host in volume.copies]
-        size = "-" if volume.size is None else f"{volume.size / 2**20:,.1f} MiB"
-        backup = next((f"{ago(one.ts)}, on {' and '.join(one.hosts)}" for one in volume.backups), "never")
-        return [volume.name, ", ".join(nodes), size, ", ".join(volume.users) or "-", backup]
+        users = ", ".join(volume.users) or "-"
+        return [volume.name, ", ".join(nodes), format_size(volume.size), users, _last_backups(volume)]
 
     def save(self, options: argparse.Namespace) -> None:
         volume, transfer = self._find(options.name), self._transfer
@@ -123,7 +125,7 @@ class Volumes:
         volume, transfer = self._find(options.name), self._transfer
         node = options.node or self._live_node(volume)
         if node != volume.node:
-            if volume.node in self._alive and transfer.on_node(volume.node or "", "state", volume.name) == "present":
+            if volume.node and not volume.lost and transfer.on_node(volume.node, "state", volume.name) == "present":
                 raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
             transfer.act("check_volume_move", volume.name, node=node)
         stage(transfer, volume.name, node, options.file)
@@ -149,10 +151,7 @@ class Volumes:
             risk += f", and its backups will replace the one from {ago(volume.backups[0].ts)}"
         print(f"warning: {risk}", file=sys.stderr)
         if not options.yes:
-            if not sys.stdin.isatty():
-                raise ManorError("nothing was changed; accept this with --yes")
-            if input("Continue? [y/N] ").strip().lower() not in ("y", "yes"):
-                raise ManorError("not confirmed; nothing was changed")
+            confirm(refusal="nothing was changed; accept this with --yes")
         print(self._transfer.act("promote_volume", volume.name, node=options.node))
 
     def remove(self, options: argparse.Namespace) -> None:
@@ -166,13 +165,8 @@ class Volumes:
                 f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor remove` the project"
             )
         if not options.yes:
-            if not sys.stdin.isatty():
-                raise ManorError("this deletes data for good; confirm it with --yes")
-            if (
-                input(f"Delete {volume.name} on {', '.join(hosts)} for good? Type its full name: ").strip()
-                != volume.name
-            ):
-                raise ManorError("not confirmed; nothing was deleted")
+            effect = f"This will delete {volume.name} on {', '.join(hosts)} for good."
+            confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=volume.name)
         if volume.node in hosts:
             self._transfer.act("forget_volume", volume.name)
         for host in hosts:
@@ -190,6 +184,14 @@ class Volumes:
             if time.monotonic() > deadline:
                 return
             time.sleep(POLL_S)
+
+
+def _last_backups(volume: VolumeInfo) -> str:
+    texts = [f"{ago(backup.ts)}, on {' and '.join(backup.hosts)}" for backup in volume.backups[:1]]
+    if volume.off_site is not None:
+        drill = {None: "", True: ", drill passed", False: ", drill failed"}[volume.off_site.drill_passed]
+        texts.append(f"{ago(volume.off_site.ts)}, off-site{drill}")
+    return "; ".join(texts) or "never"
 
 
 @contextlib.contextmanager

@@ -15,8 +15,7 @@ from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_for
 from manor.provision.removal_plan import ClusterView
 from manor.verwalter.models import NodeInfo, Status
-from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import VolumePin
+from manor.volumes.pin import read_pins
 
 FORGOTTEN_WITHIN_S: Final = 120.0
 GOSSIP_WITHIN_S: Final = 15.0
@@ -33,8 +32,7 @@ def read_view(agent: Client) -> ClusterView:
 
 
 def view_of(nodes: Mapping[str, NodeInfo], schedule: object) -> ClusterView:
-    pins = found_at(schedule, "state", "_cluster", "volumes") or {}
-    return ClusterView(nodes, msgspec.convert(pins, dict[str, VolumePin]))
+    return ClusterView(nodes, read_pins(schedule))
 
 
 def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, recover: bool) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from manor.provision.errors import SetupFailed
 from manor.verwalter.models import NodeInfo
-from manor.verwalter.scheduler.roles.state import VolumePin
+from manor.volumes.pin import VolumePin
 
 
 @dataclass(frozen=True, slots=True)

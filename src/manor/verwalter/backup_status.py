@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
+from manor.volumes.pin import OffSiteBackup
+
 STATUS_FILE: Final = Path("/var/lib/manor/backup-status.json")
+LATE_AFTER_MS: Final = 6 * 3_600_000
 
 FailureCause = Literal[
     "unreachable", "full", "credentials", "wrong_key", "missing", "locked", "killed", "method", "no_restic", "other"
@@ -46,12 +50,36 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     method: str | None = None
     verified: str | None = None  # a snapshot that is known to restore; retention keeps it
     drill: Drill | None = None  # the last one
+    drilled: str | None = None  # the snapshot that it used
     load_failure: LoadFailure | None = None
+    volume_id: str = ""  # of the volume that all this is about
 
 
 class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[str, VolumeBackupStatus] = {}  # by `SANDBOX/NAME`
     due: dict[str, int | None] = {}  # the volumes that this node backs up now, and the time of their next backup
+    expected_since: int = 0  # by the schedule, a volume without a backup since then is late
+
+
+class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What the leader needs to know of a node's off-site backups."""
+
+    expected_since: int = 0
+    newest: dict[str, OffSiteBackup] = {}
+
+
+def report_backups(backups: NodeBackups, volumes: Collection[str]) -> BackupReport:
+    """`volumes` are those that the node has now."""
+    newest = {
+        key: OffSiteBackup(
+            ts=status.last_good,
+            volume_id=status.volume_id,
+            drill_passed=None if status.drill is None else not status.drill.failed,
+        )
+        for key, status in backups.volumes.items()
+        if status.last_good is not None and key in volumes
+    }
+    return BackupReport(expected_since=backups.expected_since, newest=newest)
 
 
 def read_backup_status(path: Path = STATUS_FILE) -> NodeBackups:

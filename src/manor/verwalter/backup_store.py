@@ -22,6 +22,7 @@ from manor.http.routes import Route
 from manor.kernel.files import sync_directory
 from manor.lithos.process_config import is_plain_name
 from manor.trust.keys import PurposeKeys
+from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.schedule import BackupJob
@@ -49,7 +50,7 @@ class BackupStore:
         try:
             with partial.open("wb") as file:
                 yield file
-                await asyncio.to_thread(_commit, file, partial, path, job.keep)
+                await asyncio.to_thread(_commit, file, partial, path, job)
         finally:
             partial.unlink(missing_ok=True)
 
@@ -95,12 +96,12 @@ class BackupStore:
         return self._directory.joinpath(*names)
 
 
-def _commit(file: BinaryIO, partial: Path, path: Path, keep: int) -> None:
+def _commit(file: BinaryIO, partial: Path, path: Path, job: BackupJob) -> None:
     file.flush()
     if not os.fstat(file.fileno()).st_size:
         raise ManorError("the backup command wrote nothing to its standard output")
     os.fsync(file.fileno())
+    record_volume_id(path, job.volume_id)
     partial.rename(path)
     sync_directory(path.parent)
-    for old in sorted((one for one in path.parent.glob("[0-9]*") if one != path), reverse=True)[keep - 1 :]:
-        old.unlink()
+    expire_files(path, job.keep)

@@ -38,6 +38,7 @@ class Kind(StrEnum):
     UPDATE_ROLLED_BACK = "update_rolled_back"
     UPDATE_STUCK = "update_stuck"
     JOB_FAILED = "job_failed"
+    BACKUP_LATE = "backup_late"
     CERTIFICATE_FAILED = "certificate_failed"
     CERTIFICATE_EXPIRING = "certificate_expiring"
     DISK_FULL = "disk_full"

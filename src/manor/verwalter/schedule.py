@@ -83,6 +83,7 @@ class BackupJob(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     command: list[str] = []  # empty: archive the volume
     instance: str = ""  # PROCESS.N, in which the command runs
     source: str | None = None
+    volume_id: str = ""
 
 
 def canonical(data: Any) -> bytes:

@@ -54,6 +54,7 @@ from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.limits import read_limits
 from manor.verwalter.render.node_report import Reporter
+from manor.verwalter.render.own_volumes import OwnVolumesWriter
 from manor.verwalter.render.service_map import ServiceMapWriter
 from manor.verwalter.render.standby import standby_schedule
 from manor.verwalter.schedule import Envelope
@@ -134,6 +135,7 @@ class Daemon:
         self.ingress = IngressPublisher(
             options.settings, options.storage_dir, self.errors, lambda: self.deployer.machine
         )
+        self.own_volumes = OwnVolumesWriter(options.storage_dir, options.identity.hostname, self.errors)
         self.service_map = ServiceMapWriter(
             options.storage_dir,
             options.identity.hostname,
@@ -148,6 +150,7 @@ class Daemon:
         if self.node.is_forgotten:
             applied = standby_schedule(envelope, self.options.identity.hostname, self.deployer.deployed)
         if not self.options.dry_run:
+            self.own_volumes.want(envelope)
             self.service_map.want(applied)
             self.ingress.want(applied)
             self.certificates.domains = served_domains(applied.data)
@@ -328,6 +331,7 @@ class Daemon:
         yield "syncer", self.syncer.run()
         yield "deployer", self.deployer.run()
         yield "ingress", self.ingress.run()
+        yield "own volumes", self.own_volumes.run()
         yield "service map", self.service_map.run()
         yield "certificates", self.certificates.run()
         yield "health", self.health.run()

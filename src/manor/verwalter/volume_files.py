@@ -5,6 +5,7 @@ made visible by one rename, so a kill at any moment leaves a whole volume. Besid
 
     .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
     .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
+    .locks/NAME              locked by a backup, and by whatever replaces or deletes the volume
     .replaced/NAME.TIME      what `load` has replaced; never deleted automatically
 """
 
@@ -12,7 +13,9 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import fcntl
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -24,7 +27,10 @@ from typing import IO, Final
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
+from manor.kernel.mounts import read_mounts
 from manor.lithos import process_config as lithos
+from manor.volumes.presence import require_disk
+from manor.volumes.space import available_bytes
 
 _TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids", "--delete")
@@ -62,15 +68,47 @@ class Volume:
             raise ManorError(done.stderr.strip())
         return int(done.stdout.split()[0])
 
+    def available(self) -> int:
+        """Bytes that new content may take. It takes the place of what an earlier attempt has staged."""
+        staging = self.hidden(".incoming")
+        usage = shutil.disk_usage(staging.parent)
+        staged = Volume(staging).size() if staging.exists() else 0
+        return available_bytes(usage.free + staged, usage.total)
+
+    @contextlib.contextmanager
+    def locked(self, *, wait: bool = True) -> Iterator[None]:
+        """Raises BlockingIOError unless `wait`. Services lock their own directories, so this uses another one."""
+        lock = self.hidden(".locks")
+        lock.mkdir(exist_ok=True)
+        with locked_directory(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
+            yield
+
+    def is_mounted_by(self, pid: int | str) -> bool:
+        """Whether a process has the volume or a part of it mounted. A backup's read-only view does not count."""
+        try:
+            mounts = read_mounts(pid)
+        except OSError:  # it has exited
+            return False
+        for mount in mounts:
+            if {"ro", "nosymfollow"}.issubset(mount.options):
+                continue
+            parts = mount.root.split("/")
+            for subpath in (parts[index + 1 :] for index, part in enumerate(parts) if part == self.path.name):
+                with contextlib.suppress(OSError):
+                    if self.path.joinpath(*subpath).samefile(f"/proc/{pid}/root{mount.target}"):
+                        return True
+        return False
+
     def require_unused(self) -> None:
         """Refuse if any process has the volume mounted, whatever the scheduler believes."""
+        checked = set()
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):  # it has exited
-                for line in (process / "mountinfo").read_bytes().splitlines():
-                    root, point = line.split()[3:5]
-                    mounted = os.fsencode(process / "root") + point.decode("unicode_escape").encode("latin-1")
-                    if root.endswith(os.fsencode(f"/{self.path.name}")) and os.path.samefile(mounted, self.path):
-                        raise ManorError(f"{self.path} is in use by process {process.name}")
+                view = (process / "ns/mnt").readlink(), (process / "root").readlink()
+                if view not in checked and self.is_mounted_by(process.name):
+                    raise ManorError(f"{self.path} is in use by process {process.name}")
+                (process / "root").readlink()  # the check counts only if it has not exited meanwhile
+                checked.add(view)
 
     def archive(self) -> None:
         """Write a tar.gz to standard output."""
@@ -129,7 +167,7 @@ class Volume:
     def activate(self, id: str) -> Path | None:
         """Make the staged content the volume. Returns where its previous content is now, if it had any."""
         staging, replaced = self.hidden(".incoming"), None
-        with locked_directory(staging):
+        with locked_directory(staging), self.locked():
             if not (staging / "complete").exists() or (staging / "complete").read_text() != id:
                 raise ManorError(f"the transfer to {staging} is incomplete, or another command has overwritten it")
             if self.path.exists():
@@ -153,9 +191,10 @@ class Volume:
 
     def retire(self) -> None:
         """Hide the source of a move, so that the cluster never sees two copies."""
-        self.require_unused()
-        self.discard_retired()
-        self.path.rename(self.hidden(".moved"))
+        with self.locked():
+            self.require_unused()
+            self.discard_retired()
+            self.path.rename(self.hidden(".moved"))
         sync_directory(self.path.parent)
 
     def reinstate(self) -> None:
@@ -166,9 +205,10 @@ class Volume:
         self._delete(self.hidden(".moved"))
 
     def remove(self) -> None:
-        self.require_unused()
-        for path in (self.hidden(".incoming"), self.hidden(".moved"), self.path):
-            self._delete(path)
+        with self.locked():
+            self.require_unused()
+            for path in (self.hidden(".incoming"), self.hidden(".moved"), self.path):
+                self._delete(path)
 
     def _delete(self, path: Path) -> None:
         """Rename first: half a tree must never pass for a volume."""
@@ -193,10 +233,13 @@ def _run(*words: str | Path, tolerated: Sequence[int] = (), stdin: IO[bytes] | N
 def find_volume(master: Path, key: str) -> Volume:
     """Raises ManorError."""
     sandbox, _, name = key.partition("/")
-    config = lithos.sandbox_of(lithos.Places.of(lithos.read_master(master).value, master), sandbox).value
+    places = lithos.Places.of(lithos.read_master(master).value, master)
+    config = lithos.sandbox_of(places, sandbox).value
     if config.volumes_dir is None or not lithos.is_plain_name(name):
         raise ManorError(f"the sandbox `{sandbox}` cannot have a volume `{name}`")
-    return Volume(Path(config.volumes_dir, name))
+    path = Path(config.volumes_dir, name)
+    require_disk(path, places.volume_disks)
+    return Volume(path)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

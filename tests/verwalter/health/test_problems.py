@@ -60,6 +60,14 @@ class World:
         self.site["update"] = {"from": "v2", "to": "v3", **shown}
         self.state["site"] = {"update": times}
 
+    def miss_backup(self):
+        """n2 has the volume, and says nothing about it."""
+        self.state["_cluster"] = {
+            "volumes": {"site/data": {"host": "n2", "ts": 1, "exists": True, "off_site": {"ts": 2}}}
+        }
+        self.reports["n1"]["backups"] = {"expected_since": 3}
+        self.reports["n2"]["backups"] = {}
+
     def run_job(self, host, at, exit):
         run = {"status": "failed" if exit else "done", "exit": exit, "last_line": "no db", "started": at, "ended": at}
         self.reports[host].setdefault("jobs", {})[f"site.clean.up.{at // 1000}.{host}"] = run
@@ -70,6 +78,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("no_leader critical - -", "has no leader", lambda w: w.status.update(leader=None)),
     ("minority critical - -", "reaches 1 of 3", lambda w: w.status.update(partition={"total": 3, "majority": False})),
     ("node_dead critical - n2", "n2 is dead", lambda w: w.nodes["n2"].update(state="dead")),
+    ("backup_late warning - n2", "the backup of site/data on n2 is late", World.miss_backup),
     ("node_silent warning - n2", "n2 does not respond", lambda w: w.nodes["n2"].update(state="suspect")),
     ("node_unmanaged warning - n2", "n2 is up, but", lambda w: w.nodes["n2"].update(state="unmanaged")),
     ("node_forgotten warning - n4", "n4 was removed", lambda w: w.status.update(forgotten_nodes=["n4"])),
@@ -130,7 +139,7 @@ def test_a_daemon_that_waits_for_a_volume_gets_advice_on_the_volume():
     world.look()
     (problem,) = world.problems
     assert problem.remedy.startswith("Start n2.") and "`manor volumes promote site/data n3`" in problem.remedy
-    assert problem.command == "manor volumes"
+    assert problem.command == "manor backup restore site --lost"
 
 
 def test_every_kind_is_tested_and_documented():

@@ -328,7 +328,7 @@ def test_a_dead_node_that_returns_does_not_take_a_restored_volume_back(play, dis
     settle(play)
     play.machines["n2"].off_since = play.now
     play.machines["n2"].instances.clear()
-    assert "manor volumes load site/data" in role(after(play, 1))["unplaced_reasons"]["db"]
+    assert "restore a backup elsewhere" in role(after(play, 1))["unplaced_reasons"]["db"]
     disks["n1"].add("data")
     volume_action(play, "unlock_volume", node="n1")
     play.machines["n2"].off_since = None

@@ -48,7 +48,7 @@ export type Responses = {
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "verwalter_error" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "crash_loop" | "not_ready" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -83,6 +83,11 @@ export type AuditEntry = {
   path?: string
   status?: number
   result?: string
+}
+
+export type BackupReport = {
+  expected_since?: number
+  newest?: Record<string, OffSiteBackup>
 }
 
 export type Caller = {
@@ -345,6 +350,13 @@ export type NodeReport = {
   routes_generation?: number
   ingress_format?: number
   prepared_images?: Array<string> | null
+  backups?: BackupReport | null
+}
+
+export type OffSiteBackup = {
+  ts: number
+  volume_id?: string
+  drill_passed?: boolean | null
 }
 
 export type Ok = {
@@ -607,6 +619,10 @@ export type VolumeInfo = {
   users?: Array<string>
   backups?: Array<StoredBackup>
   size?: number | null
+  id?: string
+  generation?: number
+  lost?: boolean
+  off_site?: OffSiteBackup | null
 }
 
 export type VolumeWait = {

@@ -20,12 +20,12 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
               <th>Size</th>
               <th class="rare">Used by</th>
               <th>Last backup</th>
-              <th class="rare">Next backup</th>
+              <th class="rare">Next in cluster</th>
             </tr>
           </thead>
           <tbody>
             {volumes.map((volume) => {
-              const [shortName, backup] = [withoutProject(volume.name), volume.backups?.[0]]
+              const shortName = withoutProject(volume.name)
               const nextAt = role.jobs[`backup-${shortName}`]?.next_at
               return (
                 <tr key={volume.name}>
@@ -40,8 +40,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
                   </td>
                   <td class="rare">{volume.users?.map(withoutProject).join(", ") || "–"}</td>
                   <td>
-                    {backup ? time(backup.ts) : "never"}
-                    {backup && <span class="soft">, on {listed(backup.hosts)}</span>}
+                    <LastBackups volume={volume} />
                   </td>
                   <td class="rare">{nextAt ? time(nextAt) : <span class="soft">not scheduled</span>}</td>
                 </tr>
@@ -54,6 +53,30 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
         To save, load or move one, see <code>manor volumes --help</code>.
       </p>
     </section>
+  )
+}
+
+/** The newest backup in the repository, and the newest inside the cluster. */
+function LastBackups({ volume: { off_site: offSite, backups } }: { volume: VolumeInfo }) {
+  const stored = backups?.[0]
+  if (!offSite && !stored) return <>never</>
+  return (
+    <>
+      {offSite && (
+        <div>
+          {time(offSite.ts)}
+          <span class="soft">, off-site</span>
+          {offSite.drill_passed === true && <span class="soft">, drill passed</span>}
+          {offSite.drill_passed === false && <span class="critical">, drill failed</span>}
+        </div>
+      )}
+      {stored && (
+        <div>
+          {time(stored.ts)}
+          <span class="soft">, on {listed(stored.hosts)}</span>
+        </div>
+      )}
+    </>
   )
 }
 

@@ -121,6 +121,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.config_file.with_name("default-sandbox.pub")
 
     @cached_property
+    def volume_disks(self) -> Path:
+        """The mount points that have held volumes. It is on the disk of the files that start services at boot."""
+        return self.processes / ".disks"
+
+    @cached_property
     def id_ranges(self) -> Path:
         """Which sandbox has which range of `id-pool`."""
         return self.runtime / "ids"

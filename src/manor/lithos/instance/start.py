@@ -44,6 +44,7 @@ from manor.lithos.instance.plan import Prepared, container_plan
 from manor.lithos.instance.rootfs import assemble_rootfs
 from manor.lithos.instance.secret_arguments import reveal_arguments, store_arguments
 from manor.lithos.instance.shipped_volumes import with_shipped_files
+from manor.lithos.instance.volume_guard import require_volumes
 from manor.lithos.log import log
 from manor.lithos.network.bridge import make_network
 from manor.lithos.network.router import Router
@@ -73,6 +74,7 @@ class Request:
         interactive: use our standard streams, and `terminal` if given, instead of a log.
         tee: copy the output to our stdout and stderr as well as to the log.
         owns_thread: the calling thread ends after this start, so it may be left in another mount namespace.
+        scratch_volumes: its volumes are throwaway directories, which need not exist.
     """
 
     instance: Instance
@@ -85,6 +87,7 @@ class Request:
     terminal: str | None = None
     tee: bool = False
     owns_thread: bool = False
+    scratch_volumes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +176,8 @@ def _with_volumes(request: Request, prepared: Prepared, output: int | None, host
             with contextlib.suppress(OSError):
                 write_line(request.record.output, request.record.name, text, output)
 
+    if not request.scratch_volumes:
+        require_volumes(request.instance, host)
     adopt_volumes(request.instance, host.places.output)
     instance = follow_adoptions(request.instance)
     with with_shipped_files(

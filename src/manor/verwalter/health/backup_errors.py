@@ -10,11 +10,11 @@ import contextlib
 import time
 from typing import Final
 
+from manor.verwalter.backup_status import LATE_AFTER_MS as LATE_AFTER_MS
 from manor.verwalter.backup_status import FailureCause, NodeBackups, read_backup_status
 from manor.verwalter.errors import Errors
 
 READ_EVERY_S: Final = 5.0
-LATE_AFTER_MS: Final = 6 * 3_600_000
 CAUSES: Final[dict[FailureCause, str]] = {
     "unreachable": "the repository is unreachable",
     "full": "the repository or the node's disk is full",

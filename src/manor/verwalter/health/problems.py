@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.verwalter.health.backup_checks import check_backups
 from manor.verwalter.health.certificate_checks import check_certificates
 from manor.verwalter.health.node_checks import check_cluster, check_nodes
 from manor.verwalter.health.role_checks import check_roles
@@ -20,7 +21,12 @@ def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[
     """Return all problems, critical ones first. One that is also in `previous` keeps its start time."""
     found = list(check_cluster(snapshot))
     if snapshot.from_leader:
-        found += [*check_nodes(snapshot), *check_roles(snapshot), *check_certificates(snapshot)]
+        found += [
+            *check_nodes(snapshot),
+            *check_roles(snapshot),
+            *check_backups(snapshot),
+            *check_certificates(snapshot),
+        ]
     started = {(one.kind, one.role, one.subject): one.since for one in previous}
     found = [replace(one, since=started.get((one.kind, one.role, one.subject), one.since)) for one in found]
     return sorted(

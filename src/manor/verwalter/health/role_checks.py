@@ -19,7 +19,7 @@ VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
     "unpinned": "It starts once its volume has a node.",
     "locked": "It starts again when that has finished.",
     "node_dead": "Start {node}. If it is gone for good, restore a backup on another node.",
-    "gone": "Restore a backup, or add {node} again if it still has the data.",
+    "gone": "If {node} still has the data, mount its disk or add the node again. Otherwise restore a backup.",
     "split": "Bring its volumes together with `manor volumes move`.",
 }
 
@@ -186,6 +186,8 @@ def _placement_remedy(snapshot: Snapshot, role: str, wait: VolumeWait | None) ->
     if wait.stale and wait.cause != "locked":
         promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
         remedy += f" The copy on {name_nodes(wait.stale)} may be stale; `{promote}` uses it all the same."
+    if wait.cause in ("node_dead", "gone"):
+        return remedy, ("manor", "backup", "restore", wait.volume.partition("/")[0], "--lost")
     return remedy, ("manor", "volumes")
 
 

@@ -14,8 +14,9 @@ from manor.config.errors import ManorError
 from manor.verwalter.ingress.routes import scheduled_routes
 from manor.verwalter.models import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Override, RoleState, VolumePin
+from manor.verwalter.scheduler.roles.state import Override, RoleState
 from manor.verwalter.views import describe_roles, list_instances
+from manor.volumes.pin import VolumePin, read_pins
 
 ServiceState = Literal[
     "running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "completed", "job"
@@ -84,7 +85,7 @@ class ClusterServices:
 
     def volume_pin(self, project: str, volume: str) -> VolumePin | None:
         key = f"{self.project(project).sandbox}/{volume}"
-        return msgspec.convert(found_at(self.schedule, "state", "_cluster", "volumes", key), VolumePin | None)
+        return read_pins(self.schedule).get(key)
 
     def services(self, project: str) -> dict[str, ServiceStatus]:
         """A project's long-running services, then its jobs. Raises NotDeployed."""

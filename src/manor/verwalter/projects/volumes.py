@@ -9,8 +9,9 @@ import msgspec
 
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.schedule import found_at
-from manor.verwalter.scheduler.roles.state import Places, Slot, StoredBackup, VolumePin
+from manor.verwalter.scheduler.roles.state import Places, Slot
 from manor.verwalter.views import ScheduleData
+from manor.volumes.pin import OffSiteBackup, State, StoredBackup, VolumePin, read_pins
 
 
 @dataclass
@@ -21,6 +22,10 @@ class VolumeInfo:
     users: list[str] = field(default_factory=list)
     backups: list[StoredBackup] = field(default_factory=list)
     size: int | None = None  # bytes on disk
+    id: str = ""  # new at each creation; empty if an older release created it
+    generation: int = 0
+    lost: bool = False  # its node is dead or forgotten, or no longer has it
+    off_site: OffSiteBackup | None = None
 
 
 @dataclass
@@ -34,10 +39,10 @@ class Inventory:
 
 def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inventory:
     forgotten = msgspec.convert(found_at(schedule, "state", "_cluster", "forgotten") or {}, dict[str, int])
-    pins = msgspec.convert(found_at(schedule, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+    pins = read_pins(schedule)
     nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
     inventory = Inventory(
-        volumes={key: VolumeInfo(key, pin.host, backups=pin.backups) for key, pin in pins.items()},
+        volumes={key: _describe(key, pin, nodes.get(pin.host)) for key, pin in pins.items()},
         live_nodes={host for host, node in nodes.items() if node.state != "dead"},
     )
     for host, node in nodes.items():
@@ -49,6 +54,19 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
     for role, part in (schedule.get("roles") or {}).items():
         _add_users(inventory, schedule, role, part.get("sandbox"))
     return inventory
+
+
+def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
+    lost = node is None or node.state == "dead" or (pin.state is State.PRESENT and _lacks(node, key))
+    return VolumeInfo(
+        key, pin.host, backups=pin.backups, id=pin.id, generation=pin.generation, lost=lost, off_site=pin.off_site
+    )
+
+
+def _lacks(node: NodeInfo, key: str) -> bool:
+    sandbox, _, name = key.partition("/")
+    facts = None if node.report is None else node.report.sandboxes.get(sandbox)
+    return facts is not None and facts.volumes is not None and name not in facts.volumes
 
 
 def _add_users(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str) -> None:

@@ -23,6 +23,7 @@ from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place
 from manor.kernel.inotify import Watches
 from manor.lithos import process_config as lithos
+from manor.verwalter.backup_status import BackupReport, read_backup_status, report_backups
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.limits import scaled_timeout
@@ -117,6 +118,14 @@ def _volume_facts(config: lithos.SandboxConfig) -> dict[str, Any]:
             existing = next(path for path in (directory, *directory.parents) if path.exists())
             facts["free_gib"] = shutil.disk_usage(existing).free >> 30  # coarse: each change triggers a round
     return facts
+
+
+def _backup_report(sandboxes: Mapping[str, Sandbox]) -> BackupReport:
+    volumes = {f"{sandbox}/{name}" for sandbox, facts in sandboxes.items() for name in facts.volumes or ()}
+    try:
+        return report_backups(read_backup_status(), volumes)
+    except OSError:
+        return BackupReport()
 
 
 def images_of(place: Place) -> list[str]:
@@ -281,6 +290,7 @@ class Reporter:
             errors=node.errors.document(),
             machine=deployer.machine,
             sandboxes=self._sandboxes,
+            backups=_backup_report(self._sandboxes),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             routes_generation=0 if status is None else status.routes_generation,
             prepared_images=None if status is None else status.prepared_images,

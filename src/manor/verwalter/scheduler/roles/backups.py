@@ -17,8 +17,9 @@ from manor.verwalter.scheduler.roles import cron, jobs
 from manor.verwalter.scheduler.roles.declaration import Backup
 from manor.verwalter.scheduler.roles.placement import tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Cron, Run, StoredBackup, VolumeLock
+from manor.verwalter.scheduler.roles.state import Cron, Run
 from manor.verwalter.scheduler.roles.volume_copies import is_gone
+from manor.volumes.pin import StoredBackup, VolumeLock
 
 LOCK_ID: Final = "backup"
 TIMEOUT_MS: Final = 3_600_000
@@ -97,7 +98,14 @@ def _start(this: RoleRound, volume: str, declared: Backup) -> str:
     if declared.command:  # without an instance the job fails, and so shows as a problem
         host, instance = backup_instance(this, volume, declared) or (host, "")
     file = f"{datetime.fromtimestamp(this.now // 1000, UTC):%Y%m%dT%H%M%SZ}.{'dump' if declared.command else 'tar.gz'}"
-    job = BackupJob(volume=volume, file=file, keep=declared.keep, instance=instance, command=list(declared.command))
+    job = BackupJob(
+        volume=volume,
+        file=file,
+        keep=declared.keep,
+        instance=instance,
+        command=list(declared.command),
+        volume_id=this.pins[f"{this.sandbox}/{volume}"].id,
+    )
     return _add_run(this, job_names(volume)[0], host, job)
 
 

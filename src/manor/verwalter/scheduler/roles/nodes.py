@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fnmatch
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from manor.verwalter.scheduler.reports import CONTAINER_FORMAT, STATE_FORMAT
@@ -39,6 +39,7 @@ class Node:
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
     architecture: str = ""  # empty if it reports none
     prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
+    off_site_backups: Mapping[str, Any] = field(default_factory=dict)  # volume -> its newest `OffSiteBackup`
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -102,6 +103,7 @@ def read_nodes(
             container_format=report.get("container_format", CONTAINER_FORMAT),
             architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
             prepared_images=report.get("prepared_images"),
+            off_site_backups=(report.get("backups") or {}).get("newest", {}),
         )
     return result
 

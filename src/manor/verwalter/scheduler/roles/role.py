@@ -12,8 +12,9 @@ import msgspec
 from manor.verwalter.scheduler.roles.declaration import OF_THE_ROLE, Daemon, Role
 from manor.verwalter.scheduler.roles.nodes import COMPLETED, READY, Node
 from manor.verwalter.scheduler.roles.releases import declared_role
-from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot, VolumePin
+from manor.verwalter.scheduler.roles.state import RoleState, Setup, Slot
 from manor.verwalter.scheduler.versions import Process, Versions
+from manor.volumes.pin import VolumePin
 
 
 @dataclass(slots=True)
@@ -44,6 +45,7 @@ class RoleRound:
     partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
     complete: bool = False  # its update only waits for those of its partners
     pins: dict[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
+    deleted_volumes: Mapping[str, int] = field(default_factory=dict, kw_only=True)  # -> the generation of that
     unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
     members: int = 1  # of the cluster
     up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule

@@ -58,6 +58,7 @@ from manor.verwalter.scheduler.roles.state import (
 )
 from manor.verwalter.scheduler.roles.volume_copies import follow_copies
 from manor.verwalter.scheduler.versions import read_versions
+from manor.volumes.merge import record_epoch
 
 CLUSTER: Final = "_cluster"
 
@@ -101,6 +102,7 @@ class _Round:
         self.parents = read_parents(document)
         self.newest: Mapping[str, Any] = self.parents[0].data if self.parents else {}
         self.cluster = merge_cluster([*_volumes_in_force(document), *self.parents])
+        self._merged_pins = dict(self.cluster.volumes)
         given_up = [name for name in document.get("given_up", ()) if name not in self.cluster.forgotten]
         self.cluster.forget(given_up, self.now)
         self.majority = bool(document["partition"]["majority"])
@@ -230,6 +232,7 @@ class _Round:
             values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
             from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
             awaits_majority=not self.document["partition"].get("minority_allowed", True),
+            deleted_volumes=self.cluster.deleted_volumes,
         )  # fmt: skip
         if this.state.removed is not None:
             self.parts[name] = removed_part(this)
@@ -421,6 +424,7 @@ class _Round:
             self.cluster.moved_ts = self.now
             self.wake(self.now + MASS_DEATH_EVERY_MS)
         state = {name: part.state for name, part in sorted(self.parts.items()) if part.state}
+        record_epoch(self.cluster.volumes, self._merged_pins, self.document.get("epoch", 0))
         if cluster := plain(self.cluster):
             state[CLUSTER] = cluster
         schedule: dict[str, Any] = {

@@ -10,8 +10,10 @@ from collections.abc import Collection, Iterable
 
 from manor.verwalter.scheduler.roles.declaration import PerNode
 from manor.verwalter.scheduler.roles.role import RoleRound
-from manor.verwalter.scheduler.roles.state import Setup, VolumePin
-from manor.verwalter.scheduler.roles.volume_copies import holders_of, moved
+from manor.verwalter.scheduler.roles.state import Setup
+from manor.verwalter.scheduler.roles.volume_copies import holders_of
+from manor.volumes.pin import VolumePin
+from manor.volumes.transitions import Event, advance, create
 
 
 def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
@@ -36,7 +38,7 @@ def pin_written_volumes(this: RoleRound, pins: dict[str, VolumePin]) -> None:
         holders = holders_of(key, this.nodes)
         if holders and key not in pins:
             host = min(set(holders) & hosts_of_sharers(this, [name]) or holders)
-            pins[key] = moved(None, host, this.now, exists=True)
+            pins[key] = advance(create(key, host, this.now, this.deleted_volumes.get(key, 0)), Event.REPORTED)
             this.say(f"volume {name} was written to, and is on {host}")
 
 

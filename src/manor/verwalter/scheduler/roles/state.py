@@ -16,6 +16,11 @@ import msgspec
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.versions import version_key
+from manor.volumes.merge import merge_pins
+from manor.volumes.pin import State
+from manor.volumes.pin import StoredBackup as StoredBackup
+from manor.volumes.pin import VolumeLock as VolumeLock
+from manor.volumes.pin import VolumePin as VolumePin
 
 Places = dict[str, dict[str, dict[str, int]]]  # daemon -> slot -> host name -> instances
 Ports = dict[
@@ -171,36 +176,6 @@ class Mode(_Fixed, frozen=True, kw_only=True):
     until_ts: int | None = None  # of maintenance; the deadline of a drain
     by: str = ""
     drained: bool = False
-
-
-class VolumeLock(_Fixed, frozen=True, kw_only=True):
-    """A lease that keeps a volume's users stopped. If its holder dies, it expires and they start again."""
-
-    id: str
-    reason: str
-    until_ts: int
-    stopped: bool = False  # the node reports none of them any more
-
-
-class StoredBackup(_Fixed, frozen=True, kw_only=True):
-    ts: int
-    file: str
-    hosts: list[str]
-
-
-class VolumePin(_Fixed, frozen=True, kw_only=True):
-    """The node of a named volume."""
-
-    host: str
-    ts: int
-    confirmed: bool = False  # a majority has stored the choice, or the volume exists
-    stored_by: list[str] = []  # until then: the nodes that have
-    exists: bool = False  # the node has reported it
-    arriving: bool = False  # its data was put there, and the node has not reported it yet
-    awaits_dump: bool = False  # restored before its service was deployed; its node creates it from a dump
-    empty_on: list[str] = []  # nodes that had no copy after the last possible write; see `volume_copies.py`
-    lock: VolumeLock | None = None
-    backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
 
 
 class ClusterState(_State, kw_only=True):
@@ -390,14 +365,13 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
     careful = {"drain": 2, "maintenance": 1, "active": 0}
     released = _best((state.released for state in states), lambda ports: max(ports.values(), default=0))
     forgotten, admitted = _latest(state.forgotten for state in states), _latest(state.admitted for state in states)
-    pins = _best((state.volumes for state in states), lambda one: (one.confirmed, one.ts, one.exists, one.host))
     deleted = _latest(state.deleted_volumes for state in states)
-    pins = {key: pin for key, pin in pins.items() if pin.ts >= deleted.get(key, 0)}
+    pins = merge_pins((state.volumes for state in states), deleted)
     return ClusterState(
         modes=_best((state.modes for state in states), lambda one: (one.ts, careful[one.mode])),
         forgotten={name: at for name, at in forgotten.items() if at > admitted.get(name, -1)},
         admitted=admitted,
-        deleted_volumes={key: at for key, at in deleted.items() if key not in pins or not pins[key].confirmed},
+        deleted_volumes={key: at for key, at in deleted.items() if key not in pins or pins[key].state is State.CHOSEN},
         died=_latest(state.died for state in states),
         moved_ts=max((state.moved_ts for state in states), default=0),
         released=released,

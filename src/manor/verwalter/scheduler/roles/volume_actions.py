@@ -16,9 +16,10 @@ from manor.verwalter.scheduler.roles.nodes import Node
 from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
-from manor.verwalter.scheduler.roles.state import VolumeLock, VolumePin
-from manor.verwalter.scheduler.roles.volume_copies import holders_of, is_gone, moved
+from manor.verwalter.scheduler.roles.volume_copies import holders_of, is_gone
 from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups
+from manor.volumes.pin import State, VolumeLock, VolumePin
+from manor.volumes.transitions import Event, advance, begin_generation, create, next_generation
 
 LEASE_MS: Final = 90_000
 ACTIONS: Final = (
@@ -44,17 +45,29 @@ class VolumeActions:
     def apply(self, action: Action) -> str:
         """Raises ActionRefused."""
         name, key, id, host = (str(action.get(part) or "") for part in ("action", "volume", "id", "node"))
+        match name:
+            case "promote_volume":
+                return self._promote(key, host)
+            case "pin_volume":
+                return self._pin(key, host)
+            case "pin_volume_for_dump":
+                return self._pin_for_dump(key, host)
+        self._require_access(key, id, host)
+        match name:
+            case "check_volume_move":
+                return " ".join(self._check_move(key, host))
+            case "forget_volume":
+                return self._forget(key)
+            case "unlock_volume":
+                return self._unlock(key, host, is_filled=bool(action.get("filled")))
+            case "renew_volume_lock" if self.pins[key].lock is None:
+                raise ActionRefused(f"the lock on {key} has expired")
+            case "lock_volume" | "renew_volume_lock":
+                return self._lock(key, id, str(action.get("reason") or "an operator")[:100])
+        raise ActionRefused(f"unknown action `{name}`")
+
+    def _require_access(self, key: str, id: str, host: str) -> None:
         pin = self.pins.get(key)
-        if name == "promote_volume":
-            return self._promote(key, host)
-        if name == "pin_volume":
-            return self._pin(key, host)
-        if name == "pin_volume_for_dump":
-            if pin is not None and not pin.awaits_dump:
-                raise ActionRefused(f"{key} was created meanwhile; repeat the command")
-            message = self._pin(key, host)
-            self.pins[key] = replace(self.pins[key], awaits_dump=True)
-            return message
         if pin is None:
             raise ActionRefused(f"unknown volume `{key}`")
         if host and host not in self.nodes:
@@ -63,28 +76,42 @@ class VolumeActions:
             raise ActionRefused(
                 f"{key} is locked for {pin.lock.reason}; the lock of a killed command expires in {LEASE_MS // 1000} s"
             )
-        if name == "check_volume_move":
-            return " ".join(self._check_move(key, host))
-        if name == "forget_volume":
-            if users := [f"{this.name}/{user}" for this in self._roles(key) for user in _users(this, key)]:
-                raise ActionRefused(f"{key} is used by {', '.join(users)}")
-            self.deleted[key] = max(self.now, self.pins.pop(key).ts + 1)
-            return f"volume {key} is forgotten"
-        if name == "unlock_volume":
-            pin = pin if host in ("", pin.host) else moved(pin, host, self.now, exists=False)
-            self.pins[key] = replace(pin, lock=None)
-            return f"volume {key} is unlocked on {pin.host}"
-        if name == "renew_volume_lock" and pin.lock is None:
-            raise ActionRefused(f"the lock on {key} has expired")
-        lock = pin.lock or VolumeLock(id=id, reason=str(action.get("reason") or "an operator")[:100], until_ts=0)
+
+    def _lock(self, key: str, id: str, reason: str) -> str:
+        pin = self.pins[key]
+        lock = pin.lock or VolumeLock(id=id, reason=reason, until_ts=0)
         self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
         return f"volume {key} is locked for {lock.reason}"
+
+    def _unlock(self, key: str, host: str, *, is_filled: bool) -> str:
+        pin = self.pins[key]
+        host = host or pin.host
+        if is_filled or host != pin.host:
+            pin = begin_generation(pin, Event.FILLED if is_filled else Event.MOVED, host, self.now)
+        self.pins[key] = replace(pin, lock=None)
+        return f"volume {key} is unlocked on {host}"
+
+    def _forget(self, key: str) -> str:
+        if users := [f"{role.name}/{user}" for role in self._roles(key) for user in _users(role, key)]:
+            raise ActionRefused(f"{key} is used by {', '.join(users)}")
+        self.deleted[key] = next_generation(self.pins.pop(key), self.now)
+        return f"volume {key} is forgotten"
+
+    def _pin_for_dump(self, key: str, host: str) -> str:
+        if key in self.pins and self.pins[key].state is not State.AWAITING_DUMP:
+            raise ActionRefused(f"{key} was created meanwhile; repeat the command")
+        message = self._pin(key, host)
+        self.pins[key] = advance(self.pins[key], Event.DUMP_KEPT)
+        return message
+
+    def _create(self, key: str, host: str) -> VolumePin:
+        return advance(create(key, host, self.now, self.deleted.get(key, 0)), Event.STORED)
 
     def _pin(self, key: str, host: str) -> str:
         """Choose the node of a volume that is restored before its project is deployed."""
         if host not in self.nodes or self.nodes[host].state != "alive":
             raise ActionRefused(f"node `{host}` is not alive")
-        pin = self.pins.setdefault(key, moved(None, host, max(self.now, self.deleted.get(key, 0)), exists=False))
+        pin = self.pins.setdefault(key, self._create(key, host))
         if pin.host != host:
             raise ActionRefused(f"{key} is on {pin.host} already")
         return f"volume {key} will be on {host}"
@@ -98,12 +125,12 @@ class VolumeActions:
             raise ActionRefused(f"{key} is locked for {pin.lock.reason}")
         if (
             pin is not None
-            and pin.exists
+            and pin.state is State.PRESENT
             and not is_gone(key, pin, self.nodes)
             and self.nodes[pin.host].state != "dead"
         ):
             raise ActionRefused(f"the live copy of {key} is on {pin.host}, which is not dead")
-        self.pins[key] = moved(pin, host, max(self.now, self.deleted.get(key, 0)), exists=True)
+        self.pins[key] = begin_generation(pin or self._create(key, host), Event.ADOPTED, host, self.now)
         return f"the copy of {key} on {host} is live"
 
     def _check_move(self, key: str, host: str) -> list[str]:

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.verwalter.scheduler.roles.nodes import Node
-from manor.verwalter.scheduler.roles.state import VolumePin
+from manor.volumes.pin import OffSiteBackup, State, VolumePin
+from manor.volumes.transitions import Event, advance, begin_generation
 
 
 def has_copy(node: Node, key: str) -> bool | None:
@@ -29,23 +31,19 @@ def holders_of(key: str, nodes: Mapping[str, Node]) -> list[str]:
 
 def is_gone(key: str, pin: VolumePin, nodes: Mapping[str, Node]) -> bool:
     """Whether the pinned node was forgotten, or no longer has the volume, as after a reinstall."""
-    return pin.host not in nodes or (pin.exists and has_copy(nodes[pin.host], key) is False)
+    return pin.host not in nodes or (pin.state is State.PRESENT and has_copy(nodes[pin.host], key) is False)
 
 
 def moved(pin: VolumePin | None, host: str, now: int, *, exists: bool) -> VolumePin:
     """The pin of a volume whose data is on `host` now. `exists`: that node has reported it."""
-    if pin is None:
-        return VolumePin(host=host, ts=now, confirmed=True, exists=exists)
-    arriving = not exists and (pin.exists or pin.arriving)
-    return VolumePin(
-        host=host, ts=now, confirmed=True, exists=exists, arriving=arriving, lock=pin.lock, backups=pin.backups
-    )
+    event = Event.ADOPTED if exists else Event.MOVED
+    return advance(VolumePin(host=host, ts=now), event) if pin is None else begin_generation(pin, event, host, now)
 
 
 def follow_copies(pins: dict[str, VolumePin], nodes: Mapping[str, Node], now: int, say: Callable[[str], None]) -> None:
     """Update all pins from the nodes' reports, also those of volumes that no role uses."""
     for key, pin in pins.items():
-        pins[key] = _follow(key, pin, nodes, now)
+        pins[key] = _with_reported_backup(key, _follow(key, pin, nodes, now), nodes)
         if pins[key].host != pin.host:
             say(f"volume {key} is on {pins[key].host}")
 
@@ -54,16 +52,27 @@ def _follow(key: str, pin: VolumePin, nodes: Mapping[str, Node], now: int) -> Vo
     node = nodes.get(pin.host)
     is_alive = node is not None and node.state == "alive"
     if node is not None and has_copy(node, key):
-        pin = replace(pin, confirmed=True, stored_by=[], exists=True, arriving=False, awaits_dump=False)
+        pin = advance(pin, Event.REPORTED)
         if is_alive and pin.lock is None:  # it may be written to from now on
             return replace(pin, empty_on=[])
-    elif pin.arriving and not is_alive:  # it failed before its report; if it returns without the data, that is a loss
-        pin = replace(pin, exists=True, arriving=False)
+    elif not is_alive:
+        pin = advance(pin, Event.NODE_FAILED)
     gone = is_gone(key, pin, nodes)
-    if not pin.confirmed or not (gone or pin.lock is not None):
+    if pin.state is State.CHOSEN or not (gone or pin.lock is not None):
         return pin
     fresh = [host for host in holders_of(key, nodes) if host in pin.empty_on]
     if gone and len(fresh) == 1:
         return moved(pin, fresh[0], now, exists=True)
     empty = {host for host, other in nodes.items() if other.state == "alive" and has_copy(other, key) is False}
     return replace(pin, empty_on=sorted({*pin.empty_on, *empty} - {pin.host}))
+
+
+def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, Node]) -> VolumePin:
+    """Keep the newest off-site backup in the pin, where it outlives the node."""
+    node = nodes.get(pin.host)
+    if node is None or key not in node.off_site_backups:
+        return pin
+    backup = msgspec.convert(node.off_site_backups[key], OffSiteBackup)
+    is_of_earlier_volume = pin.id not in ("", backup.volume_id)
+    is_of_earlier_stay = pin.off_site is not None and backup.ts < min(pin.off_site.ts, pin.ts)
+    return pin if is_of_earlier_volume or is_of_earlier_stay else replace(pin, off_site=backup)

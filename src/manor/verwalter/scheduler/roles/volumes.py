@@ -18,10 +18,12 @@ from manor.verwalter.scheduler.roles.nodes import Node, amounts
 from manor.verwalter.scheduler.roles.placement import Location, NodeUsage, tie_value
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes, hosts_of_sharers, pin_written_volumes
-from manor.verwalter.scheduler.roles.state import Setup, VolumePin
+from manor.verwalter.scheduler.roles.state import Setup
 from manor.verwalter.scheduler.roles.volume_copies import has_copy, holders_of, is_gone
 from manor.verwalter.scheduler.roles.volume_copies import moved as moved
 from manor.verwalter.scheduler.volume_wait import VolumeCause, VolumeWait
+from manor.volumes.pin import State, VolumePin
+from manor.volumes.transitions import Event, advance, create
 
 CONFIRM_EVERY_MS: Final = 500
 
@@ -53,19 +55,19 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
         stale = [holder for holder in holders_of(key, this.nodes) if holder != host]
         return Location(None, f"volume `{name}` {text}", VolumeWait(cause=cause, volume=key, node=host, stale=stale))
 
-    if pin is None or not pin.confirmed:
+    if pin is None or pin.state is State.CHOSEN:
         why = this.unpinned.get(name, "waiting for a majority of the nodes to store the choice")
         return waiting("unpinned", f"has no node yet: {why}")
     if pin.lock is not None:
         return waiting("locked", f"is locked for {pin.lock.reason}")
-    load = f"`manor volumes load {key} FILE --node NODE`"
     if pin.host in this.nodes and this.nodes[pin.host].state == "dead":  # its last report may predate a move
-        remedy = f"wait for it, or restore a backup elsewhere with {load}"
-        return waiting("node_dead", f"is on {pin.host}, which is dead; {remedy}")
+        return waiting("node_dead", f"is on {pin.host}, which is dead; wait for it, or restore a backup elsewhere")
+    if pin.host not in this.nodes:
+        return waiting("gone", f"was on {pin.host} and is gone; restore a backup")
     if is_gone(key, pin, this.nodes):
-        remedy = f"repeat an interrupted `manor volumes move`, or restore it with {load}"
+        remedy = "mount its disk, repeat an interrupted `manor volumes move`, or restore a backup"
         return waiting("gone", f"was on {pin.host} and is gone; {remedy}")
-    if pin.awaits_dump:
+    if pin.state is State.AWAITING_DUMP:
         return waiting("locked", f"is being restored from a dump on {pin.host}")
     return None
 
@@ -73,20 +75,22 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
 def pinned_hosts(this: RoleRound) -> dict[str, str]:
     """Volume -> node, for the volumes that the role uses."""
     pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
-    return {name: pin.host for name, pin in pins.items() if pin is not None and pin.confirmed}
+    return {name: pin.host for name, pin in pins.items() if pin is not None and pin.state is not State.CHOSEN}
 
 
 def confirm_pins(pins: dict[str, VolumePin], nodes: Mapping[str, Node], parent_hash: str | None, total: int) -> None:
     """Count the nodes that have stored the parent schedule, and so its pins. `total`: members of the cluster."""
     for key, pin in list(pins.items()):
-        if pin.confirmed:
+        if pin.state is not State.CHOSEN:
             continue
         stored_by = {
             *pin.stored_by,
             *(host for host, node in nodes.items() if parent_hash and node.schedule == parent_hash),
         }
-        confirmed = 2 * len(stored_by) > total
-        pins[key] = msgspec.structs.replace(pin, confirmed=confirmed, stored_by=[] if confirmed else sorted(stored_by))
+        if 2 * len(stored_by) > total:
+            pins[key] = advance(pin, Event.STORED)
+        else:
+            pins[key] = msgspec.structs.replace(pin, stored_by=sorted(stored_by))
 
 
 def pin_volumes(
@@ -106,16 +110,16 @@ def pin_volumes(
                 if host is None:
                     this.unpinned[name] = why
                 else:
-                    pins[keys[name]] = VolumePin(host=host, ts=this.now)
+                    pins[keys[name]] = create(keys[name], host, this.now, this.deleted_volumes.get(keys[name], 0))
                     this.say(f"volume {name} will be on {host}")
-        if any(key in pins and not pins[key].confirmed for key in keys.values()):
+        if any(key in pins and pins[key].state is State.CHOSEN for key in keys.values()):
             this.wake(this.now + CONFIRM_EVERY_MS)
 
 
 def _find_unpinned(this: RoleRound, pins: dict[str, VolumePin], name: str, *, was_deleted: bool) -> None:
     """Pin a volume that has no node yet to the one node that has it."""
     key = f"{this.sandbox}/{name}"
-    if key in pins and pins[key].confirmed:
+    if key in pins and pins[key].state is not State.CHOSEN:
         return
     remedy = "`manor volumes remove --node` deletes a stale copy"
     if was_deleted:

@@ -1,0 +1,187 @@
+"""The backups of one volume name: which are of a stale copy, which one to restore, and which expire. No I/O.
+
+- Within a cluster, a later generation is newer, whatever the nodes' clocks said.
+- A node that is cut off goes on backing up. What it takes after its volume went elsewhere is stale: that is restored
+  only by its id, and never takes another backup's place in retention.
+- Retention touches only the present volume id, and no generation that the node has not heard of.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import pairwise
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot, choose_snapshot, rival_clusters
+from manor.config.errors import ManorError
+from manor.volumes.pin import VolumePin
+
+THIS_CLUSTER: Final = "this"  # in place of its id
+_PERIODS: Final = {"hourly": "%Y%j%H", "daily": "%Y%j", "weekly": "%G%V", "monthly": "%Y%m", "yearly": "%Y"}
+
+
+class UnclearChoice(ManorError):
+    """Only the operator can know what to restore. The message names the flag."""
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    snapshot: Snapshot | None
+    warnings: Sequence[str] = ()
+
+
+def format_time(ms: int) -> str:
+    return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def short_id(snapshot: Snapshot) -> str:
+    return snapshot.id if snapshot.method == STORED else snapshot.id[:8]
+
+
+def _age_order(snapshot: Snapshot) -> tuple[int, int]:
+    return snapshot.generation, snapshot.time
+
+
+def trace(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> list[Snapshot]:
+    """Mark the stale ones, and fill in the generation where it was not recorded. `pin` is that of `cluster`."""
+    owners: dict[str, dict[int, str]] = {snapshot.cluster: {} for snapshot in snapshots}
+    for snapshot in snapshots:
+        if snapshot.generation:
+            owners[snapshot.cluster][snapshot.generation] = snapshot.node
+    if pin is not None:
+        owners.setdefault(cluster, {})[pin.generation] = pin.host
+    return [
+        _trace(snapshot, owners[snapshot.cluster], pin if snapshot.cluster == cluster else None)
+        for snapshot in snapshots
+    ]
+
+
+def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None) -> Snapshot:
+    in_force = max((generation for generation in owners if generation <= snapshot.time), default=0)
+    if snapshot.generation:
+        return replace(snapshot, stale=in_force > snapshot.generation and owners[in_force] != snapshot.node)
+    if pin is None or snapshot.time < pin.generation:
+        return replace(snapshot, generation=in_force)
+    if snapshot.method != STORED and snapshot.node != pin.host:
+        return replace(snapshot, stale=True)
+    return replace(snapshot, generation=pin.generation, volume_id=snapshot.volume_id or pin.id)
+
+
+def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:
+    """The backup to restore: the newest, or the newest up to `at`. Raises UnclearChoice."""
+    traced = trace(snapshots, cluster, pin)
+    valid = [snapshot for snapshot in traced if not snapshot.stale]
+    until = max((snapshot.time for snapshot in traced), default=0) if at is None else at
+    source = _choose_cluster(valid, cluster, until, now)
+    candidates = [snapshot for snapshot in valid if snapshot.cluster == source and snapshot.time <= until]
+    chosen = max(candidates, key=_age_order, default=None)
+    if chosen is not None and at is None:
+        _refuse_recreated(candidates, chosen, now)
+    after = 0 if chosen is None else chosen.time
+    passed_over = [snapshot for snapshot in traced if after < snapshot.time <= until]
+    newest = {(snapshot.cluster, snapshot.stale): snapshot for snapshot in sorted(passed_over, key=_age_order)}
+    warnings = [
+        _describe_passed_over(snapshot, cluster)
+        for snapshot in newest.values()
+        if snapshot.stale or snapshot.cluster != source
+    ]
+    if chosen is not None and pin is not None and source == cluster and pin.id not in ("", chosen.volume_id):
+        warnings.append(f"{short_id(chosen)} is from before {chosen.volume} was deleted and created again")
+    return Choice(chosen, warnings)
+
+
+def _describe_passed_over(snapshot: Snapshot, cluster: str) -> str:
+    if snapshot.stale:
+        origin, flag = f"the stale copy on {snapshot.node}", f"--snapshot {short_id(snapshot)}"
+    elif snapshot.cluster == cluster:
+        origin, flag = "this cluster, in which it is new,", f"--from-cluster {THIS_CLUSTER}"
+    else:
+        origin, flag = "another cluster", f"--from-cluster {snapshot.cluster[:8]}"
+    return f"a newer backup of {snapshot.volume} from {origin} is passed over; `{flag}` uses it"
+
+
+def _choose_cluster(snapshots: Sequence[Snapshot], cluster: str, until: int, now: int) -> str | None:
+    off_site = [snapshot for snapshot in snapshots if snapshot.method != STORED]
+    if all(snapshot.cluster == cluster for snapshot in off_site):
+        return cluster
+    chosen = choose_snapshot(off_site, cluster, until, now)
+    if chosen is None:
+        return None
+    rivals = rival_clusters(off_site, chosen, cluster) | _clusters_being_left(off_site, cluster, now)
+    if rivals - {chosen.cluster}:
+        names = sorted(THIS_CLUSTER if name == cluster else name[:8] for name in {*rivals, chosen.cluster})
+        remedy = "see `manor backup list`, and choose one with --from-cluster"
+        raise UnclearChoice(f"{chosen.volume} was backed up by the clusters {', '.join(names)}; {remedy}")
+    return chosen.cluster
+
+
+def _clusters_being_left(snapshots: Sequence[Snapshot], cluster: str, now: int) -> set[str]:
+    """Those that went on backing up after a young cluster got the volume, as the old one does in a migration."""
+    own = [snapshot for snapshot in snapshots if snapshot.cluster == cluster]
+    since = min((snapshot.since for snapshot in own), default=0)
+    if not own or now - since >= RECOVERY_WITHIN_MS:
+        return set()
+    filled_at = max([since, *(snapshot.generation for snapshot in own if snapshot.restored)])
+    later = [snapshot for snapshot in snapshots if snapshot.cluster != cluster and snapshot.time > filled_at]
+    return {snapshot.cluster for snapshot in later if snapshot.since < since or not snapshot.restored}
+
+
+def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> None:
+    """After `down -v` and a deployment, the newest backup is of a volume that began empty."""
+    present = [snapshot for snapshot in snapshots if snapshot.volume_id == chosen.volume_id]
+    earlier = [snapshot for snapshot in snapshots if snapshot.volume_id != chosen.volume_id]
+    if not chosen.volume_id or not earlier or any(snapshot.restored for snapshot in present):
+        return
+    created_at = min(snapshot.generation or snapshot.time for snapshot in present)
+    if now - created_at < RECOVERY_WITHIN_MS:
+        before = format_time(max(created_at - 1000, *(snapshot.time for snapshot in earlier)))
+        raise UnclearChoice(
+            f"{chosen.volume} was deleted and created again; "
+            f"`--at {before}` restores the earlier volume, and `--at now` the present one"
+        )
+
+
+def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> list[Snapshot]:
+    """Those of the volume as a node knows it, newest first."""
+    own = [snapshot for snapshot in trace(snapshots, cluster, pin) if snapshot.cluster == cluster]
+    own = [snapshot for snapshot in own if snapshot.volume_id == ("" if pin is None else pin.id)]
+    own = [snapshot for snapshot in own if pin is None or snapshot.generation <= pin.generation]
+    return sorted(own, key=_age_order, reverse=True)
+
+
+def newest_own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> Snapshot | None:
+    """The backup for a drill."""
+    return next((snapshot for snapshot in _own(snapshots, cluster, pin) if not snapshot.stale), None)
+
+
+def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, keep: Mapping[str, int]) -> set[str]:
+    """The ids of those that the policy does not keep."""
+    own = _own(snapshots, cluster, pin)
+    valid = [snapshot for snapshot in own if not snapshot.stale]
+    stale = [snapshot for snapshot in own if snapshot.stale]
+    kept = _kept_by_policy(valid, keep) | _kept_by_policy(stale, keep) | _ends_of_generations(valid)
+    return {snapshot.id for snapshot in own} - kept
+
+
+def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -> set[str]:
+    """As in restic, `daily=7` is the last backup of each of the last seven days that have one."""
+    kept = {snapshot.id for snapshot in newest_first[: max(1, keep.get("last", 1))]}
+    for unit, pattern in _PERIODS.items():
+        periods: dict[str, str] = {}
+        for snapshot in newest_first:
+            periods.setdefault(datetime.fromtimestamp(snapshot.time // 1000, UTC).strftime(pattern), snapshot.id)
+        kept.update(list(periods.values())[: keep.get(unit, 0)])
+    return kept
+
+
+def _ends_of_generations(newest_first: Sequence[Snapshot]) -> set[str]:
+    """The last backup before each recent restore or promotion, which may turn out to be a mistake."""
+    return {
+        earlier.id
+        for later, earlier in pairwise(newest_first)
+        if later.generation != earlier.generation and newest_first[0].time - later.generation < RECOVERY_WITHIN_MS
+    }

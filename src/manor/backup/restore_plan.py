@@ -1,0 +1,225 @@
+"""Plan a restore: which backup replaces what, on which node, and whether it fits there. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from manor.backup import history
+from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
+from manor.backup.model import STORED, Snapshot
+from manor.config.errors import ManorError
+from manor.verwalter.ctl.tables import span_ms
+from manor.verwalter.projects.volumes import Inventory
+from manor.volumes.pin import State, VolumePin
+from manor.volumes.space import Space, format_size
+
+_Condition = Literal["live", "lost", "new"]
+_WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
+
+
+class NoBackup(ManorError):
+    """Nothing matches the request."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreRequest:
+    name: str  # PROJECT or PROJECT/VOLUME, as it was backed up
+    into: str | None = None  # another project
+    at: int | None = None
+    snapshot: str | None = None
+    from_cluster: str | None = None
+    node: str | None = None
+    scope: Literal["lost", "all"] | None = None
+    allow_empty: bool = False
+
+    def target_of(self, key: str) -> str:
+        project, slash, volume = key.partition("/")
+        return f"{self.into or project}{slash}{volume}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterFacts:
+    id: str
+    now: int
+    snapshots: Sequence[Snapshot]  # off-site and stored
+    pins: Mapping[str, VolumePin]
+    inventory: Inventory
+    excluded: Collection[str] = ()
+    draining: Collection[str] = ()  # or in maintenance
+
+    def condition(self, key: str) -> _Condition:
+        if key not in self.pins:
+            return "new"
+        if self.inventory.volumes[key].lost:
+            return "lost"
+        return "new" if self.pins[key].state is State.AWAITING_DUMP else "live"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreStep:
+    volume: str
+    node: str
+    snapshot: Snapshot | None  # None: it starts empty
+    replaces: _Condition
+
+
+@dataclass(slots=True)
+class RestorePlan:
+    steps: list[RestoreStep] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def is_selected(key: str, name: str | None) -> bool:
+    """Whether a volume is the one named, or belongs to the project named."""
+    return name in (None, key, key.partition("/")[0])
+
+
+def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
+    """Raises NoBackup, UnclearChoice, ManorError."""
+    live_nodes = facts.inventory.live_nodes
+    if request.node is not None and request.node not in live_nodes:
+        raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")
+    snapshots = _matching_snapshots(request, facts)
+    sources = {snapshot.volume for snapshot in snapshots}
+    if request.snapshot is None:
+        project = request.name.partition("/")[0]
+        targets = [key for key in facts.pins if is_selected(key, request.target_of(request.name))]
+        sources |= {f"{project}/{key.partition('/')[2]}" for key in targets}
+    plan = RestorePlan()
+    chosen: dict[str, Snapshot | None] = {}
+    for source in _in_scope(sorted(sources), request, facts, plan):
+        own = [snapshot for snapshot in snapshots if snapshot.volume == source]
+        snapshot = _choose(source, own, request, facts, plan)
+        if snapshot is not None or _starts_empty(source, bool(own), request, facts, plan):
+            chosen[request.target_of(source)] = snapshot
+    if not chosen:
+        raise NoBackup(f"no backup of `{request.name}` matches")
+    for key, node in sorted(_place(chosen, request, facts).items()):
+        snapshot = chosen[key]
+        plan.steps.append(RestoreStep(volume=key, node=node, snapshot=snapshot, replaces=facts.condition(key)))
+        if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
+            source = snapshot.volume.partition("/")[0]
+            plan.warnings.append(f"database users in the backup come into {key} with the passwords of {source}")
+    return plan
+
+
+def _matching_snapshots(request: RestoreRequest, facts: ClusterFacts) -> list[Snapshot]:
+    snapshots = [snapshot for snapshot in facts.snapshots if is_selected(snapshot.volume, request.name)]
+    if request.from_cluster is not None:
+        wanted = facts.id if request.from_cluster == THIS_CLUSTER else request.from_cluster
+        snapshots = [snapshot for snapshot in snapshots if wanted in (snapshot.cluster, snapshot.cluster[:8])]
+    if request.snapshot is not None:
+        snapshots = [snapshot for snapshot in snapshots if snapshot.id.startswith(request.snapshot)]
+        if len({snapshot.id for snapshot in snapshots}) > 1:
+            raise UnclearChoice(f"several snapshots begin with `{request.snapshot}`; see `manor backup list`")
+    return snapshots
+
+
+def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan) -> list[str]:
+    """A command that is meant for a dead node must not reset the volumes on the others, also when it is repeated."""
+    targets = {source: request.target_of(source) for source in sources}
+    live = [key for key in targets.values() if facts.condition(key) == "live"]
+    lost = [key for key in targets.values() if facts.condition(key) == "lost"]
+    if request.scope == "all":
+        return sources
+    if request.scope is None and request.node is None:
+        if live and lost:
+            raise UnclearChoice(
+                f"lost: {', '.join(lost)}; intact: {', '.join(live)}; "
+                "add --lost to restore only what is lost, or --all to set back the whole project"
+            )
+        return sources
+    is_copy = request.target_of(request.name) != request.name
+    is_deliberate = is_copy or request.at is not None or request.snapshot is not None
+    is_in_place = not lost and all(facts.pins[key].host == request.node for key in live)
+    if request.scope is None and is_deliberate and is_in_place:
+        return sources
+    if live and not lost:
+        raise UnclearChoice(
+            f"nothing of {request.target_of(request.name)} is lost, so nothing was changed; to replace live data, "
+            "leave out --node and --lost (a node that has just failed counts as dead after 15 s)"
+        )
+    plan.warnings += [f"{key} is intact on {facts.pins[key].host}, and is left as it is" for key in live]
+    return [source for source in sources if not lost or targets[source] in lost]
+
+
+def _choose(
+    source: str, snapshots: list[Snapshot], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
+) -> Snapshot | None:
+    if request.snapshot is not None:
+        return snapshots[0]
+    if source in facts.excluded and source != request.name:
+        snapshots = [snapshot for snapshot in snapshots if snapshot.method == STORED]
+    choice = history.choose(snapshots, facts.id, facts.pins.get(source), request.at, facts.now)
+    plan.warnings += choice.warnings
+    return choice.snapshot
+
+
+def _starts_empty(
+    source: str, has_backups: bool, request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
+) -> bool:
+    """Decide about a volume for which no backup was chosen."""
+    key = request.target_of(source)
+    lack = f"{source} has no backup{'' if request.at is None else ' that old'}"
+    is_excluded = source in facts.excluded
+    if facts.condition(key) == "lost" and facts.inventory.volumes[key].users:
+        if is_excluded or request.allow_empty or not (facts.pins[key].has_existed or facts.pins[key].restored):
+            return True
+        raise UnclearChoice(
+            f"{lack}, and is lost; fill it with `manor volumes load {key} SOURCE --node NODE`, "
+            "or start it empty with --allow-empty"
+        )
+    if not is_excluded:
+        plan.warnings.append(f"{lack}, and is left as it is")
+    elif has_backups:
+        plan.warnings.append(f"{source} is no longer backed up, and is left as it is; name it to restore it")
+    return False
+
+
+def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts: ClusterFacts) -> dict[str, str]:
+    """A live volume stays on its node. The others join those that they shared a node with."""
+    live_nodes = facts.inventory.live_nodes
+    usable = live_nodes - set(facts.draining) or live_nodes
+    nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
+    origins = {key: snapshot.node for key, snapshot in chosen.items() if snapshot is not None}
+    successors = {origins[key]: node for key, node in nodes.items() if key in origins}
+    for key in chosen:
+        if key not in nodes:
+            origin = facts.pins[key].host if key in facts.pins else origins[key]
+            default = successors.get(origin, origin if origin in usable else min(usable))
+            nodes[key] = request.node or _node_of_siblings(key, facts) or default
+    return nodes
+
+
+def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
+    """That of a live volume which one of its services mounts too."""
+    volumes = facts.inventory.volumes
+    users = set(volumes[key].users) if key in volumes else set()
+    siblings = (name for name, volume in volumes.items() if users.intersection(volume.users))
+    return next((volumes[name].node for name in siblings if facts.condition(name) == "live"), None)
+
+
+def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -> str:
+    """One paragraph of the plan, as the command prints it."""
+    snapshot = step.snapshot
+    if snapshot is None:
+        return f"{step.volume} on {step.node}\n  starts empty: it is lost, and has no backup"
+    place = f"stored on {snapshot.node}" if snapshot.method == STORED else "off-site"
+    if snapshot.cluster != facts.id:
+        place += f", cluster {snapshot.cluster[:8]}"
+    age = span_ms(max(0, facts.now - snapshot.time))
+    is_own = snapshot.volume == step.volume and snapshot.cluster == facts.id
+    loss = f"the writes of the last {age} are given up" if is_own else "all of its content is given up"
+    if step.replaces == "new":
+        replaces = "nothing"
+    else:
+        replaces = f"the {step.replaces} copy on {facts.pins[step.volume].host}; {loss}"
+    fit = "unknown" if space is None else f"needs {format_size(space.needed)}, {format_size(space.available)} available"
+    return (
+        f"{step.volume} on {step.node}\n"
+        f"  from:     {short_id(snapshot)} of {snapshot.volume}, {format_time(snapshot.time)} ({place})\n"
+        f"  replaces: {replaces}\n"
+        f"  space:    {fit}"
+    )

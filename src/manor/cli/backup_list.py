@@ -1,0 +1,124 @@
+"""`manor backup list` and `manor backup remove`: off-site backups together with those stored on nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.backup import history
+from manor.backup.config import NOT_ENABLED
+from manor.backup.history import THIS_CLUSTER, format_time, short_id
+from manor.backup.model import STORED, Snapshot
+from manor.backup.protocol import Request
+from manor.backup.restore_plan import is_selected
+from manor.cli.backup_nodes import BackupNodes
+from manor.cli.confirmation import confirm
+from manor.cli.runner import Context
+from manor.config.errors import ManorError
+from manor.verwalter.backup_status import VolumeBackupStatus
+from manor.volumes.pin import VolumePin
+from manor.volumes.space import format_size
+
+_HEADER = ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER", "SIZE", "PLACE", "DRILL", "NOTE")
+
+
+def list_backups(context: Context, nodes: BackupNodes) -> None:
+    options = context.options
+    name = options.name or options.project_name
+    listing = nodes.list_all(name, stored_only=options.stored)
+    if not (listing.id or listing.snapshots or options.stored):
+        raise ManorError(NOT_ENABLED)
+    pins = nodes.transfer.pins()
+    statuses = _fetch_statuses(context, nodes, name)
+    documents, rows = [], []
+    for copies in _traced(listing.snapshots, listing.id, pins):
+        snapshot = copies[0]
+        is_own = snapshot.cluster == listing.id
+        is_stored = snapshot.method == STORED
+        place = ",".join(sorted(copy.node for copy in copies)) if is_stored else "off-site"
+        drill = _drill_result(snapshot, statuses.get(snapshot.volume))
+        document = msgspec.to_builtins(replace(snapshot, cluster="") if is_stored else snapshot)
+        if is_stored == options.stored or options.all:  # programs expect the ids of one kind
+            documents.append(document | {"place": place, "drill": drill})
+        rows.append([
+            snapshot.volume, format_time(snapshot.time), snapshot.method, short_id(snapshot),
+            THIS_CLUSTER if is_own else snapshot.cluster[:8], format_size(snapshot.size), place, drill or "-",
+            _note(snapshot, pins.get(snapshot.volume), is_own=is_own),
+        ])  # fmt: skip
+    context.print_listing(documents, _HEADER, rows)
+    for key, status in statuses.items():
+        for text in _failures(key, status):
+            context.warn(text)
+
+
+def _traced(snapshots: Sequence[Snapshot], cluster: str, pins: Mapping[str, VolumePin]) -> list[list[Snapshot]]:
+    """Each backup with its copies on other nodes, oldest first."""
+    copies: dict[tuple[int, str, str], list[Snapshot]] = {}
+    by_volume = sorted(snapshots, key=lambda snapshot: snapshot.volume)
+    for key, group in groupby(by_volume, lambda snapshot: snapshot.volume):
+        for snapshot in history.trace(list(group), cluster, pins.get(key)):
+            copies.setdefault((snapshot.time, key, snapshot.id), []).append(snapshot)
+    return [copies[identity] for identity in sorted(copies)]
+
+
+def _note(snapshot: Snapshot, pin: VolumePin | None, *, is_own: bool) -> str:
+    if snapshot.stale:
+        return f"stale copy on {snapshot.node}"
+    is_deleted = is_own and (pin is None or pin.id not in ("", snapshot.volume_id))
+    return "deleted volume" if is_deleted else ""
+
+
+def _drill_result(snapshot: Snapshot, status: VolumeBackupStatus | None) -> str | None:
+    if status is None:
+        return None
+    if status.drill is not None and status.drill.failed and status.drilled == snapshot.id:
+        return "failed"
+    return "passed" if status.verified == snapshot.id else None
+
+
+def _fetch_statuses(context: Context, nodes: BackupNodes, name: str | None) -> dict[str, VolumeBackupStatus]:
+    inventory = nodes.inventory()
+    homes = {key: volume.node for key, volume in inventory.volumes.items() if is_selected(key, name)}
+    found: dict[str, VolumeBackupStatus] = {}
+    for node in sorted(inventory.live_nodes.intersection(homes.values())):
+        try:
+            statuses = nodes.call(node, Request(operation="status")).status.volumes
+        except ManorError as error:
+            context.warn(f"the results of {node} are missing: {error}")
+        else:
+            found |= {key: status for key, status in statuses.items() if homes.get(key) == node}
+    return found
+
+
+def _failures(key: str, status: VolumeBackupStatus) -> Iterator[str]:
+    if status.failure:
+        yield f"the last backup of {key} failed: {status.failure.text}"
+    if status.drill and status.drill.failed:
+        yield f"the last drill of {key} failed: {status.drill.text}"
+    if status.retention_failure:
+        yield f"old backups of {key} cannot be deleted: {status.retention_failure.text}"
+    if status.load_failure:
+        yield f"the dump of {key} cannot be loaded: {status.load_failure.text}"
+
+
+def remove_backups(context: Context, nodes: BackupNodes) -> None:
+    options = context.options
+    snapshots = nodes.list_all(options.name, on_all_nodes=True).snapshots
+    doomed = []
+    for id in dict.fromkeys(options.ids):
+        found = [snapshot for snapshot in snapshots if id in (snapshot.id, short_id(snapshot))]
+        if not found:
+            raise ManorError(f"{options.name} has no backup `{id}`; see `manor backup list`")
+        if len({snapshot.volume for snapshot in found}) > 1:
+            raise ManorError(f"several volumes have a backup `{id}`; name one as PROJECT/VOLUME")
+        print(f"{found[0].volume}: {id} of {format_time(found[0].time)}")
+        doomed += found
+    if not options.yes:
+        confirm(refusal="this deletes these backups for good; confirm it with --yes")
+    for snapshot in doomed:
+        node = snapshot.node if snapshot.method == STORED else nodes.nearest()
+        nodes.call(node, Request(operation="remove", snapshot=snapshot))
+    print("deleted")

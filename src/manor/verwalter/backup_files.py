@@ -1,0 +1,39 @@
+"""The files of `backup_store.py`: which volume each is of, and which ones retention deletes.
+
+The volume id of `SANDBOX/VOLUME/FILE` is in `SANDBOX/.ids/VOLUME/FILE`, unless the volume has none.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from manor.kernel.files import write_whole
+
+
+def _id_file(backup: Path) -> Path:
+    return backup.parent.parent / ".ids" / backup.parent.name / backup.name
+
+
+def record_volume_id(backup: Path, volume_id: str) -> None:
+    if volume_id:
+        _id_file(backup).parent.mkdir(parents=True, exist_ok=True)
+        write_whole(_id_file(backup), volume_id.encode(), durable=True)
+
+
+def read_volume_id(backup: Path) -> str:
+    try:
+        return _id_file(backup).read_text(errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+def expire_files(newest: Path, keep: int) -> None:
+    """Keep `keep` backups, and the last one of each earlier volume of this name."""
+    older = sorted(set(newest.parent.glob("[0-9]*")) - {newest}, reverse=True)
+    covered = {read_volume_id(newest)}
+    for count, backup in enumerate(older, start=2):
+        volume_id = read_volume_id(backup)
+        if count > keep and volume_id in covered:
+            backup.unlink()
+            _id_file(backup).unlink(missing_ok=True)
+        covered.add(volume_id)

@@ -1,0 +1,53 @@
+"""Tell lithos and the backup daemon which volumes this node has; see `manor.volumes.presence`."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel.files import write_whole
+from manor.verwalter.errors import Errors
+from manor.verwalter.schedule import Envelope
+from manor.volumes.pin import read_pins
+from manor.volumes.presence import OWN_VOLUMES_FILE, OwnVolumes
+
+_RETRY_S: Final = 1.0
+
+
+class OwnVolumesWriter:
+    """Keeps STORAGE_DIR/volumes.json current. The file must survive a power loss, so it is flushed."""
+
+    def __init__(self, storage_dir: Path, hostname: str, errors: Errors) -> None:
+        self._path = storage_dir / OWN_VOLUMES_FILE
+        self._hostname = hostname
+        self._errors = errors
+        self._wanted: OwnVolumes | None = None
+        self._changed = asyncio.Event()
+
+    def want(self, envelope: Envelope) -> None:
+        """Take the schedule that is now in force."""
+        try:
+            pins = read_pins(envelope.data)
+        except msgspec.ValidationError:  # a custom scheduler's state
+            pins = {}
+        existing = [key for key, pin in pins.items() if pin.host == self._hostname and pin.has_existed]
+        wanted = OwnVolumes(node=self._hostname, existing=sorted(existing))
+        if wanted != self._wanted:
+            self._wanted = wanted
+            self._changed.set()
+
+    async def run(self) -> None:
+        """Write each change, until cancelled."""
+        while await self._changed.wait():
+            self._changed.clear()
+            try:
+                await asyncio.to_thread(write_whole, self._path, msgspec.json.encode(self._wanted), durable=True)
+            except OSError as error:
+                self._errors.set("disk", f"{self._path}: {error.strerror}", "volumes")
+                await asyncio.sleep(_RETRY_S)
+                self._changed.set()
+            else:
+                self._errors.set("disk", None, "volumes")

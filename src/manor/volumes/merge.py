@@ -1,0 +1,36 @@
+"""Choose among the pins that the schedules of several leaders have for one volume."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from manor.volumes.pin import State, VolumePin
+
+
+def merge_pins(tables: Iterable[Mapping[str, VolumePin]], deleted: Mapping[str, int]) -> dict[str, VolumePin]:
+    """`tables` are newest first. `deleted` has the generation in which a volume was deleted."""
+    candidates: dict[str, list[VolumePin]] = {}
+    for table in tables:
+        for key, pin in table.items():
+            if pin.generation >= deleted.get(key, 0):
+                candidates.setdefault(key, []).append(pin)
+    return {key: _latest(pins) for key, pins in sorted(candidates.items())}
+
+
+def _latest(pins: Sequence[VolumePin]) -> VolumePin:
+    """If two leaders have each begun a generation, the later leader's counts, and is raised above the other."""
+    pins = [pin for pin in pins if pin.state is not State.CHOSEN] or pins
+    last_epoch = max(pin.epoch for pin in pins)
+    current = [pin for pin in pins if pin.epoch in (0, last_epoch)]  # an older release records no epoch
+    winner = max(current, key=lambda pin: (pin.generation, pin.has_existed, pin.host))
+    outvoted = max((pin.generation for pin in pins if pin.host != winner.host), default=-1)
+    return winner if outvoted < winner.generation else replace(winner, ts=outvoted + 1)
+
+
+def record_epoch(pins: dict[str, VolumePin], before: Mapping[str, VolumePin], epoch: int) -> None:
+    """Mark the generations that a round has begun with its leader's epoch."""
+    for key, pin in pins.items():
+        if key not in before or before[key].generation != pin.generation:
+            pins[key] = replace(pin, epoch=max(epoch, pin.epoch))

@@ -1,0 +1,105 @@
+"""The cluster's record of one named volume, and how to read it from a schedule. Times are ms since 1970."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Any
+
+import msgspec
+
+
+class State(StrEnum):
+    CHOSEN = "chosen"  # it has a node, but no majority has stored that
+    RESERVED = "reserved"  # its first user creates it
+    AWAITING_DUMP = "awaiting_dump"  # its node creates it from a dump, once its service is deployed
+    ARRIVING = "arriving"  # data was put on its node, which has not reported it yet
+    PRESENT = "present"  # its node has reported it
+
+
+class _Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A part of the schedule."""
+
+
+class VolumeLock(_Record, frozen=True, kw_only=True):
+    """A lease that keeps a volume's users stopped. If its holder dies, it expires and they start again."""
+
+    id: str
+    reason: str
+    until_ts: int
+    stopped: bool = False  # the node reports none of them any more
+
+
+class StoredBackup(_Record, frozen=True, kw_only=True):
+    ts: int
+    file: str
+    hosts: list[str]
+
+
+class OffSiteBackup(_Record, frozen=True, kw_only=True):
+    """A volume's newest backup in the repository."""
+
+    ts: int
+    volume_id: str = ""
+    drill_passed: bool | None = None  # the volume's last drill, which may have used an earlier backup
+
+
+class VolumePin(_Record, frozen=True, kw_only=True):
+    """The identity, node and state of a named volume.
+
+    The state is stored as four flags, which every release reads: an older leader discards all pins if it meets an
+    unknown enum value. It also drops the fields from `id` on, so their defaults mean "unknown".
+    """
+
+    host: str
+    ts: int  # see `generation`
+    confirmed: bool = False
+    stored_by: list[str] = []  # while it is CHOSEN: the nodes that have stored the choice
+    exists: bool = False
+    arriving: bool = False
+    awaits_dump: bool = False
+    empty_on: list[str] = []  # nodes that had no copy after the last possible write
+    lock: VolumeLock | None = None
+    backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
+    id: str = ""  # new at each creation; empty if an older release created it
+    epoch: int = 0  # of the leader that began this generation
+    restored: bool = False  # an operator has put data into it
+    off_site: OffSiteBackup | None = None
+
+    @property
+    def generation(self) -> int:
+        """Rises at each creation, move, restore and promotion under this name, whatever the clocks say.
+
+        It is a hybrid logical clock: the time of the change, or one more than before if that is greater. Unlike a
+        counter, it survives an older leader and the loss of the newest schedules.
+        """
+        return self.ts
+
+    @property
+    def state(self) -> State:
+        if self.exists:
+            return State.PRESENT
+        if not self.confirmed:
+            return State.CHOSEN
+        if self.awaits_dump:
+            return State.AWAITING_DUMP
+        return State.ARRIVING if self.arriving else State.RESERVED
+
+    @property
+    def has_existed(self) -> bool:
+        """If so, no start may create it."""
+        return self.state in (State.ARRIVING, State.PRESENT)
+
+
+def read_pins(schedule: object) -> dict[str, VolumePin]:
+    """The pins in a schedule, by `SANDBOX/NAME`. Raises msgspec.ValidationError for a custom scheduler's own data."""
+    part = schedule
+    for name in ("state", "_cluster", "volumes"):
+        part = part.get(name) if isinstance(part, Mapping) else None
+    return msgspec.convert(part or {}, dict[str, VolumePin])
+
+
+def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:
+    """The volumes that roles list in `no-backup`, as `SANDBOX/NAME`."""
+    roles = (schedule.get("roles") or {}).values()
+    return {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}

@@ -1,0 +1,57 @@
+"""What a node knows about its volumes at boot, before it has a leader: which ones exist, and which disks hold them.
+
+Both records are outside the volumes' own disk. Without them, a service would start on a new, empty directory when that
+disk is not mounted, or on an old copy that the mount has been hiding.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.kernel.files import write_whole
+from manor.kernel.mounts import read_mounts
+
+OWN_VOLUMES_FILE: Final = "volumes.json"  # beside the service map
+
+
+class DiskNotMounted(ManorError):
+    """A path is below a mount point that used to have volumes, and nothing is mounted there."""
+
+
+class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
+    """verwalter writes this from the schedule."""
+
+    node: str = ""  # this machine's name in the cluster
+    existing: list[str] = []  # `SANDBOX/NAME`; no start may create these
+
+
+def read_own_volumes(path: Path) -> OwnVolumes:
+    """Empty without verwalter. Raises OSError."""
+    try:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
+            return msgspec.json.decode(file.read(os.fstat(file.fileno()).st_size), type=OwnVolumes)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return OwnVolumes()
+
+
+def require_disk(volume: Path, records: Path) -> None:
+    """Check that the disks above a volume are mounted, and remember them in `records`. Raises DiskNotMounted."""
+    mounted = {mount.target for mount in read_mounts()}
+    real = Path(os.path.realpath(volume))
+    for directory in (real, *real.parents[:-1]):
+        record = records / str(directory).lstrip("/").replace("%", "%25").replace("/", "%2F")
+        is_known = os.path.exists(record)
+        if str(directory) in mounted and not is_known:
+            with contextlib.suppress(OSError):  # a full or read-only root disk must not stop a database
+                records.mkdir(parents=True, exist_ok=True)
+                write_whole(record, b"", durable=True)
+        elif is_known and str(directory) not in mounted:
+            raise DiskNotMounted(
+                f"the disk at {directory} is not mounted; mount it, or if it is gone for good, delete {record}"
+            )

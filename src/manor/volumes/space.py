@@ -1,0 +1,39 @@
+"""Whether new content fits on a node, beside what its services are writing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+
+_RESERVE_MAX: Final = 1 << 30
+_RESERVE_SHARE: Final = 0.05
+
+
+class Space(msgspec.Struct, frozen=True, kw_only=True):
+    """In bytes."""
+
+    needed: int = 0
+    available: int = 0
+
+
+def available_bytes(free: int, total: int) -> int:
+    return max(0, free - min(_RESERVE_MAX, int(total * _RESERVE_SHARE)))
+
+
+def require_space(node: str, spaces: Sequence[Space]) -> None:
+    """Check the volumes of one project, which share a file system. Raises ManorError."""
+    needed = sum(space.needed for space in spaces)
+    available = min((space.available for space in spaces), default=0)
+    if needed > available:
+        raise ManorError(
+            f"{node} needs {format_size(needed)} for the new copy, and has {format_size(available)} available; "
+            "free some space there, or use another node"
+        )
+
+
+def format_size(size: int | None) -> str:
+    return "-" if size is None else f"{size / 2**20:,.1f} MiB"

@@ -1,0 +1,75 @@
+"""The life of a volume, as one table.
+
+- No event leads from a state with data to one in which a start creates the volume. Only deleting the pin does.
+- An event that changes the node or the content begins a new generation. The id stays.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from enum import Enum, auto
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.volumes.pin import State, VolumePin
+
+
+class Event(Enum):
+    STORED = auto()  # by a majority
+    REPORTED = auto()  # by its node
+    NODE_FAILED = auto()  # if that returns without the data, it is a loss
+    DUMP_KEPT = auto()
+    MOVED = auto()  # with whatever data it had
+    FILLED = auto()  # by a restore or a load
+    ADOPTED = auto()  # a copy that a node reports becomes the live one
+
+
+# An event changes nothing in the states that its row lacks.
+TRANSITIONS: Final[dict[Event, dict[State, State]]] = {
+    Event.STORED: {State.CHOSEN: State.RESERVED},
+    Event.REPORTED: dict.fromkeys(State, State.PRESENT),
+    Event.NODE_FAILED: {State.ARRIVING: State.PRESENT},
+    Event.DUMP_KEPT: {State.RESERVED: State.AWAITING_DUMP},
+    Event.MOVED: {
+        State.CHOSEN: State.RESERVED,
+        State.RESERVED: State.RESERVED,
+        State.AWAITING_DUMP: State.AWAITING_DUMP,
+        State.ARRIVING: State.ARRIVING,
+        State.PRESENT: State.ARRIVING,
+    },
+    Event.FILLED: dict.fromkeys(State, State.ARRIVING),
+    Event.ADOPTED: dict.fromkeys(State, State.PRESENT),
+}
+
+
+def create(key: str, host: str, now: int, deleted_at: int = 0) -> VolumePin:
+    """A new volume. `deleted_at` is the generation in which the last one of this name was deleted."""
+    generation = max(now, deleted_at + 1)
+    id = hashlib.blake2b(f"{key} {host} {generation}".encode(), digest_size=4).hexdigest()
+    return VolumePin(host=host, ts=generation, id=id)
+
+
+def advance(pin: VolumePin, event: Event) -> VolumePin:
+    """Apply an event within the present generation."""
+    state = TRANSITIONS[event].get(pin.state)
+    if state is None:
+        return pin
+    return replace(
+        pin,
+        confirmed=True,
+        stored_by=[],
+        exists=state is State.PRESENT,
+        arriving=state is State.ARRIVING,
+        awaits_dump=state is State.AWAITING_DUMP,
+        restored=pin.restored or event in (Event.FILLED, Event.DUMP_KEPT),
+    )
+
+
+def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> VolumePin:
+    """Apply MOVED, FILLED or ADOPTED. Every copy but that on `host` is stale from now on."""
+    return replace(advance(pin, event), host=host, ts=next_generation(pin, now), empty_on=[])
+
+
+def next_generation(pin: VolumePin, now: int) -> int:
+    return max(now, pin.generation + 1)

@@ -1,0 +1,202 @@
+"""Which backup replaces which volume, and which backups expire."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from manor.backup.history import UnclearChoice, expired
+from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot
+from manor.backup.restore_plan import ClusterFacts, NoBackup, RestoreRequest, describe_step, plan_restore
+from manor.cli import backup
+from manor.cli.backup_restore import parse_time
+from manor.config.errors import ManorError
+from manor.verwalter.backup_files import expire_files, record_volume_id
+from manor.verwalter.projects.volumes import Inventory, VolumeInfo
+from manor.volumes.pin import VolumePin
+from manor.volumes.space import Space, available_bytes, require_space
+
+HOUR = 3_600_000
+DATA, CACHE = "shop/data", "shop/cache"
+
+
+def pin(host="a", hour=1, id="first"):
+    return VolumePin(host=host, ts=hour * HOUR, confirmed=True, exists=True, id=id)
+
+
+def taken(hour, of=None, **fields):
+    of = of or pin()
+    known = {"volume": DATA, "cluster": "own", "method": "paused", "volume_id": of.id, "generation": of.generation}
+    return Snapshot(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, **known | fields)
+
+
+def facts(snapshots, pins, now=50 * HOUR, **more):
+    """The nodes `a` and `b` are alive."""
+    volumes = {key: VolumeInfo(key, pin.host, users=[key], lost=pin.host == "dead") for key, pin in pins.items()}
+    inventory = Inventory(volumes, {"a", "b"})
+    return ClusterFacts(id="own", now=now, snapshots=snapshots, pins=pins, inventory=inventory, **more)
+
+
+def plan(cluster, name="shop", **options):
+    return plan_restore(RestoreRequest(name=name, **options), cluster)
+
+
+def steps(cluster, name="shop", **options):
+    return {
+        step.volume: (step.snapshot and step.snapshot.id, step.node) for step in plan(cluster, name, **options).steps
+    }
+
+
+def test_after_the_death_of_a_node_only_its_volumes_are_restored_and_only_once():
+    snapshots = [taken(2, pin("b")), taken(2, pin("dead"), volume=CACHE)]
+    cluster = facts(snapshots, {DATA: pin("b"), CACHE: pin("dead")})
+    assert steps(cluster, node="b") == {CACHE: ("dead2", "b")}
+    assert steps(cluster, scope="lost") == {CACHE: ("dead2", "a")}
+    assert steps(cluster, scope="all").keys() == {DATA, CACHE}
+    with pytest.raises(UnclearChoice, match=r"lost: shop/cache; intact: shop/data; add --lost"):
+        plan(cluster)
+    recovered = facts(snapshots, {DATA: pin("b"), CACHE: pin("b", 3)})
+    for options in ({"node": "b"}, {"scope": "lost"}, {"name": CACHE, "node": "b"}):
+        with pytest.raises(UnclearChoice, match="is lost, so nothing was changed"):
+            plan(recovered, **options)
+
+
+def test_a_lost_volume_starts_empty_only_if_it_is_excluded_or_that_is_allowed():
+    snapshots, pins = [taken(2, pin("dead"))], {DATA: pin("dead"), CACHE: pin("dead")}
+    expected = {DATA: ("dead2", "b"), CACHE: (None, "b")}
+    assert steps(facts(snapshots, pins, excluded=[CACHE], draining=["a"])) == expected
+    assert steps(facts(snapshots, pins), node="b", allow_empty=True) == expected
+    with pytest.raises(UnclearChoice, match=r"shop/cache has no backup.*--allow-empty"):
+        plan(facts(snapshots, pins))
+
+
+def test_a_project_is_restored_without_outdated_backups_and_names_what_it_leaves():
+    cluster = facts(
+        [taken(2, volume=CACHE), taken(9)], dict.fromkeys([DATA, CACHE, "shop/new"], pin()), excluded=[CACHE]
+    )
+    assert steps(cluster) == {DATA: ("a9", "a")}
+    left = [warning.partition(",")[0] for warning in plan(cluster).warnings]
+    assert left == ["shop/cache is no longer backed up", "shop/new has no backup"]
+    assert steps(cluster, CACHE) == {CACHE: ("a2", "a")}
+    with pytest.raises(NoBackup):
+        plan(cluster, at=HOUR)
+
+
+@pytest.mark.parametrize("recorded", [{}, {"generation": 0, "volume_id": ""}], ids=["current", "older node"])
+def test_the_backups_of_a_stale_copy_are_not_chosen(recorded):
+    live = pin("b", 3)
+    snapshots = [taken(2), taken(5, **recorded)]
+    assert steps(facts(snapshots, {DATA: live})) == {DATA: ("a2", "b")}
+    cluster = facts([*snapshots, taken(4, live)], {DATA: live})
+    assert steps(cluster) == steps(cluster, at=9 * HOUR) == {DATA: ("b4", "b")}
+    assert "stale copy on a is passed over; `--snapshot a5`" in plan(cluster).warnings[0]
+    assert steps(cluster, snapshot="a5") == {DATA: ("a5", "b")}
+
+
+def test_a_new_cluster_goes_by_the_generations_of_the_lost_one_although_a_clock_was_behind():
+    snapshots = [taken(8, cluster="old"), taken(4, pin("b", 9), cluster="old"), taken(12, cluster="old")]
+    assert steps(facts(snapshots, {})) == {DATA: ("b4", "b")}
+
+
+def test_the_newer_of_an_off_site_and_a_stored_backup_is_used():
+    stored = taken(4, pin("b"), method=STORED, generation=0)
+    assert steps(facts([taken(2), stored], {DATA: pin()})) == {DATA: ("b4", "a")}
+    assert steps(facts([taken(5), stored], {DATA: pin()})) == {DATA: ("a5", "a")}
+
+
+def test_the_operator_chooses_between_a_deleted_volume_and_its_successor():
+    again = pin("a", 3, "second")
+    assert steps(facts([taken(2)], {DATA: again})) == {DATA: ("a2", "a")}
+    snapshots = [taken(2), taken(4, again)]
+    cluster = facts(snapshots, {DATA: again})
+    with pytest.raises(UnclearChoice) as refusal:
+        plan(cluster)
+    offered = map(parse_time, re.findall("`--at (.*?)`", str(refusal.value)))
+    assert [steps(cluster, at=at)[DATA][0] for at in offered] == ["a2", "a4"]
+    assert steps(facts(snapshots, {DATA: again}, now=2 * RECOVERY_WITHIN_MS))[DATA][0] == "a4"
+    assert steps(facts([*snapshots, taken(6, again, restored=True)], {DATA: again}))[DATA][0] == "a6"
+
+
+def test_the_command_does_not_guess_between_clusters_or_snapshots():
+    cluster = facts([taken(10, cluster="old"), taken(11, cluster="trial", restored=True)], {})
+    with pytest.raises(UnclearChoice, match="by the clusters old, trial"):
+        plan(cluster)
+    with pytest.raises(UnclearChoice, match="several snapshots"):
+        plan(cluster, snapshot="a1")
+    assert steps(cluster, from_cluster="old") == steps(cluster, snapshot="a10") == {DATA: ("a10", "a")}
+    cluster = facts([taken(2, cluster="old"), taken(4, since=3 * HOUR)], {DATA: pin()})
+    assert steps(cluster)[DATA][0] == "a2" and "passed over" in plan(cluster).warnings[0]
+    assert steps(cluster, from_cluster="this")[DATA][0] == "a4"
+
+
+@pytest.mark.parametrize("rehearsed", [False, True])
+def test_a_migration_does_not_miss_the_final_backup_of_the_old_cluster(rehearsed):
+    snapshots = [taken(4, pin("b", 3), since=3 * HOUR, restored=rehearsed), taken(5, cluster="old")]
+    with pytest.raises(UnclearChoice, match=r"old, this.*--from-cluster"):
+        plan(facts(snapshots, {DATA: pin("b", 3)}))
+    snapshots.append(taken(7, pin("b", 6), since=3 * HOUR, restored=True))
+    assert steps(facts(snapshots, {DATA: pin("b", 6)}))[DATA][0] == "b7"
+
+
+def test_the_plan_says_what_is_given_up_and_whose_passwords_apply():
+    cluster = facts([taken(45)], {DATA: pin(), "staging/data": pin("b")})
+    text = describe_step(plan(cluster).steps[0], cluster, Space(needed=3 << 20, available=9 << 20))
+    assert "the live copy on a; the writes of the last 5h are given up" in text and "needs 3.0 MiB" in text
+    assert steps(cluster, into="staging", node="b") == {"staging/data": ("a45", "b")}
+    assert "with the passwords of shop" in plan(cluster, into="staging").warnings[0]
+
+
+def test_the_volumes_of_a_node_must_fit_together_and_leave_a_reserve():
+    space = Space(needed=48, available=available_bytes(free=100, total=200))
+    require_space("a", [space])
+    with pytest.raises(ManorError, match="a needs"):
+        require_space("a", [space, space])
+
+
+@pytest.mark.parametrize("way", ["variable", ".env", "name", "none"])
+def test_a_shell_that_is_switched_to_staging_does_not_overwrite_production(tmp_path, monkeypatch, capsys, way):
+    restores = []
+    monkeypatch.setattr(backup, "_nodes", lambda _: None)
+    monkeypatch.setattr(backup, "restore", lambda _nodes, _name, options: restores.append(options.project_name))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("name: ${STAGE:-blog}\nservices: {db: {image: db}}\n")
+    (tmp_path / ".env").write_text("COMPOSE_PROJECT_NAME=staging\n" * (way == ".env"))
+    monkeypatch.setenv({"variable": "COMPOSE_PROJECT_NAME", "name": "STAGE"}.get(way, "UNUSED"), "staging")
+    assert backup.main(["restore", "shop"]) == (way != "none")
+    assert ("`-p staging`" in capsys.readouterr().err) == (way != "none")
+    assert backup.main(["restore", "shop", "-p", "staging"]) == 0
+    assert restores == [None] * (way == "none") + ["staging"]
+
+
+def kept(snapshots, of, **keep):
+    unwanted = expired(snapshots, "own", of, keep)
+    return [snapshot.id for snapshot in snapshots if snapshot.id not in unwanted]
+
+
+def test_retention_keeps_the_last_backup_of_each_period():
+    snapshots = [taken(hour) for hour in range(6, 24 * 6, 6)]  # from a Thursday to a Tuesday
+    assert kept(snapshots, pin(), last=2, daily=2, weekly=2) == ["a90", "a114", "a132", "a138"]
+    assert kept([replace(snapshot, cluster="other") for snapshot in snapshots[:2]], pin()) == ["a6", "a12"]
+
+
+def test_neither_a_stale_copy_nor_a_new_volume_nor_a_mistaken_restore_expires_the_good_backup():
+    live, again = pin("b", 3), pin("a", 3, "second")
+    snapshots = [taken(2), taken(4, live), taken(5), taken(6)]
+    assert kept(snapshots, pin()) == kept(snapshots, live) == ["a2", "b4", "a6"]
+    assert kept([taken(2), taken(4, again), taken(9000, again)], again) == ["a2", "a9000"]
+    assert kept([taken(2), taken(4, live), taken(5, live)], live) == ["a2", "b5"]
+    assert kept([taken(2), taken(9000, live)], live) == ["b9000"]
+
+
+def test_the_backups_of_an_older_release_expire_with_those_of_the_same_volume():
+    adopted = pin(id="")
+    assert kept([taken(2, adopted, generation=0), taken(3, adopted)], adopted) == ["a3"]
+
+
+def test_the_last_stored_backup_of_a_deleted_volume_stays(tmp_path):
+    (directory := tmp_path / DATA).mkdir(parents=True)
+    for number, volume_id in enumerate(["", "", "first", "first", "second", "second", "second"]):
+        (file := directory / f"{number}.dump").touch()
+        record_volume_id(file, volume_id)
+        expire_files(file, keep=2)
+    assert sorted(file.stem for file in directory.iterdir()) == ["1", "3", "5", "6"]
