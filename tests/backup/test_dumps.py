@@ -17,7 +17,7 @@ from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.verwalter.volume_files import Volume
 from tests.backup.places import ROOT
-from tests.backup.test_methods import config, drill_result, node, start_service  # noqa: F401
+from tests.backup.test_methods import SERVERS, config, drill_result, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import wait_until
@@ -126,7 +126,7 @@ def test_only_the_expected_errors_of_psql_pass():
 
 # As in the official images, a temporary server without a port runs an init script, and passes the health check.
 POSTGRES = """
-PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; chown app /data /wal; chmod 700 /data
+chown app /data /wal; chmod 700 /data
 if [ ! -s PG_VERSION ]; then
     gosu app initdb --no-sync --auth=trust --username=shop {options} /data
     gosu app pg_ctl -D /data -o "-c listen_addresses= -c fsync=off" start
@@ -153,20 +153,27 @@ fi
 exec gosu app mariadbd $options
 """
 PSQL, MYSQL = "psql -h 127.0.0.1 -U shop -Atc", "mariadb -ps3cret shop -Ne"
+VARIABLES = "POSTGRES_USER: shop, MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: s3cret"
 
 
 class Database:
-    def __init__(self, machine, node, request, start, client):  # noqa: F811
+    def __init__(self, machine, node, request, start, client, variables=VARIABLES, servers=None):  # noqa: F811
+        """`servers` names an environment in MANOR_TEST_SERVERS, whose programs replace Debian's."""
         self.machine, self.node, self.client = machine, node, client
         unpacked_packages()
         images = tempfile.TemporaryDirectory(dir=CACHE)
         request.addfinalizer(images.cleanup)
-        variables = "POSTGRES_USER: shop, MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: s3cret, SECRET:"
-        ready = "pg_isready" if client == PSQL else "mariadb-admin ping"
-        text = config(start, ready).replace("SECRET:", variables)
+        ready = "pg_isready" if "psql" in client else "mariadb-admin ping"
+        text = config(start, ready).replace("SECRET:", f"{variables}, SECRET:")
         text = text.replace("volumes: {", "volumes: { /wal: !Volume { name: wal },")
         programs = next(unpacked_packages().glob("usr/lib/postgresql/*/bin")).relative_to(unpacked_packages())
-        make_image(Path(images.name, "v1"), {"config/app.yaml": text.replace("/opt/mysql/bin", f"/{programs}")})
+        prefix = servers and Path(SERVERS, servers).resolve()
+        text = text.replace("/opt/mysql/bin", f"{prefix}/bin" if prefix else f"/{programs}")
+        make_image(Path(images.name, "v1"), {"config/app.yaml": text})
+        if prefix:
+            subprocess.run(
+                ["cp", "-al", "--parents", prefix.relative_to("/"), f"{images.name}/v1"], cwd="/", check=True
+            )
         (machine.images / "shop").symlink_to(images.name)
         declare(node)
         self.start()
@@ -179,6 +186,11 @@ class Database:
         done = self.run(f"{self.client} '{statement}'")
         assert done.returncode == 0, done.stderr
         return done.stdout.split()
+
+    def dump(self, command):
+        done = self.run(f"{command} > /wal/dump")
+        assert done.returncode == 0, done.stderr
+        return self.node.target("shop/wal").path.joinpath("dump").read_bytes()
 
     def start(self):
         start_service(self.machine)
@@ -222,13 +234,11 @@ def test_each_form_of_a_postgres_dump_is_loaded_or_refused(machine, node, reques
     database = Database(machine, node, request, POSTGRES.format(options=""), PSQL)
     database.query("insert into t values (1)")
     for form in ("pg_dump | gzip", "pg_dump -Fc", "pg_dump --clean", "pg_dump -C", "pg_dumpall --clean"):
-        dump = database.run(f"export PGUSER=shop; {form.removesuffix(' | gzip')} > /wal/dump")
-        assert dump.returncode == 0, dump.stderr
-        content = node.target("shop/wal").path.joinpath("dump").read_bytes()
+        content = database.dump(f"PGUSER=shop {form.removesuffix(' | gzip')}")
         database.query("delete from t")
         database.restore(store(node, gzip.compress(content) if "gzip" in form else content))
         assert database.query("select n from t order by n") == ["0", "1"], form
-    with pytest.raises(BackupFailed, match="psql failed at `create table t"):
+    with pytest.raises(BackupFailed, match="PostgreSQL failed at `create table t"):
         restore.stage(node, store(node, b"create table t (n unknown_type);\n"), KEY, "transfer")
     declare(node, ["pg_dumpall", "-U", "shop"])
     assert take.back_up(node, KEY).method == "command"

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import gzip
 import os
-import shutil
 import time
-import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Final
 
 from manor.backup import databases, inside, isolated
 from manor.backup.databases import Server, find_servers, shell
+from manor.backup.dump_files import GZIP_MAGIC, HEAD_BYTES, require_complete
+from manor.backup.loader import Loader
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
 from manor.backup.split_databases import outside_parts
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.start import is_alive
 from manor.lithos.validation.results import Instance
 
-GZIP_MAGIC: Final = b"\x1f\x8b"
-HEAD_BYTES: Final = 1 << 16
 SILENCE_MAX_S: Final = 3600.0  # a dump that hangs holds up the backups of every project on its node
 TCP_LISTEN: Final = "0A"
 LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # as in /proc/net/tcp and tcp6
@@ -96,6 +93,7 @@ def feed(target: Target, restored: Restored) -> None:
     assert restored.dump is not None
     dump, declared = restored.dump, target.declared("backup_restores") or {}
     service = _find_service(target, [restored.service, *declared.get("daemons", ())])
+    require_complete(dump)
     volumes = restored.data.with_name("volumes")
     volume, log = volumes / target.name, restored.data.with_name("feed.log")
     volumes.mkdir()
@@ -103,12 +101,9 @@ def feed(target: Target, restored: Restored) -> None:
         restored.data.rename(volume)
 
     def load(container: Record) -> None:
-        servers = _wait_until_serving(target, container, volume)
-        if words := declared.get("command"):
-            dump.chmod(0o644)  # so that any user can open /dev/stdin
-            inside.run(target, container, words, source=dump).require_success("`restore`")
-        else:
-            _load_with_client(target, container, list(servers.values()), dump)
+        servers = list(_wait_until_serving(target, container, volume).values())
+        server = servers[0] if len(servers) == 1 else None
+        Loader(target, container, server, dump, log).load(declared.get("command") or ())
         if parts := outside_parts(volume, find_servers(volume), [container]):
             raise BackupFailed("method", f"the database keeps {parts[0]} outside this volume; move it inside")
 
@@ -150,25 +145,3 @@ def _is_listening(container: Record) -> bool:
     tables = (table.read_text() for table in (network / "tcp", network / "tcp6") if table.exists())
     rows = (line.split() for table in tables for line in table.splitlines()[1:])
     return any(row[3] == TCP_LISTEN and not row[1].startswith(LOOPBACK_ADDRESSES) for row in rows)
-
-
-def _load_with_client(target: Target, container: Record, servers: Sequence[Server], dump: Path) -> None:
-    if len(servers) != 1 or servers[0].load is None:
-        remedy = "deploy the volume's `x-manor.backup` with a `restore` command that reads it"
-        raise BackupFailed("method", f"manor knows no client for the dump of {target.sandbox}/{target.name}; {remedy}")
-    if _head(dump).startswith(GZIP_MAGIC):
-        try:
-            with gzip.open(dump) as packed, dump.with_name("unpacked").open("wb") as unpacked:
-                shutil.copyfileobj(packed, unpacked)
-        except (EOFError, zlib.error) as error:
-            raise BackupFailed("method", f"the dump is damaged: {error}") from error
-        os.replace(unpacked.name, dump)
-    if not (head := _head(dump)):
-        raise BackupFailed("method", "the dump is empty")
-    words = shell(servers[0].load, databases.dump_form(head))
-    databases.require_loaded(servers[0], inside.run(target, container, words, source=dump))
-
-
-def _head(file: Path) -> bytes:
-    with file.open("rb") as opened:
-        return opened.read(HEAD_BYTES)

@@ -32,6 +32,16 @@ class Ended:
             raise BackupFailed("method", f"{subject} failed with status {self.status}: {last_line}")
 
 
+@dataclass(slots=True)
+class OutputHead:
+    """Keeps the start of a program's output."""
+
+    content: bytes = b""
+
+    def write(self, block: bytes) -> None:
+        self.content += block[: BLOCK_BYTES - len(self.content)]
+
+
 def _places(target: Target) -> Places:
     return Places.of(read_master(target.master).value, target.master)
 
