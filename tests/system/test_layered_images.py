@@ -16,6 +16,7 @@ from manor.delivery.upload import object_opener, wanted_ranges
 from manor.kernel.rooted_paths import read_inside
 from manor.verwalter.render.node_report import images_of
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
+from tests.lithos.instance.test_own_ids import config
 from tests.lithos.machine import BIN, wait_until
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.oci_images import busybox_layer, write_layout
@@ -78,8 +79,8 @@ def deliver(node, folder, container):
     return node.images / "shop" / container
 
 
-def run(node, image):
-    node.processes({"job": {"kind": "Command", "image": image, "config": "/config/job.yaml"}})
+def run(node, image, name="job"):
+    node.processes({"job": {"kind": "Command", "image": image, "config": f"/config/{name}.yaml"}})
     return node.run("lithos_cmd", "--master", node.config, "--tee", "shop", "job")
 
 
@@ -101,6 +102,28 @@ def test_a_container_sees_the_same_as_in_the_whole_image(folder, node, seed):
     assert found.stdout == expected.stdout.replace(".manor-attributes\n", "")
     paths = [*PATHS, *(f"/{path.relative_to(whole)}" for path in (whole / "t").rglob("*"))]
     assert {path: content(layered, path) for path in paths} == {path: content(whole, path) for path in paths}
+
+
+def test_files_have_only_the_hard_links_that_the_build_made(folder, node):
+    deep = "/".join(["d" * 100] * 3)
+    files = f"""mkdir -p /t/{deep} /etc; cd /t; for name in users admins own /etc/jobs; do echo same > $name; done
+    touch empty void; ln own 'own too'; ln own {deep}/own; echo same > owned; chown 5 owned; ln owned owned2"""
+    configure(folder, [f"!Sh {json.dumps(files)}", "!Sh mkdir /f; cd /f; touch $(seq 800)", "!Sh echo same > /t/later"])
+    folder.out("_build", "--layered", "web", "whole")
+    assert folder.out("_run", "whole", "stat", "-c%h", "/etc/jobs").strip() == "1"  # as under `manor up`
+    image = deliver(node, folder, "web")
+    stored = [layer / path[1:] for layer, path in (locate(image, f"/t/{name}") for name in ("users", "later"))]
+    assert os.path.samefile(*stored)
+    script = f"""cd /t; stat -c %h users admins later empty void /mounted own 'own too' owned2; stat -c %u owned2
+    find . -type f -exec stat -c %i {{}} + | sort -u | wc -l; stat -c %y users | cut -c 21-29; cat {deep}/own
+    cp -a . /data; cd /data; echo new > users; echo linked > own; cat admins later 'own too'
+    ls -A / | grep -c manor; :"""
+    nanoseconds = f"{stored[0].stat().st_mtime_ns % 10**9:09}"
+    for is_writable in ("true", "false"):
+        volumes = f"{{/data: !Volume {{name: data-{is_writable}}}, /mounted: !ImagePath /t/admins}}"
+        (image / "config/links.yaml").write_text(config(script, f"writable-root: {is_writable}\nvolumes: {volumes}"))
+        done = run(node, "web", "links")
+        assert done.stdout.split() == [*"111111332", "5", "7", nanoseconds, "same", "same", "same", "linked", "0"], done
 
 
 def test_a_change_makes_only_its_own_layer_and_old_ones_are_collected(folder):

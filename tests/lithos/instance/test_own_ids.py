@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from manor.delivery.attributes import ATTRIBUTES_FILE
+from manor.delivery.hard_links import LINKS_FILE
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import Span
 from manor.lithos.formats.master_config import DEFAULT_ID_POOL
@@ -92,6 +93,15 @@ def test_delivered_owners_are_restored_and_seed_volumes_once(machine, image):
     assert (machine.root / "volumes/shop/data/file").stat().st_uid == 999
     assert (machine.root / "volumes/shop").stat().st_mode & 0o777 == 0o744
     assert (image / "data/file").read_text() == "seed\n"
+
+
+def test_a_list_of_hard_links_joins_only_equal_files_of_the_image(machine, image):
+    for name in ("a", "b"):
+        (image / name).write_text(f"{name}\n")
+        os.link(image / name, image / f"{name}2")
+    (image / "top").symlink_to("/")
+    (image / LINKS_FILE).write_text("a b ../a2 /a2 top/a2 etc %00\n\nb b b2 b\n")
+    assert run(machine, "stat -c %h a a2 b b2; cat a b b2") == [*"1122abb"]
 
 
 def test_host_paths_need_a_private_parent(machine, image):

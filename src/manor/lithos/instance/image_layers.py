@@ -1,7 +1,7 @@
 """The overlay that shows an image with a sandbox's own ids. Its layers, from the top:
 
     upper        the container's changes, on a tmpfs or on disk
-    attributes   owners and modes that delivery could not apply without root; only for images that list some
+    attributes   owners and modes that delivery could not apply without root, and an inode for each hard-linked file
     image        an id-mapped mount, in which the owner of the image's top directory appears as root
     deletions    whiteouts for the paths that the image deletes from those below it
 
@@ -25,16 +25,19 @@ from typing import Final, NamedTuple
 
 from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
 from manor.delivery.errors import ImageMalformed
+from manor.delivery.hard_links import read_links
 from manor.delivery.layers import lower_layers, read_layer_file
 from manor.kernel import mounts, namespaces
 from manor.kernel.files import locked_directory, remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
 from manor.lithos.instance.own_ids import bind_source, closing_fd, user_namespace
+from manor.lithos.instance.shared_inodes import LinkedFile, copy_up, find_linked_files, restore_links
 
 ROOT: Final = "root"
 DELETIONS: Final = "deletions"  # beside an attributes layer
 MOUNT_FLAGS: Final = mounts.MS_NOSUID | mounts.MS_NODEV
+_CACHE_FORMAT: Final = 2  # the cache outlives an upgrade
 
 
 class Layer(NamedTuple):
@@ -111,29 +114,38 @@ def prepared_layers(cache: Path, image: Path, first_id: int) -> Iterator[list[La
 @contextlib.contextmanager
 def attributes_layer(cache: Path, image: Path, first_id: int) -> Iterator[Path | None]:
     """Yield the image's attributes layer, building it if needed, or None if it needs none. Raises StartRefused."""
-    with _refusing_malformed():
-        deleted = read_layer_file(image).deleted
-    try:
-        listing = os.lstat(image if deleted else image / ATTRIBUTES_FILE)
-    except FileNotFoundError:
-        listing = None
-    if listing is None:
-        yield None
-        return
-    entry = cache / f"{_image_key(str(image))}.{listing.st_ino}.{listing.st_ctime_ns}.{first_id}"
+    entry = cache / f"{_image_key(str(image))}.{_image_stamp(image)}.{first_id}.{_CACHE_FORMAT}"
     layer = entry / "tmpfs"
     with locked_directory(cache, fcntl.LOCK_SH):  # against `drop_unused_layers`
         layer.mkdir(parents=True, exist_ok=True)
         with locked_directory(entry):
             if not (layer / "complete").exists():
-                with _refusing_malformed():
-                    attributes = read_attributes(image)
                 _unmount(layer)  # an interrupted build
-                mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700")
-                namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes))
-                _write_whiteouts(layer / DELETIONS, deleted)
+                _fill_cache(layer, image, first_id)
                 (layer / "complete").touch()
-        yield layer / "upper"
+        yield layer / "upper" if (layer / "upper").exists() else None
+
+
+def _image_stamp(image: Path) -> str:
+    """Changes when the image is replaced under its name."""
+    try:
+        status = os.lstat(image / ATTRIBUTES_FILE)
+    except FileNotFoundError:
+        status = os.lstat(image)
+    return f"{status.st_ino}.{status.st_ctime_ns}"
+
+
+def _fill_cache(layer: Path, image: Path, first_id: int) -> None:
+    """Mount a tmpfs with the image's attributes and deletions, unless the image is right as it is."""
+    with _refusing_malformed():
+        deleted = read_layer_file(image).deleted
+        attributes = read_attributes(image)
+    linked = find_linked_files(image)
+    if deleted or attributes or linked:
+        mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700,nr_inodes=0")
+        namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes, linked))
+        restore_links(layer / "upper", linked, read_links(image))
+        _write_whiteouts(layer / DELETIONS, deleted)
 
 
 @contextlib.contextmanager
@@ -152,10 +164,13 @@ def _write_whiteouts(directory: Path, paths: Iterable[bytes]) -> None:
         os.mknod(whiteout, stat.S_IFCHR, os.makedev(0, 0))
 
 
-def _build_layer(layer: Path, image: Path, first_id: int, attributes: Mapping[bytes, Attributes]) -> None:
+def _build_layer(
+    layer: Path, image: Path, first_id: int, attributes: Mapping[bytes, Attributes], linked: Mapping[str, LinkedFile]
+) -> None:
     os.chdir(layer)
     mount_overlay(image, first_id, None)
     with closing_fd(os.open(ROOT, os.O_PATH)) as root:
+        copy_up(root, linked)
         for path, wanted in attributes.items():
             name = os.fsdecode(path)
             try:

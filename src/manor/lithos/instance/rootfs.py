@@ -18,6 +18,7 @@ from typing import Final
 
 from manor.container.plan import Mount, Source
 from manor.delivery.attributes import ATTRIBUTES_FILE
+from manor.delivery.hard_links import LINKS_FILE
 from manor.delivery.layers import LAYER_FILE
 from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
@@ -43,7 +44,7 @@ from manor.lithos.network.hosts_file import COPIED
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
 
-LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}")  # each describes one layer, not the root
+LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}")  # each describes one layer, not the root
 SHM: Final = "/dev/shm"
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 BYTES_PER_INODE: Final = 4096

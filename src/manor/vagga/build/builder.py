@@ -54,6 +54,7 @@ from manor.vagga.steps.step import Action, Step
 FORMAT: Final = "vagga layer 2"
 INHERITED_MAX: Final = 60  # a base with more layers is used as one flattened layer
 ATTEMPTS: Final = 5  # per step, when its input files change while it runs
+_NEVER_LINKED: Final = ("etc/", "var/spool/")  # cron and Postfix distrust files with several hard links
 LISTS: Final = "lists"  # package lists, stored with the final layer and copied beside the image
 
 
@@ -321,7 +322,7 @@ class Builder:
         if order.container.layered and (not own or any("config" in layer.entries() for layer in own)):
             below = store_shared_layers(order.store, layers[:split], order.ids)
             return write_layer(own, below, root), below
-        flatten(merged := merge(layers), root)
+        flatten(merged := merge(layers), root, _NEVER_LINKED)
         return merged, ()
 
     def _guest(self, number: int, counted: RecipeStep | None, log: BinaryIO) -> BuildRoot:

@@ -13,6 +13,7 @@ import msgspec
 
 from manor.vagga.errors import UnknownVersion
 from manor.vagga.id_ranges import parse_ranges
+from manor.vagga.image_store.shared_layers import LAYERED_FORMAT
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.project.config import Container
 from manor.vagga.steps.step import CacheInputs, Step
@@ -65,7 +66,7 @@ class Versions:
     def begin(self, name: str) -> str:
         """Return the start of the chain. It covers the requested id ranges, not the user's actual maps."""
         container = self._containers[name]
-        layered = ["layered"] * (container.layered and container.is_derived)  # as a base, a whole image serves too
+        layered = [LAYERED_FORMAT] * (container.layered and container.is_derived)  # as a base, a whole image serves too
         return digest([FORMAT, parse_ranges(container.uids), parse_ranges(container.gids), *layered])
 
     def count(self, before: str, step: Step) -> RecipeStep:

@@ -293,8 +293,11 @@ def _is_below(path: str, hidden: set[str]) -> bool:
     return False
 
 
-def flatten(merged: Merged, into: Path) -> None:
-    """Write the merged view as a plain directory. Files are reflinked, else hard-linked, else copied."""
+def flatten(merged: Merged, into: Path, never_linked: tuple[str, ...] = ()) -> None:
+    """Write the merged view as a plain directory. Files are reflinked, else hard-linked, else copied.
+
+    Paths that start with one of `never_linked` get no additional hard link.
+    """
     directories = []
     copied: dict[tuple[int, int], str] = {}  # preserves hard links among copies
     can_clone = _can_clone(merged, into.parent)
@@ -304,7 +307,7 @@ def flatten(merged: Merged, into: Path) -> None:
             if entry.kind == "d":
                 os.mkdir(target, 0o700)
                 directories.append((diff, path, target))
-            elif can_clone or not _linked(sources.find(diff, path), target):
+            elif can_clone or path.startswith(never_linked) or not _linked(sources.find(diff, path), target):
                 _copy(sources.find(diff, path), target, copied)
         for diff, path, target in reversed(directories):
             source = sources.find(diff, path)

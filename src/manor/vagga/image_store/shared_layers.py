@@ -10,16 +10,19 @@ import contextlib
 import hashlib
 import os
 import time
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.delivery.hard_links import LINKS_FILE, format_links
 from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import Entry, Layer, Merged, flatten, merge
 from manor.vagga.image_store.store import SHARED_LAYER, Image, ImageMeta, Store, exclusive_lock, write_json
 from manor.vagga.warm_start.runner import lock_in_use
 
+LAYERED_FORMAT: Final = "layered 2"  # part of cache keys, so that old and new caches give an image the same name
 INDEX_BYTES_MIN: Final = 64 * 1024  # about 500 files; changing it renames every image, which restarts its services
 
 
@@ -31,15 +34,29 @@ def store_shared_layers(store: Store, layers: Sequence[Layer], ids: tuple[str, s
 
 def write_layer(layers: Sequence[Layer], below: tuple[str, ...], into: Path) -> Merged:
     """Write what the layers add and delete as a new directory, and return its index."""
-    entries = {path: found for path, found in merge(layers).entries.items() if path.split("/")[0] != LAYER_FILE}
+    reserved = (LAYER_FILE, LINKS_FILE)
+    entries = {path: found for path, found in merge(layers).entries.items() if path.split("/")[0] not in reserved}
     flatten(Merged(entries), into)
     into.mkdir(exist_ok=True)
-    text = bytes(LayerFile(below, _deleted_paths(layers, Merged(entries))))
-    (file := into / LAYER_FILE).write_bytes(text)
-    file.chmod(0o644)
-    os.utime(file, (0, 0))
-    entries[LAYER_FILE] = Entry("f", 0o644, "0:0", len(text), 0, hashlib.sha256(text).hexdigest(), ""), into
+    listings = {LAYER_FILE: bytes(LayerFile(below, _deleted_paths(layers, Merged(entries))))}
+    if links := _hard_links(Merged(entries), into):
+        listings[LINKS_FILE] = format_links(links)
+    for name, text in listings.items():
+        (file := into / name).write_bytes(text)
+        file.chmod(0o644)
+        os.utime(file, (0, 0))
+        entries[name] = Entry("f", 0o644, "0:0", len(text), 0, hashlib.sha256(text).hexdigest(), ""), into
     return Merged(entries)
+
+
+def _hard_links(merged: Merged, root: Path) -> list[list[bytes]]:
+    """Return the paths of each file that has several in the flattened layer."""
+    counts = Counter(entry for entry, _ in merged.entries.values() if entry.kind == "f")
+    by_inode = defaultdict(list)
+    for path, (entry, _) in merged.entries.items():
+        if counts[entry] > 1:
+            by_inode[os.lstat(root / path).st_ino].append(os.fsencode(path))
+    return [paths for paths in by_inode.values() if len(paths) > 1]
 
 
 def write_description(place: Path, meta: ImageMeta, index: str) -> None:
@@ -60,7 +77,8 @@ def _groups(layers: Sequence[Layer]) -> Iterator[Sequence[Layer]]:
 
 
 def _shared_layer(store: Store, group: Sequence[Layer], ids: tuple[str, str]) -> Image:
-    key = hashlib.sha256(" ".join(layer.directory.name for layer in group).encode()).hexdigest()[:32]
+    names = [layer.directory.name for layer in group]
+    key = hashlib.sha256(" ".join([LAYERED_FORMAT, *names]).encode()).hexdigest()[:32]
     with exclusive_lock(store.versions / f".{SHARED_LAYER}.{key}.lock", "stores the same layer"):
         while True:
             image = store.find(SHARED_LAYER, key) or _commit(store, group, ids, key)
