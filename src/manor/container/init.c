@@ -867,11 +867,34 @@ static void execute_request(char **words, char **variables)
     execute(words + 1, environ);
 }
 
+/* Reap the children that have exited. Returns 1, with its status, if `program` is among them. */
+static int has_exited(pid_t program, int *status)
+{
+    for (pid_t pid; (pid = waitpid(-1, status, WNOHANG)) > 0;) {
+        if (pid == program) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
+/* Hang up on the client, and stay until every process that its program left behind has exited. */
+static _Noreturn void outlive_orphans(void)
+{
+    syscall(SYS_close_range, 0, ~0U, 0);
+    while (wait(NULL) > 0) {
+    }
+    _exit(0);
+}
+
 /* Serve one exec request: run a program as the main process's user and reply with its status in decimal.
  *
  * The request is one packet of NUL-terminated strings: argument count, arguments, environment. It may carry three
  * descriptors for stdio, and a fourth, a memfd, with a request too long for a packet. Hanging up kills the program.
- * The socket's path is outside the container. */
+ * The socket's path is outside the container.
+ *
+ * With --pid-1 we adopt the program's orphans, which the main process would inherit otherwise. PostgreSQL takes an
+ * unknown child that fails or is killed for a crash of its own, and drops every connection. */
 static void serve(int connection)
 {
     static char request[REQUEST_MAX + 1];
@@ -911,6 +934,7 @@ static void serve(int connection)
         fail("memory");
     }
     memcpy(program, items + 1, (size_t)words * sizeof *program);
+    must(prctl(PR_SET_CHILD_SUBREAPER, pid_one, 0, 0, 0), "subreaper");
     pid_t pid = fork();
     if (pid < 0) {
         fail("fork"); /* usually `pids-limit` */
@@ -933,14 +957,14 @@ static void serve(int connection)
     sigaddset(&child, SIGCHLD);
     struct pollfd events[] = {{connection, POLLIN, 0}, {signalfd(-1, &child, SFD_CLOEXEC), POLLIN, 0}};
     int status;
-    while (waitpid(pid, &status, WNOHANG) != pid) {
+    while (!has_exited(pid, &status)) {
         struct signalfd_siginfo info;
         poll(events, 2, -1);
         if (events[0].revents) { /* more data or end of file: the client has cancelled */
             kill(-pid, SIGKILL);
             kill(pid, SIGKILL);
             waitpid(pid, &status, 0); /* the client may be waiting for it to be gone */
-            _exit(0);
+            outlive_orphans();
         }
         if (events[1].revents && read(events[1].fd, &info, sizeof info) < 0) {
             fail("signals");
@@ -948,7 +972,8 @@ static void serve(int connection)
     }
     char answer[DECIMAL_MAX];
     int length = snprintf(answer, sizeof answer, "%d", WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status));
-    _exit(send(connection, answer, (size_t)length, MSG_NOSIGNAL) < 0);
+    send(connection, answer, (size_t)length, MSG_NOSIGNAL);
+    outlive_orphans();
 }
 
 /* ---- output --------------------------------------------------------------------------------------------------- */

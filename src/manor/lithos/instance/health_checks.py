@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from manor.kernel.process import boottime
 from manor.kernel.rooted_paths import stat_inside
@@ -18,6 +18,7 @@ from manor.lithos.formats.state import Record
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.plan import environment
+from manor.lithos.log import log
 from manor.lithos.validation.results import Address
 
 CONCURRENT_PROBES_PER_SANDBOX: Final = 2  # of `exec` and `file`, so hung probes delay only their own sandbox
@@ -32,6 +33,13 @@ OUTPUT_BYTES_MAX: Final = 4096  # of a probe's command, for the message
 InThread = Callable[[Callable[[], str | None]], Awaitable[str | None]]
 
 
+class _RunningCommand(NamedTuple):
+    connection: int
+    output: int
+    deadline: float  # monotonic
+    answer: asyncio.Future[bytes]
+
+
 class Prober:
     """Runs all probes of a master. `in_thread` runs a call that may block."""
 
@@ -39,6 +47,26 @@ class Prober:
         self._host = host
         self._in_thread = in_thread
         self._places: dict[str, asyncio.Semaphore] = {}
+        self._running: set[_RunningCommand] = set()
+
+    def detach_commands(self) -> None:
+        """Let the running commands finish within their timeouts, although this master is about to re-execute.
+
+        Closing its connection kills a command, so a `cat` keeps that and the output pipe open until the init hangs up.
+        """
+        for connection, output, deadline, answer in self._running:
+            answer.cancel()  # the event loop must not read a blocking socket
+            words = ["timeout", f"{max(deadline - time.monotonic(), 0.01):.2f}", "cat"]
+            descriptors = [
+                (os.POSIX_SPAWN_DUP2, connection, 0),
+                (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+                (os.POSIX_SPAWN_DUP2, output, 2),
+            ]
+            try:
+                os.set_blocking(connection, True)
+                os.posix_spawnp(words[0], words, {}, file_actions=descriptors, setsigmask=())
+            except OSError as error:
+                log.warning("The reload kills a running health check: cannot run `timeout`: %s", error.strerror)
 
     async def run(self, asked: RunProbe) -> ProbeDone:
         """Run one probe. Takes at most twice its timeout: once to wait for a slot, once to run."""
@@ -98,6 +126,9 @@ class Prober:
             finally:
                 os.close(output)
             answer = asyncio.ensure_future(loop.sock_recv(connection, ANSWER_BYTES_MAX))
+            running = _RunningCommand(connection.fileno(), said, time.monotonic() + asked.probe.probe.timeout, answer)
+            self._running.add(running)
+            opened.callback(self._running.discard, running)
             asked_to_end = asyncio.ensure_future(hang_up.wait())
             await asyncio.wait({answer, asked_to_end}, return_when=asyncio.FIRST_COMPLETED)
             asked_to_end.cancel()

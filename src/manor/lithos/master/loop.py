@@ -206,6 +206,7 @@ class Master:
             self._status.remove()
             self._reserve.remove()
             return Outcome.STOPPED
+        self._prober.detach_commands()
         return Outcome.RESTART
 
     def _network_changed(self) -> None:
@@ -638,8 +639,10 @@ class Master:
         done = e.ProbeDone(asked.record.id, "the probe itself failed")
         try:
             done = await self._prober.run(asked)
-        finally:
+        except Exception:  # but not the cancellation by a reload, which says nothing about the container
             self._feed(done)
+            raise
+        self._feed(done)
 
 
 def _stored_final_exits(path: Path) -> dict[str, FinalExit]:
