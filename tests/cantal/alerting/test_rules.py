@@ -13,6 +13,7 @@ from manor.cantal.alerting.templates import Template
 from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import labels_of
+from manor.verwalter.health.usage import QUERIES
 from tests.cantal.fanout.cluster_of_stores import filled
 from tests.cantal.sources.test_containers import put
 
@@ -148,7 +149,7 @@ HEALTHY = {
     "up": 1, "manor_problem": 0, "node_filesystem_avail_bytes": 20, "node_filesystem_size_bytes": 100,
     "node_filesystem_readonly": 0, "node_filesystem_files": 100, "node_filesystem_files_free": 50, "node_md_disks": 2,
     "node_md_disks_required": 2, "node_memory_MemAvailable_bytes": 50, "node_memory_MemTotal_bytes": 100,
-    "node_timex_sync_status": 1, "node_timex_maxerror_seconds": 16,
+    "node_timex_sync_status": 1, "node_timex_maxerror_seconds": 16, "node_filesystem_free_bytes": 20,
 }  # fmt: skip
 
 
@@ -175,3 +176,19 @@ def test_builtin_rules(metric, values, expected):
     assert [
         rule.name for one in builtin_groups() for rule in one.rules if evaluate(series, parse(rule.expr))
     ] == expected
+
+
+@pytest.mark.parametrize(
+    ("available", "used_share", "alerts"), [(30, 0.25, []), (1, 0.975, ["DiskAlmostFull", "DiskFillingUp"])]
+)
+def test_reserved_blocks_do_not_count_as_used(available, used_share, alerts):
+    reserved = 960
+    series = {
+        labels_of("node_filesystem_size_bytes"): [1000, 1000],
+        labels_of("node_filesystem_free_bytes"): [reserved + available + 1, reserved + available],
+        labels_of("node_filesystem_avail_bytes"): [available + 1, available],
+        labels_of("node_filesystem_readonly"): [0, 0],
+    }
+    rules = [rule for builtin in builtin_groups() for rule in builtin.rules]
+    assert [rule.name for rule in rules if evaluate(series, parse(rule.expr))] == alerts
+    assert list(evaluate(series, parse(QUERIES["disk"])).values()) == [used_share]

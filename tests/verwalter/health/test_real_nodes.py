@@ -113,7 +113,8 @@ def test_a_real_cantal_has_the_usage(tmp_path):
         assert readings["cpu"][0].value < 0.9, "load that began seconds ago is not sustained"
         for disk in readings["disk"]:
             real = os.statvfs(disk.mountpoint)
-            assert disk.value == pytest.approx(1 - real.f_bavail / real.f_blocks, abs=0.2)
+            used = real.f_blocks - real.f_bfree
+            assert disk.value == pytest.approx(used / (used + real.f_bavail), abs=0.2)
 
 
 @pytest.mark.slow

@@ -149,7 +149,8 @@ function NodeActions({ name, nodes }: { name: string; nodes: Record<string, Node
 function Resources({ name, ...shared }: { name: string; range: TimeRange; markers?: Decision[] }) {
   const here = `instance=${JSON.stringify(name)}`
   const rate = (metric: string, more = "") => `(rate(node_${metric}_total{${here}${more}}[30s]))`
-  const used = (free: string, total: string) => `1 - node_${free}_bytes{${here}} / node_${total}_bytes{${here}}`
+  const bytes = (metric: string) => `node_${metric}_bytes{${here}}`
+  const diskUsed = `(${bytes("filesystem_size")} - ${bytes("filesystem_free")})` // without reserved blocks, as in df
   return (
     <section aria-labelledby="resources">
       <div class="title">
@@ -169,7 +170,7 @@ function Resources({ name, ...shared }: { name: string; range: TimeRange; marker
           unit="share"
           most={1}
           names={["in use"]}
-          queries={[used("memory_MemAvailable", "memory_MemTotal")]}
+          queries={[`1 - ${bytes("memory_MemAvailable")} / ${bytes("memory_MemTotal")}`]}
         />
         <Graph
           {...shared}
@@ -190,7 +191,7 @@ function Resources({ name, ...shared }: { name: string; range: TimeRange; marker
           title="Disk space used"
           unit="share"
           most={1}
-          queries={[`max by (mountpoint) (${used("filesystem_avail", "filesystem_size")})`]}
+          queries={[`max by (mountpoint) (${diskUsed} / (${diskUsed} + ${bytes("filesystem_avail")}))`]}
         />
       </div>
     </section>

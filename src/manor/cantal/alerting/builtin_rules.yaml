@@ -30,15 +30,20 @@ groups:
   - name: machines
     interval: 30s
     rules:
+      # As in df, reserved blocks are neither used nor available.
       - alert: DiskAlmostFull
-        expr: node_filesystem_avail_bytes / node_filesystem_size_bytes < 0.05 and node_filesystem_readonly == 0
+        expr: >-
+          node_filesystem_avail_bytes
+          / (node_filesystem_size_bytes - node_filesystem_free_bytes + node_filesystem_avail_bytes) < 0.05
+          and node_filesystem_readonly == 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} free"
       - alert: DiskFillingUp
         expr: >-
-          node_filesystem_avail_bytes / node_filesystem_size_bytes < 0.25
+          node_filesystem_avail_bytes
+          / (node_filesystem_size_bytes - node_filesystem_free_bytes + node_filesystem_avail_bytes) < 0.25
           and predict_linear(node_filesystem_avail_bytes[30m], 4 * 3600) < 0
         for: 15m
         labels: { severity: warning }

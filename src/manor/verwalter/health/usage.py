@@ -8,9 +8,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 _WRITABLE: Final = 'node_filesystem_readonly{fstype!~"tmpfs|ramfs"} == 0'
+# As in df, reserved blocks are neither used nor available.
+_USED_BYTES: Final = "(node_filesystem_size_bytes - node_filesystem_free_bytes)"
 
 QUERIES: Final = {
-    "disk": f"(1 - node_filesystem_avail_bytes / node_filesystem_size_bytes) and {_WRITABLE}",
+    "disk": f"({_USED_BYTES} / ({_USED_BYTES} + node_filesystem_avail_bytes)) and {_WRITABLE}",
     "inodes": f"(1 - node_filesystem_files_free / node_filesystem_files) and {_WRITABLE}",
     "memory": "1 - node_memory_MemAvailable_bytes / node_memory_MemTotal_bytes",
     "cpu": 'sum by (instance) (rate(node_cpu_seconds_total{mode!~"idle|iowait"}[5m]))'
