@@ -10,7 +10,7 @@ from importlib import import_module
 import pytest
 
 from manor.packaging.sources import SHARE
-from tests.system.releases import FIRST, SECOND, require
+from tests.system.releases import FIRST, SECOND, THIRD, require
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -93,7 +93,7 @@ def problems(module, released):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("commit", [FIRST, SECOND])
+@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD])
 def test_released_calls_are_still_accepted(commit):
     checked = [
         (f"{name}:{definition}", problem)

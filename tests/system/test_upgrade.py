@@ -16,7 +16,7 @@ from tests.system import releases
 @pytest.mark.timeout(2400)
 @pytest.mark.alone("demo")  # it uses the demo's caches
 def test_rolling_upgrade_from_the_first_release(tmp_path, monkeypatch):
-    first_release = releases.check_out(releases.FIRST, tmp_path / "old")
+    first_release = releases.check_out(releases.FIRST)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     build_package()
     with machines(3, kept=main.KEPT) as cluster:

@@ -1,5 +1,6 @@
-"""A Compose project of the second release keeps its data through an upgrade and its next deployment."""
+"""A Compose project of an earlier release keeps its data through an upgrade and its next deployment."""
 
+import contextlib
 import json
 import os
 import re
@@ -9,11 +10,14 @@ import urllib.request
 import pytest
 
 from manor.demo.wait import wait_until
+from manor.packaging.sources import package_version
 from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
 from tests.docs.procedures import Computer
 from tests.system import releases
 from tests.vagga.oci_images import busybox_layer, write_layout
+
+pytestmark = [pytest.mark.slow, pytest.mark.system, pytest.mark.timeout(1500)]
 
 COMPOSE = """
 name: wiki
@@ -38,55 +42,90 @@ volumes: {data: }
 SANDBOX = "/etc/lithos/default-sandbox.yaml"
 
 
-@pytest.mark.slow
-@pytest.mark.system
-@pytest.mark.timeout(1500)
-def test_a_compose_project_of_the_second_release(tmp_path):
-    checkout, project = releases.check_out(releases.SECOND, tmp_path / "old"), tmp_path / "wiki"
-    write_layout(project / "image", [busybox_layer()], Volumes={"/declared": {}})
-    write_layout(project / "plain", [busybox_layer()])
-    (project / "compose.yaml").write_text(COMPOSE)
+class Wiki:
+    """The project, and a user who has both an earlier release of manor and this one."""
+
+    def __init__(self, cluster, home, old_checkout):
+        self.cluster = cluster
+        self.directory = home / "wiki"
+        self._user = Deployer(cluster, home, None)
+        self._old_command = old_checkout / ".venv/bin/manor"
+        write_layout(self.directory / "image", [busybox_layer()], Volumes={"/declared": {}})
+        write_layout(self.directory / "plain", [busybox_layer()])
+        (self.directory / "compose.yaml").write_text(COMPOSE)
+        (self.directory / ".env").write_text("WORD=one\n")
+
+    def manor(self, *words, status=0):
+        return self._user.manor(self.directory, *words, status=status)
+
+    def old_manor(self, *words):
+        subprocess.run([self._old_command, *words], cwd=self.directory, env=os.environ | self._user.environ, check=True)
+
+    def on_each_node(self, *command):
+        return [self.cluster.run(node, *command) for node in self.cluster.names]
+
+    def containers(self):
+        listings = map(json.loads, self.on_each_node("cat", "/run/lithos/status.json"))
+        return sorted(instance["pid"] for listing in listings for instance in listing["instances"])
+
+    def fetch_everywhere(self, url):
+        command = ("client", "busybox", "wget", "-qO-", url)
+        return {self.manor("exec", "--node", node, *command) for node in self.cluster.names}
+
+    def wait_for_words(self, words, port=8001):
+        def pages():
+            urls = (f"http://{self.cluster.address(node)}:{port}/words" for node in self.cluster.names)
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            return {opener.open(url, timeout=10).read().decode() for url in urls} == {words}
+
+        wait_until(f"{words!r} on port {port}", pages, within_s=120)
+
+
+@contextlib.contextmanager
+def deployed_by(release, home):
+    checkout = releases.check_out(release)
     with machines(2) as cluster:
-        user = Deployer(cluster, tmp_path, None)
+        wiki = Wiki(cluster, home, checkout)
+        wiki.old_manor("setup", *cluster.names)
+        wiki.old_manor("deploy")
+        wiki.wait_for_words("one\n")
+        yield wiki
 
-        def old_manor(*words):
-            own = {"XDG_CONFIG_HOME": str(tmp_path), "MANOR_SSH_COMMAND": " ".join(cluster.ssh)}
-            subprocess.run([checkout / ".venv/bin/manor", *words], cwd=project, env=os.environ | own, check=True)
 
-        def containers():
-            listings = (json.loads(cluster.run(node, "cat", "/run/lithos/status.json")) for node in cluster.names)
-            return sorted(instance["pid"] for listing in listings for instance in listing["instances"])
+def upgrade_without_a_restart(wiki, home):
+    containers = wiki.containers()
+    sandboxes = wiki.on_each_node("cat", SANDBOX)
+    Computer(wiki.cluster, home).follow("Upgrades")
+    assert set(wiki.on_each_node("dpkg-query", "-Wf${Version}", "manor")) == {package_version()}
+    wiki.old_manor("deploy")  # a colleague who has not upgraded; nothing has changed
+    assert wiki.fetch_everywhere("http://db/words") == {"one\n"}
+    assert wiki.containers() == containers
+    assert wiki.on_each_node("cat", SANDBOX) == sandboxes
 
-        def fetch_everywhere(url):
-            command = ("client", "busybox", "wget", "-qO-", url)
-            return {user.manor(project, "exec", "--node", node, *command) for node in cluster.names}
 
-        def wait_for_words(words, port=8001):
-            def pages():
-                urls = (f"http://{cluster.address(node)}:{port}/words" for node in cluster.names)
-                opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-                return {opener.open(url, timeout=10).read().decode() for url in urls} == {words}
+def test_a_compose_project_of_the_second_release(tmp_path):
+    with deployed_by(releases.SECOND, tmp_path) as wiki:
+        before = wiki.containers()
+        assert "node1, node2 is too old" in wiki.manor("deploy", status=1)
+        upgrade_without_a_restart(wiki, tmp_path)
 
-            wait_until(f"{words!r} on port {port}", pages, within_s=120)
+        (wiki.directory / ".env").write_text("WORD=two\nPORT=25\n")
+        (allow,) = re.findall("`manor (sandbox .*)`", wiki.manor("deploy", status=1))
+        wiki.manor(*allow.split())
+        assert wiki.containers() == before
+        assert "restarts all services once" in wiki.manor("deploy")
+        wiki.wait_for_words("one\ntwo\n", port=25)
+        (hosts,) = wiki.fetch_everywhere("http://db:81/hosts")
+        assert hosts in (f"{node}\n{node}\n" for node in wiki.cluster.names)  # RabbitMQ finds its data by this name
+        assert "nothing has changed" in wiki.manor("deploy")
 
-        (project / ".env").write_text("WORD=one\n")
-        old_manor("setup", *cluster.names)
-        old_manor("deploy")
-        wait_for_words("one\n")
-        before, sandbox = containers(), cluster.run("node1", "cat", SANDBOX)
-        assert "node1, node2 is too old" in user.manor(project, "deploy", status=1)
 
-        Computer(cluster, tmp_path).follow("Upgrades")
-        old_manor("deploy")  # a colleague who has not upgraded; nothing has changed
-        assert fetch_everywhere("http://db/words") == {"one\n"}
-        assert (containers(), cluster.run("node1", "cat", SANDBOX)) == (before, sandbox)
+def test_a_compose_project_of_the_third_release(tmp_path):
+    with deployed_by(releases.THIRD, tmp_path) as wiki:
+        upgrade_without_a_restart(wiki, tmp_path)
 
-        (project / ".env").write_text("WORD=two\nPORT=25\n")
-        (allow,) = re.findall("`manor (sandbox .*)`", user.manor(project, "deploy", status=1))
-        user.manor(project, *allow.split())
-        assert containers() == before
-        assert "restarts all services once" in user.manor(project, "deploy")
-        wait_for_words("one\ntwo\n", port=25)
-        (hosts,) = fetch_everywhere("http://db:81/hosts")
-        assert hosts in (f"{node}\n{node}\n" for node in cluster.names)  # RabbitMQ finds its data by this name
-        assert "nothing has changed" in user.manor(project, "deploy")
+        (wiki.directory / ".env").write_text("WORD=two\n")
+        wiki.manor("deploy")
+        wiki.wait_for_words("one\ntwo\n")
+        assert wiki.fetch_everywhere("http://db:81/hosts") == {"rabbit\nrabbit\n"}
+        assert "nothing has changed" in wiki.manor("deploy")
