@@ -73,7 +73,7 @@ def availability(run, episode):
 def durability(run, episode):
     acknowledged = set(run.traffic.acknowledged)
     site = Client(f"{run.bed.nodes['node1'].address}:{BALANCER_PORT}")
-    stored, _ = wait_until("reading the rows", lambda: site.get("/rows"), within_s=30)
+    (stored,), _ = wait_until("reading the rows", lambda: [site.get("/rows")], within_s=30)  # there may be none
     run.totals["acknowledged rows"] = len(acknowledged)
     if lost := acknowledged - set(stored):
         run.traffic.acknowledged -= lost

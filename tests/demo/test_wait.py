@@ -1,0 +1,16 @@
+"""What ends a wait."""
+
+import pytest
+
+from manor.demo.wait import WaitTimeout, wait_until
+
+
+@pytest.mark.parametrize("nothing", [None, False, [], (), {}, set()])
+def test_finding_nothing_is_no_success(nothing):
+    with pytest.raises(WaitTimeout, match="a ready instance"):
+        wait_until("a ready instance", lambda: nothing, within_s=0)
+
+
+@pytest.mark.parametrize("result", [True, 0, "", [0]])
+def test_a_result_is_returned(result):
+    assert wait_until("a response", lambda: result, within_s=0)[0] is result
