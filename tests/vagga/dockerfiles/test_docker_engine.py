@@ -1,4 +1,4 @@
-"""Builds and pulls with a real Docker engine, in a test node. `make test-targets` runs this."""
+"""Builds and pulls with a real Docker engine, in a test node. CI runs one build, `make test-targets` all."""
 
 import contextlib
 import json
@@ -20,8 +20,8 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.slow,
     pytest.mark.timeout(900),
-    pytest.mark.skipif("MANOR_TARGETS" not in os.environ, reason="needs Debian 13's Docker: make test-targets"),
 ]
+on_demand = pytest.mark.skipif("MANOR_TARGETS" not in os.environ, reason="make test-targets")
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def forwarded(node, *options):
             tunnel.kill()
 
 
-@pytest.fixture(scope="module", params=["classic", "containerd"])
+@pytest.fixture(scope="module", params=[pytest.param("classic", marks=on_demand), "containerd"])
 def engine(request, node, tmp_path_factory):
     choose_image_store(node, request.param)
     return client_environment(node, tmp_path_factory.mktemp("docker"))
@@ -74,6 +74,7 @@ def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project)
     assert build(step, "--builder=buildah") == ""
 
 
+@on_demand
 def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_base(build, project):
     name = "127.0.0.1:1/base"  # nothing listens there, in the engine's node
     subprocess.run(["docker", "tag", "base", name], env=project.environ, check=True)
@@ -83,6 +84,7 @@ def test_an_image_that_only_the_engine_has_is_imported_and_serves_buildah_as_a_b
     assert (project.image("c") / "ran").read_text() == "ran\n"
 
 
+@on_demand
 def test_secrets_and_contexts_reach_the_build_and_a_failure_shows_its_output(build, project, engine):
     project.environ[VARIABLE] = '{"secrets": {"token": "aHVudGVyMg=="}}'
     text = """\
@@ -103,6 +105,7 @@ def test_secrets_and_contexts_reach_the_build_and_a_failure_shows_its_output(bui
     assert subprocess.run(["docker", "images", "-q", "manor-build"], env=engine, capture_output=True).stdout == b""
 
 
+@on_demand
 def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, node, engine):
     config = project.home / ".docker"
     config.mkdir()
@@ -121,6 +124,7 @@ def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, 
         assert (project.image("c") / "ran").read_text() == "ran\n"
 
 
+@on_demand
 def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
     key, agent = project.home / "key", project.home / "agent"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
@@ -147,6 +151,7 @@ def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
 
 
 @pytest.mark.parametrize("engine", ["containerd"], indirect=True)
+@on_demand
 def test_a_rebuild_exports_only_its_new_layer_and_a_damaged_one_can_be_replaced(build, project):
     cache = project.home / 'a,"cache"'
     cache.mkdir()
