@@ -2,6 +2,8 @@
 ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= full
+# Without byte code, every pytest process would compile the source and the tests again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: setup demo deb test test-quick test-slow test-machines test-machines-quick test-install test-targets test-backups test-benchmarks nightly simulate chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock
 setup:
@@ -25,7 +27,7 @@ test-quick: venv
 
 test-slow:
 	@scripts/setup demo test slow
-	.venv/bin/python -m pytest -n 3 --dist worksteal -m "slow and not benchmark" $(ARGS)
+	.venv/bin/python -m pytest -n 3 --whole-files -m "slow and not benchmark" $(ARGS)
 
 # Every benchmark at a small size, to see that it still runs
 test-benchmarks:

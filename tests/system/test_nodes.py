@@ -7,12 +7,11 @@ import shutil
 import pytest
 
 from manor.demo.wait import wait_until
-from manor.packaging.deb import build_package
 from manor.ports import CANTAL_PORT
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.longest, pytest.mark.timeout(1200, func_only=False)]
 
 WITHIN_S = 180
 DOCKERFILE = 'FROM scratch\nCOPY busybox /bin/busybox\nRUN ["/bin/busybox", "--install", "-s", "/bin"]\n'
@@ -35,6 +34,8 @@ class Operator(Computer):
         shutil.copy("/bin/busybox", self.directory)
         (self.directory / "Dockerfile").write_text(DOCKERFILE)
         (self.directory / "compose.yaml").write_text(COMPOSE)
+        self.finished_steps = 0
+        self.unfinished_step = None
 
     def wait_for_nodes(self, **expected):
         def check():
@@ -54,21 +55,24 @@ class Operator(Computer):
         return wait_until("the database", attempt, within_s=WITHIN_S)[0]
 
 
-def test_remove_add_again_and_recover(tmp_path):
-    build_package()
-    with machines(4) as cluster:
-        operator = Operator(cluster, tmp_path)
+@pytest.fixture(scope="module")
+def operator(tmp_path_factory):
+    with installed_machines(4) as cluster:
+        operator = Operator(cluster, tmp_path_factory.mktemp("operator"))
         operator.manor("setup", "node1", "node2", "node3")
         operator.manor("deploy")
         operator.manor("volumes", "move", "shop/data", "node3")
-        steps = (inspect, restart_daemons, drain, back_up, remove, add_again, replace, recover, return_and_rejoin)
-        for step in (*steps, reinstall, lose_power, abandon_and_promote):
-            step(operator)
+        yield operator
 
 
 def inspect(operator):
-    (findings,) = operator.follow("Checking machines", status=None)  # a busy CPU fails a check
-    assert all(re.search(rf"(?m)^\w+ +{name}\b", findings) for name in ("node1", "node2", "node3"))
+    (report,) = operator.follow("Checking machines")
+    assert re.findall(r"(?m)^ok +(node\d) +all checks passed$", report) == ["node1", "node2", "node3"], report
+    assert re.search(r"(?m)^warning +node3: backups .*shop/data", report), report
+    operator.cluster.run("node2", "mv", "/usr/bin/bwrap", "/usr/bin/bwrap.hidden")
+    (report,) = operator.follow("Checking machines", status=1)
+    operator.cluster.run("node2", "mv", "/usr/bin/bwrap.hidden", "/usr/bin/bwrap")
+    assert re.search(r"(?m)^lacking +node2: bubblewrap", report), report
     (listing,) = operator.follow("Nodes")
     assert re.search(r"(?m)^node3 +alive.* shop/data$", listing)
 
@@ -204,3 +208,31 @@ def abandon_and_promote(operator):
     listing, warning = operator.follow("Using a stale copy", answer="y")
     assert "node2 (stale)" in listing and "lacks all writes" in warning
     assert operator.database("cat /data/row") == "june\n"
+
+
+STEPS = (
+    inspect,
+    restart_daemons,
+    drain,
+    back_up,
+    remove,
+    add_again,
+    replace,
+    recover,
+    return_and_rejoin,
+    reinstall,
+    lose_power,
+    abandon_and_promote,
+)
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_procedure(operator, step):
+    """Each step needs the state that the earlier ones leave, so selecting one runs those too."""
+    if operator.unfinished_step:
+        pytest.skip(f"{operator.unfinished_step.__name__} failed")
+    for due in STEPS[operator.finished_steps : STEPS.index(step) + 1]:
+        operator.unfinished_step = due
+        due(operator)
+        operator.finished_steps += 1
+    operator.unfinished_step = None

@@ -25,7 +25,7 @@ from manor.verwalter.ingress.runner import NGINX
 from tests.demo.machines import machines
 from tests.lithos.machine import BIN, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster")]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 SANDBOX = "image-dir: /var/lib/lithos/containers/shop\nallow-users: [1000]\nallow-groups: [0]\nnetwork: routed\n"
 SANDBOX += "allow-published-ports: [80, 443, 8080]\n"

@@ -1,0 +1,68 @@
+"""A cached root file system with this checkout's package and nginx installed, as `manor setup` installs them.
+
+It has no identity, keys or state, and its daemons are disabled until `manor setup` configures the node.
+"""
+
+import hashlib
+import os
+import time
+from pathlib import Path
+
+from manor.delivery.progress import LinesDisplay
+from manor.demo.base_image import base_tree
+from manor.demo.cluster import clean
+from manor.demo.main import CACHE
+from manor.kernel.files import locked_directory, remove_tree
+from manor.provision.packages import find_packages, install, install_ingress
+from manor.provision.remote import Remote
+from tests.demo.machines import machines
+
+_SNAPSHOTS = Path("/var/cache/manor-tests/nodes")
+_BUILD = _SNAPSHOTS / "build"
+_UNUSED_KEPT_S = 900  # far longer than another checkout takes to copy its snapshot
+_IDENTITY = ("etc/machine-id", "etc/ssh/ssh_host_*", "root/.ssh", "var/lib/dbus/machine-id", "var/log/journal/*")
+
+
+def installed_machines(count, **options):
+    """Like `machines`, for a test that runs `manor setup` but is not about installation."""
+    return machines(count, base=installed_tree(), **options)
+
+
+def installed_tree():
+    """Return the snapshot for the current package, building it if it is missing. Copy it at once."""
+    base = base_tree(CACHE, lambda line: None)
+    (package,) = find_packages()
+    digest = hashlib.sha256(base.name.encode() + Path(__file__).read_bytes() + package.path.read_bytes())
+    tree = _SNAPSHOTS / digest.hexdigest()[:16]
+    _SNAPSHOTS.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with locked_directory(_SNAPSHOTS):
+        if not tree.exists():
+            clean(_BUILD)  # after a run that was killed
+            remove_tree(_BUILD)
+            _remove_unused()
+            _build(tree, package)
+        os.utime(tree)
+    return tree
+
+
+def _remove_unused():
+    trash = _SNAPSHOTS / "trash"  # a half-deleted tree must not keep its name
+    remove_tree(trash)
+    for tree in list(_SNAPSHOTS.iterdir()):
+        if tree.stat().st_mtime < time.time() - _UNUSED_KEPT_S:
+            remove_tree(tree.rename(trash))
+
+
+def _build(tree, package):
+    with machines(1, _BUILD) as cluster:
+        remote = Remote("node1", cluster.ssh)
+        display = LinesDisplay()
+        install(remote, "node1", package, display)
+        assert install_ingress(remote, package, display)
+        cluster.run("node1", "systemctl", "disable", "cantal", "lithos", "verwalter")
+        cluster.kill_node("node1")
+        disk = cluster.spec("node1").disk
+        for pattern in _IDENTITY:
+            for path in list(disk.glob(pattern)):
+                remove_tree(path)
+        disk.rename(tree)
