@@ -124,15 +124,14 @@ def key_value_store(name, options, method):
     return start, f"{client} ping | grep PONG", f"{client} incr n", f"{client} get n", method
 
 
-MYSQL = "mysql -uroot -S /tmp/socket -Ne"
+MYSQL = "mysql -uroot -Ne"
 MONGO = "python -c 'import pymongo; t = pymongo.MongoClient(\"127.0.0.1\").d.t; {}'"
 DATABASES = [
     pytest.param(*key_value_store("redis", "--requirepass s3cret", "bgsave"), id="redis"),
     pytest.param(*key_value_store("redis", "/tmp/a.conf --appendonly yes", "paused"), id="redis-aof", marks=on_demand),
     pytest.param(*key_value_store("valkey", "/tmp/a.conf", "bgsave"), id="valkey", marks=on_demand),
     pytest.param(
-        "o='--user=root --datadir=/data/db --socket=/tmp/socket --mysqlx=0';"
-        "[ -d db ] || mysqld $o --initialize-insecure; exec mysqld $o",
+        "o='--user=root --datadir=/data/db --mysqlx=0';[ -d db ] || mysqld $o --initialize-insecure; exec mysqld $o",
         f"{MYSQL} 'create database if not exists d; create table if not exists d.t (n int)'",
         f"{MYSQL} 'insert into d.t values (1)'",
         f"{MYSQL} 'select count(*) from d.t'",
@@ -178,7 +177,9 @@ def test_every_write_from_before_the_backup_is_restored(machine, node, request, 
     snapshot = take.back_up(node, KEY)
     assert snapshot.method == method
     wait_until(lambda: int(inside(count)) > before, "more writes")
-    assert drill_result(node).text.endswith("app became healthy on it")
+    drilled = drill_result(node).text
+    assert drilled.endswith("app became healthy on it")
+    assert ("CHECK TABLE passed" in drilled) == ("mysqld" in start)
     if method == "bgsave":
         inside(count.replace("get n", "config set requirepass unknown"))
         with pytest.raises(BackupFailed, match="password is not known"):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.backup import mysql_scripts, postgres_scripts
+from manor.backup import mongodb_scripts, mysql_scripts, postgres_scripts
 from manor.backup.inside import Ended
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed
@@ -25,6 +25,7 @@ class Server:
     dump: str | None = None
     load: str | None = None  # reads a dump; its argument is `dump_form`
     ping: str | None = None  # needed if it listens before it takes connections
+    check: str | None = None  # prints the name of the check, then what is corrupt
 
 
 POSTGRES: Final = Server(
@@ -34,9 +35,17 @@ POSTGRES: Final = Server(
     dump=postgres_scripts.DUMP,
     load=postgres_scripts.LOAD,
     ping=postgres_scripts.PING,
+    check=postgres_scripts.CHECK,
 )
-MYSQL: Final = Server("MariaDB or MySQL", "ibdata1", ("mariadbd", "mysqld"), mysql_scripts.DUMP, mysql_scripts.LOAD)
-MONGODB: Final = Server("MongoDB", "WiredTiger", ("mongod",))
+MYSQL: Final = Server(
+    "MariaDB or MySQL",
+    "ibdata1",
+    ("mariadbd", "mysqld"),
+    dump=mysql_scripts.DUMP,
+    load=mysql_scripts.LOAD,
+    check=mysql_scripts.CHECK,
+)
+MONGODB: Final = Server("MongoDB", "WiredTiger", ("mongod",), check=mongodb_scripts.CHECK)
 SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)}
 
 

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import shutil
 from pathlib import Path
 from typing import Final
 
 from manor.backup import dumps, history, isolated
 from manor.backup.config import NEVER
+from manor.backup.damage import check_repository, recording
+from manor.backup.data_checks import check_server, check_sqlite_files
+from manor.backup.databases import find_servers
 from manor.backup.model import Snapshot, Target
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import fetch
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
+from manor.lithos.formats.state import Record
 from manor.verwalter.backup_status import Drill, VolumeBackupStatus
 from manor.verwalter.scheduler.roles.cron import last_due
 from manor.verwalter.volume_files import Volume
@@ -65,23 +70,39 @@ def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory
     needed = Volume(target.path).size() + FREE_BYTES_MIN
     if shutil.disk_usage(directory).free < needed:
         raise ManorError(f"a drill needs {needed >> 20} MiB free in {directory}")
-    scratch, log = directory / "drill", directory / "drill.log"
+    key = f"{target.sandbox}/{target.name}"
+    scratch = directory / "drill"
     (scratch / "restored").mkdir(parents=True)
-    fetched = fetch(node, snapshot, scratch / "snapshot")
+    without_cache = dataclasses.replace(node, directory=scratch)  # as after the loss of this node
+    with recording(node, key):
+        fetched = fetch(without_cache, snapshot, scratch / "snapshot")
     if fetched.dump is not None:
         dumps.feed(target, fetched)
-    fetched.data.rename(scratch / "restored" / target.name)
-    restored = f"restored {snapshot.id[:8]}"
+    volume = fetched.data.rename(scratch / "restored" / target.name)
+    results = [f"restored {snapshot.id[:8]}", *check_sqlite_files(volume)]
+    results += _start_service(target, snapshot, scratch, directory / "drill.log")
+    if (damage := check_repository(node, key)) is not None:
+        results.append(f"but {damage.text}")
+    return "; ".join(results)
+
+
+def _start_service(target: Target, snapshot: Snapshot, scratch: Path, log: Path) -> list[str]:
     if (service := isolated.standalone_service(target)) is None:
-        return f"{restored}; no service can run on it alone"
+        return ["no service can run on it alone"]
     name = service.name.process
+    servers = dict.fromkeys(find_servers(scratch / "restored" / target.name).values())
+    checks: list[str] = []
+
+    def check_data(container: Record) -> None:
+        checks.extend(check_server(target, container, server) for server in servers)
+
     log.unlink(missing_ok=True)
-    if (failure := isolated.try_service(target, service, scratch / "restored", log)) is None:
-        return f"{restored}; {name} {'became healthy' if service.readiness or service.health else 'stayed up'} on it"
+    if (failure := isolated.try_service(target, service, scratch / "restored", log, inspect=check_data)) is None:
+        return [*checks, f"{name} {'became healthy' if service.readiness or service.health else 'stayed up'} on it"]
     # The backup is to blame only if the service can do without a network at all.
     remove_tree(scratch / "restored")
     if isolated.try_service(target, service, scratch / "empty", scratch / "control.log") is not None:
-        return f"{restored}; {name} cannot run alone, even on an empty volume"
+        return [f"{name} cannot run alone, even on an empty volume"]
     raise ManorError(f"{name} runs on an empty volume, but on {snapshot.id[:8]} {failure}; see {log}")
 
 

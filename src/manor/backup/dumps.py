@@ -139,9 +139,14 @@ def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict
 
 
 def _is_listening(container: Record) -> bool:
+    return any(not address.startswith(LOOPBACK_ADDRESSES) for address in listening_addresses(container))
+
+
+def listening_addresses(container: Record) -> list[str]:
+    """As /proc/net/tcp writes them. Raises isolated.Exited."""
     if not is_alive(container.init_pid, container.init_start_time):
         raise isolated.Exited
     network = Path(f"/proc/{container.init_pid}/net")
     tables = (table.read_text() for table in (network / "tcp", network / "tcp6") if table.exists())
     rows = (line.split() for table in tables for line in table.splitlines()[1:])
-    return any(row[3] == TCP_LISTEN and not row[1].startswith(LOOPBACK_ADDRESSES) for row in rows)
+    return [row[1] for row in rows if row[3] == TCP_LISTEN]

@@ -77,11 +77,17 @@ def standalone_service(target: Target) -> Instance | None:
 
 
 def try_service(
-    target: Target, service: Instance, volumes: Path, log: Path, use: Callable[[Record], None] | None = None
+    target: Target,
+    service: Instance,
+    volumes: Path,
+    log: Path,
+    use: Callable[[Record], None] | None = None,
+    *,
+    inspect: Callable[[Record], None] | None = None,
 ) -> str | None:
     """Run a copy whose named volumes are in the directory `volumes`. Returns why it did not become healthy.
 
-    With `use`, call that once it is healthy, and then let it shut down cleanly.
+    With `use`, call that once it is healthy, and then let it shut down cleanly. After `inspect`, it is killed.
     """
     host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
     record = replace(command_record(instance, host), job=_job(target), output=str(log))
@@ -94,6 +100,8 @@ def try_service(
             RecordStore(host.places.records).write(replace(started.record, state="running"))
             stays_up_s = STAYS_UP_S if use is None else 0
             failure = asyncio.run(_wait_until_healthy(instance, started.record, host, stays_up_s))
+            if failure is None and inspect is not None:
+                inspect(started.record)
             if failure is not None or use is None:
                 return failure
             use(started.record)

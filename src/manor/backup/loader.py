@@ -15,11 +15,10 @@ from manor.backup import dump_files, inside, mysql_scripts, postgres_scripts
 from manor.backup.databases import MYSQL, POSTGRES, Server, dump_form, shell
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed, Target
-from manor.backup.script_prelude import UNAVAILABLE
+from manor.backup.script_prelude import NO_SHELL, UNAVAILABLE
 from manor.lithos.formats.state import Record
 
 _LINE_BYTES_MAX: Final = 1 << 16
-_NO_SHELL: Final = 127
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +83,7 @@ class Loader:
         """Return its output, or None if the container lacks what it needs."""
         output = inside.OutputHead()
         ended = inside.run(self.target, self.container, shell(script, *arguments), write=output.write)
-        if ended.status in (UNAVAILABLE, _NO_SHELL):
+        if ended.status in (UNAVAILABLE, NO_SHELL):
             return None
         ended.require_success("setting up the database for the dump")
         return output.content

@@ -35,3 +35,16 @@ password=$(sed -n 's/^password=//p' /var/lib/mysql/.my-healthcheck.cnf)
     done
 }} | sql
 """
+# mysqlcheck is missing from MySQL's image, and calls an outdated view corrupt. An unreadable table has no engine.
+CHECK: Final = rf"""{_LOGIN}
+can_log_in || unavailable
+echo CHECK TABLE
+statements=$(sql --default-character-set=utf8mb4 -NBr <<'SQL'
+select concat('check table `', replace(table_schema, '`', '``'), '`.`', replace(table_name, '`', '``'), '`;')
+from information_schema.tables
+where table_type in ('BASE TABLE', 'SYSTEM VERSIONED') and coalesce(engine, 'InnoDB') in ('InnoDB', 'MyISAM', 'Aria')
+SQL
+)
+results=$(printf '%s\n' "$statements" | sql --default-character-set=utf8mb4 -NB)
+! printf '%s\n' "$results" | grep -i '[[:blank:]]check[[:blank:]]error[[:blank:]]'
+"""

@@ -53,13 +53,16 @@ def copy_server(target: Target, work: Path) -> Capture:
 
 def copy_sqlite(target: Target, work: Path) -> Capture | None:
     """None if the volume has no SQLite database."""
-    files = _list_files(target.path)
-    databases = [path for path, (size, _) in files.items() if size % 512 == 0 and _is_sqlite(target.path, path)]
+    databases = find_sqlite_files(target.path)
     if not databases:
         return None
     paths = [path + suffix for path in databases for suffix in ("", "-wal", "-journal")]
     _copy(target, work, work / "copies", paths)
     return Capture("paused", excludes=[*paths, *(f"{path}-shm" for path in databases)])
+
+
+def find_sqlite_files(volume: Path) -> list[str]:
+    return [path for path, (size, _) in _list_files(volume).items() if size % 512 == 0 and _is_sqlite(volume, path)]
 
 
 def copy_volume(target: Target, work: Path) -> Capture:

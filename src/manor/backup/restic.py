@@ -44,6 +44,21 @@ _CAUSES: Final[Sequence[tuple[FailureCause, str, str]]] = (
     ("unreachable", "dial tcp|ssh: |connection re|timeout|x509", "the repository is unreachable"),
     ("missing", "does not exist|no such file.*\n.*is there a repo", "there is no repository at this location"),
 )
+_DAMAGE: Final = re.compile(
+    r"(?m)^.*(?:"
+    r"pack \w+: (?:does not exist|unexpected file size)"
+    r"|<(?:data|index)/\w+>.*(?:no such file|does not exist|invalid data returned|file is too short)"
+    r"|verification failed|Unknown blob|not found in (?:the )?(?:index|repository)|repository contains errors"
+    r").*"
+)
+
+
+class RepositoryDamaged(BackupFailed):
+    """Files of the repository are lost or changed. Older clients would reject a cause of its own."""
+
+    def __init__(self, finding: str) -> None:
+        remedy = "see `A damaged repository` in the backup guide"
+        super().__init__("other", f"the repository is damaged (restic: {finding.strip()[:200]}); {remedy}")
 
 
 class _Listed(msgspec.Struct):
@@ -61,6 +76,8 @@ class _Stats(msgspec.Struct):
 def classify(errors: str) -> BackupFailed:
     lines = _STACK_FRAME.sub("", errors).strip().splitlines() or ["no message"]
     for cause, pattern, text in _CAUSES:
+        if cause == "missing" and (found := _DAMAGE.search(errors)):  # any earlier cause would explain it
+            return RepositoryDamaged(found[0])
         if found := re.search(pattern, errors, re.IGNORECASE):
             line = errors.split("\n")[errors.count("\n", 0, found.start())]
             return BackupFailed(cause, f"{text} (restic: {line.strip()[:200]})")
@@ -159,6 +176,7 @@ class Restic:
         within_s: float = QUERY_WITHIN_S,
         prepare: Callable[[], None] | None = None,
         stream: Callable[[IO[bytes]], None] | None = None,
+        discards_output: bool = False,
     ) -> bytes:
         """Return restic's output. `prepare` runs in the child process, and `stream` writes its input."""
 
@@ -174,7 +192,7 @@ class Restic:
             open(reader, "rb") as source,
             open(writer, "wb", buffering=0) as sink,
             self._command() as (command, environment),
-            tempfile.TemporaryFile(dir=self._directory) as output,
+            open(os.devnull, "r+b") if discards_output else tempfile.TemporaryFile(dir=self._directory) as output,
             tempfile.TemporaryFile(dir=self._directory) as errors,
             subprocess.Popen(
                 [*command, *words], stdin=source, stdout=output, stderr=errors, env=environment, preexec_fn=before_exec
@@ -188,7 +206,7 @@ class Restic:
                 child.wait(within_s)
             except subprocess.TimeoutExpired:  # since 0.17, restic retries most errors for 15 minutes
                 failure = classify(os.pread(errors.fileno(), 1 << 16, 0).decode(errors="replace"))
-                if failure.cause != "other":
+                if failure.cause != "other" or isinstance(failure, RepositoryDamaged):
                     raise failure from None
                 raise BackupFailed("unreachable", f"no response from the repository in {within_s:.0f} s") from None
             finally:

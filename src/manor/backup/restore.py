@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from manor.backup import deferred, dumps, isolated, stored
+from manor.backup import damage, deferred, dumps, isolated, stored
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot
 from manor.backup.node import Node
@@ -84,7 +84,8 @@ def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer:
             if snapshot.method == STORED:
                 restored = stored.fetch(node, snapshot, target, scratch)
             else:
-                restored = fetch(node, snapshot, scratch)
+                with damage.recording(node, key):
+                    restored = fetch(node, snapshot, scratch)
             if restored.dump is not None:
                 if may_defer and not target.path.exists() and not isolated.services_writing(target):
                     deferred.keep(target, snapshot, scratch)

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from manor.backup import methods
+from manor.backup import damage, methods
 from manor.backup.model import BackupFailed, Capture, Snapshot, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restic import Restic, tags_of
@@ -54,6 +54,7 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     target, status, restic = node.target(key), node.status(key), node.restic()
     pin = read_pins(target.schedule).get(key)
     top = target.path.stat()
+    is_repository_damaged = damage.prepare_backup(node, key)
     capture = methods.capture(target, work)
     snapshot = Snapshot(
         id="",
@@ -71,6 +72,8 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
         size=Volume(target.path).size(),
     )
     words = ["backup", "--json", "--quiet", f"--host={node.name}", f"--tag={','.join(tags_of(snapshot))}"]
+    if is_repository_damaged:
+        words.append("--force")  # read unchanged files too
     if capture.stream is not None:
         output = restic.run_unlocking([*words, "--stdin", "--stdin-filename=dump"], stream=capture.stream)
     else:
@@ -85,6 +88,8 @@ def _take(node: Node, key: str, work: Path) -> Snapshot:
     elif path := next((path for path in unread if _is_unreadable(target.path, work, path)), None):
         problem = f"cannot read {path}"
     else:
+        if is_repository_damaged:
+            damage.require_readable(node, key, summary["snapshot_id"])
         return replace(snapshot, id=summary["snapshot_id"])
     restic.run_unlocking(["forget", summary["snapshot_id"]])
     raise BackupFailed("method", problem)

@@ -29,6 +29,11 @@ class Drill(msgspec.Struct, frozen=True, kw_only=True):
     text: str  # what it proved, or why it failed
 
 
+class RepositoryDamage(msgspec.Struct, frozen=True, kw_only=True):
+    text: str
+    needs_full_check: bool = False  # a snapshot was unreadable, so only reading all data shows that it is repaired
+
+
 class LoadFailure(msgspec.Struct, frozen=True, kw_only=True):
     """Of a dump that was restored before its service was deployed."""
 
@@ -45,6 +50,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     failure: BackupFailure | None = None  # of the last attempt
     retention_failure: BackupFailure | None = None  # of deleting its expired backups
     retention_retry: int | None = None  # when to try that again
+    damage: RepositoryDamage | None = None  # as its last backup, drill or restore found the repository
     last_good: int | None = None
     snapshot: str | None = None
     method: str | None = None

@@ -31,6 +31,8 @@ CAUSES: Final[dict[FailureCause, str]] = {
 
 def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
     found = []
+    if any(status.damage is not None for key, status in backups.volumes.items() if key in backups.due):
+        found.append("the repository is damaged, so some backups cannot be restored")
     for key, due in sorted(backups.due.items()):
         status = backups.volumes.get(key)
         if status is not None and status.failure is not None:

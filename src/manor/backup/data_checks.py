@@ -1,0 +1,81 @@
+"""Check a drill's copy of a database with the engine's own check. A server starts without reading its tables.
+
+The functions return what they have proved, for the drill's result. They raise ManorError if the data is corrupt.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+from manor.backup import databases, inside, isolated
+from manor.backup.databases import Server, shell
+from manor.backup.dumps import listening_addresses
+from manor.backup.model import Target
+from manor.backup.paused_copy import find_sqlite_files
+from manor.backup.script_prelude import NO_SHELL, UNAVAILABLE
+from manor.config.errors import ManorError
+from manor.lithos.formats.state import Record
+
+_CHECK_WITHIN_S: Final = 4 * 3600.0
+_RETRY_AFTER_S: Final = 1.0
+
+
+def check_server(target: Target, container: Record, server: Server) -> str:
+    deadline = time.monotonic() + isolated.HEALTHY_WITHIN_S
+    while server.check is not None and databases.processes(container, server):
+        was_serving = _is_serving(target, container, server)  # a health check may pass during crash recovery
+        output = inside.OutputHead()
+        ended = inside.run(target, container, shell(server.check), write=output.write, within_s=_CHECK_WITHIN_S)
+        name, _, findings = output.content.decode(errors="replace").partition("\n")
+        if ended.status == 0:
+            return f"{name} passed"
+        if ended.status not in (UNAVAILABLE, NO_SHELL):
+            raise ManorError(f"{name} failed on the restored data: {_one_line(findings or ended.errors)}")
+        if was_serving or time.monotonic() > deadline:
+            return f"{server.name} was not checked, for lack of a client or a login"
+        time.sleep(_RETRY_AFTER_S)
+    return f"{server.name} was not checked, because it does not run in this service"
+
+
+def _is_serving(target: Target, container: Record, server: Server) -> bool:
+    if not listening_addresses(container):
+        return False
+    return server.ping is None or inside.run(target, container, shell(server.ping), within_s=60).status != 1
+
+
+def check_sqlite_files(volume: Path) -> list[str]:
+    """Nothing may be running on the volume."""
+    paths = find_sqlite_files(volume)
+    unchecked = [path for path in paths if not _check_sqlite(volume, path)]
+    if unchecked:
+        return [f"{unchecked[0]!r} was not checked, because this node's SQLite cannot read it"]
+    return ["SQLite's integrity check passed"] if paths else []
+
+
+def _check_sqlite(volume: Path, path: str) -> bool:
+    with tempfile.TemporaryDirectory(dir=volume.parent) as directory, contextlib.ExitStack() as undo:
+        for suffix in ("", "-wal", "-journal"):
+            file = volume / f"{path}{suffix}"
+            if not file.is_symlink() and file.is_file():
+                os.link(file, f"{directory}/database{suffix}")
+                undo.callback(file.chmod, file.stat().st_mode)
+                file.chmod(0o666)  # opening it replays its log
+        words = [sys.executable, "-Im", "manor.backup.sqlite_check", directory]
+        try:
+            done = subprocess.run(words, capture_output=True, errors="replace", timeout=_CHECK_WITHIN_S)
+        except subprocess.TimeoutExpired:
+            return False
+    if done.returncode not in (0, UNAVAILABLE):
+        raise ManorError(f"SQLite's integrity check failed on {path!r}: {_one_line(done.stdout or done.stderr)}")
+    return done.returncode == 0
+
+
+def _one_line(output: str) -> str:
+    return " ".join(output.split())[:300] or "no message"
