@@ -11,6 +11,7 @@ from manor.deployment.build_images import build as build_images
 from manor.deployment.file_times import image_times, mounted_paths
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, release_of
+from manor.deployment.shipped_notices import review_shipped_files
 from manor.deployment.volume_notices import review_volumes
 from tests.compose.test_compiler import Compiled
 from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)
@@ -37,6 +38,7 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         project.out("_build", "--layered", "--force", "shop-web")
         release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
         mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
+        release.mounted = {release.image_name: mounted}
         (shared,) = release.layers()
         times = release.times_of(shared) | image_times(release.root_of(release.image_name), mounted)
         assert (times[b".manor/mounts/0/index.html"], times[b"static/site.css"]) == (page_time, 0)
@@ -54,9 +56,15 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     assert list(review_volumes(spec, checked_out_again, first.metadata, [assets, kept])) == []
     assert checked_out_again.metadata == first.metadata
 
+    for name in ("open.db", "open.db-wal", "closed.db"):
+        (project.root / "pages" / name).write_text("rows")
     spec, changed = build(b"new", 2000)
     (notice,) = review_volumes(spec, changed, first.metadata, [assets, kept])
     assert "warning: the volume `assets` hides files in /static" in notice
+    was_shipped = {"daemons": {"web": {"shipped_volumes": [assets]}}}
+    frozen, journal = review_shipped_files(changed, was_shipped, [assets])
+    assert "`assets` keeps its files and gets no more updates" in frozen
+    assert "pages/open.db is shipped without the changes in its -wal file" in journal
 
 
 @pytest.mark.system

@@ -53,6 +53,16 @@ def test_a_local_database_is_never_shipped(project, file):
     assert (len(compiled.config("db").named_volumes), shipped(compiled, "db")) == (1, set())
 
 
+@pytest.mark.parametrize(
+    ("file", "is_reported"), [("first.js", True), ("a/b.js", True), (".gitkeep", False), ("pg/PG_VERSION", False)]
+)
+def test_a_file_added_to_a_directory_that_became_an_empty_volume_is_reported(project, file, is_reported):
+    services = {"app": ["./plugins:/plugins"]}
+    volumes = project(services).config("app").named_volumes
+    warnings = project(services, [f"plugins/{file}"], volumes=volumes).warnings
+    assert f"plugins/{file} are not shipped" in warnings if is_reported else warnings == ""
+
+
 def test_the_journal_of_a_local_sqlite_database_is_not_shipped(project):
     compiled = project({"app": ["./app:/app"]}, ["app/main.py", "app/data/site.db", "app/data/site.db-wal"])
     assert shipped(compiled, "app") == {"app", "app/main.py", "app/data", "app/data/site.db"}

@@ -32,6 +32,7 @@ from manor.deployment.rollback import start_rollbacks
 from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import manual_counts, schedule_of
+from manor.deployment.shipped_notices import fetch_shipped_notices, has_shipped_volumes
 from manor.deployment.start_times import limit_patience
 from manor.deployment.updates import begin, destination, update_target
 from manor.http.client import Client
@@ -176,7 +177,9 @@ def _roll_out(
         names = [one.name for one in releases if not options.dry_run]
         running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
         if running:
-            return _follow(options, cluster, agent, running, display)
+            status = _follow(options, cluster, agent, running, display)
+            _report_shipped_files(options, agent, releases, display)
+            return status
         _report_unchanged({name: present[name] for name in names}, display)
         return 0
     if options.dry_run:
@@ -189,12 +192,24 @@ def _roll_out(
         return 0
     _start_updates(options, cluster, agent, changed, present, display)
     status = _follow(options, cluster, agent, {one.name: one.version for one in changed}, display)
+    _report_shipped_files(options, agent, changed, display)
     for one in (one for one in changed if not is_in_roles_file(present.get(one.name) or {})):
         for line in describe_ports(one):
             display.say(line)
     for url in site_urls(agent, domains) if status == 0 else ():
         display.say(url)
     return status
+
+
+def _report_shipped_files(
+    options: argparse.Namespace, agent: Client, releases: list[Release], display: Display
+) -> None:
+    for release in filter(has_shipped_volumes, releases):
+        if options.no_follow:
+            display.say(f"{release.name}: `manor logs {release.name}` will name any shipped file that is not updated")
+            continue
+        for notice in fetch_shipped_notices(agent, release.name, release.begun):
+            display.say(notice)
 
 
 def _report_unchanged(roles: Mapping[str, Any], display: Display) -> None:

@@ -106,6 +106,24 @@ class BindSources:
         """Whether a volume that was written to has lost its local files. An update would delete the unchanged ones."""
         return source.kind is Kind.SHIPPED and self._holds_data(source.path)
 
+    def unshipped_file(self, source: Source) -> Path | None:
+        """A local file in a project directory whose volume gets no files. Other mounts and databases do not count."""
+        owner = self.owner(source)
+        is_shipped = owner.kind is not Kind.DATA and not self.is_no_longer_shipped(owner)
+        if is_shipped or not source.path.is_relative_to(self._root):
+            return None
+        if os.path.isfile(source.path):
+            return source.path
+        for directory, subdirectories, files in os.walk(source.path):
+            parent = Path(directory)
+            names = {name for name in (*subdirectories, *files) if parent / name not in self._sources} - PLACEHOLDERS
+            if any(map(_DATABASE_FILE.fullmatch, names)):
+                names.clear()
+            if found := names.intersection(files):
+                return parent / min(found)
+            subdirectories[:] = sorted(names)
+        return None
+
     def volume_around(self, source: Source) -> Source | None:
         outer = (self._sources[path] for path in source.path.parents if path in self._sources)
         return next((candidate for candidate in outer if candidate.is_volume), None)

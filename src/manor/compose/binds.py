@@ -78,6 +78,9 @@ class Binds:
             what = "the" if owner == source else "a part of the"
             fate = f"it becomes {what} volume `{owner.volume}`, which starts empty"
             service.warn(key, f"{shown} is data: {fate}; {load}{ship}")
+        elif (file := self._sources.unshipped_file(source)) is not None:
+            cause = f"{shown} is kept in the volume `{owner.volume}`, so local files such as {shown_path(file)}"
+            service.warn(key, f"{cause} are not shipped; `manor cp` copies them there")
         elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
             service.warn(key, f"{shown} is shipped from here, and is not shared with the volume `{outer.volume}`")
         elif owner.kind is Kind.SECRET and not mount.read_only:

@@ -35,6 +35,7 @@ from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
+from manor.deployment.shipped_notices import review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience
 from manor.deployment.volume_notices import adopted_volumes, preview_volumes, review_volumes, takes_over_volumes
 from manor.http.client import Client
@@ -167,7 +168,8 @@ class ComposeDeployment:
         release.mounted = {processes[name]["image"]: paths for name, paths in self._mounted.items()}
         release.adopted = adopted_volumes(release, facts.current)
         notices = review_volumes(self.project, release, facts.current, facts.volumes or ())
-        for notice in (*notices, *self._hostname_notices(release.metadata)):
+        unshipped = review_shipped_files(release, facts.current, facts.volumes or ())
+        for notice in (*notices, *unshipped, *self._hostname_notices(release.metadata)):
             if notice not in self._announced:
                 display.say(notice)
         architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)

@@ -56,6 +56,7 @@ from manor.lithos.formats.services import (
     parse_service_port,
     standby_path,
 )
+from manor.lithos.formats.shipped_updates import ShippedUpdate, read_shipped_updates
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 
 __all__ = [
@@ -88,6 +89,7 @@ __all__ = [
     "SandboxConfig",
     "Service",
     "ServiceMap",
+    "ShippedUpdate",
     "Written",
     "active_sandbox_names",
     "bind_secret",
@@ -104,6 +106,7 @@ __all__ = [
     "read_master",
     "read_processes",
     "read_sandbox",
+    "read_shipped_updates",
     "read_status",
     "sandbox_names",
     "sandbox_of",

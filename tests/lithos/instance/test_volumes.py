@@ -2,10 +2,16 @@
 
 import os
 import shutil
+import time
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from manor.deployment.shipped_notices import fetch_shipped_notices
+from manor.verwalter.api.logs import LogHandlers
 from tests.lithos.instance.test_own_ids import config, image, run  # noqa: F401 (a fixture)
 from tests.lithos.machine import wait_until
 
@@ -123,7 +129,21 @@ def test_the_copy_that_was_used_last_is_taken_over(machine, history, adopted):
     assert named.read_text() == adopted
 
 
+def deployment_notices(machine, since):
+    """What `manor deploy` prints, through the API's request handler."""
+    node = Mock(**{"settings.lithos.master": machine.config, "transport.stable.data": {"roles": {"shop": {}}}})
+
+    def get(path, into=None):
+        if path == "/v1/roles":
+            return {"shop": {"nodes": ["alpha"]}}
+        request = SimpleNamespace(parameters={"role": "shop"}, query=dict(parse_qsl(urlsplit(path).query)))
+        return LogHandlers(node, None).shipped(request)
+
+    return fetch_shipped_notices(SimpleNamespace(get=get), "shop", since)
+
+
 def test_shipped_files_are_updated_and_what_the_service_wrote_is_kept(machine):
+    began = time.monotonic()
     named = machine.root / "volumes/shop/site"
     ship(
         machine, "first", dict.fromkeys(("same", "update", "drop", "edited", "both", "deleted", "old/x", "used/x"), "1")
@@ -136,6 +156,13 @@ def test_shipped_files_are_updated_and_what_the_service_wrote_is_kept(machine):
     files = {str(path.relative_to(named)): path.read_text() for path in named.rglob("*") if path.is_file()}
     assert files == {"same": "1", "update": "2", "edited": "mine", "both": "mine", "used/upload": "mine", "new/x": "2"}
     assert not (named / "old").exists()
+    (replaced,) = named.parent.glob(".shipped/site/replaced/*")
+    assert sorted(os.listdir(replaced)) == ["drop", "old", "update", "used"]
+    assert deployment_notices(machine, began) == [
+        "shop: warning: volume `site`: `both` is not updated, because the service has changed it",
+        f"shop: volume `site`: replaced and deleted files are kept in {replaced} on alpha",
+    ]
+    assert deployment_notices(machine, time.monotonic()) == []
 
 
 def test_an_update_writes_through_no_symlink(machine):

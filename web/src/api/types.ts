@@ -38,6 +38,7 @@ export type Responses = {
   "/v1/logs/changes": Array<ChangeLine>
   "/v1/logs/access/{role}": OutputPage
   "/v1/logs/output/{role}": OutputPage
+  "/v1/logs/shipped/{role}": Array<ShippedUpdate>
   "/v1/audit": Array<AuditEntry>
   "/v1/certificates": Array<CertificateInfo>
   "/v1/certificates/add": Array<CertificateInfo>
@@ -560,6 +561,15 @@ export type ShadowStatus = {
   ok: boolean
   error: string | null
   last_ms: number
+}
+
+export type ShippedUpdate = {
+  volume: string
+  at: number
+  databases?: Array<string>
+  conflicts?: Array<string>
+  unlisted?: number
+  replaced_dir?: string | null
 }
 
 export type Status = {

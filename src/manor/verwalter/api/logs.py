@@ -6,6 +6,7 @@ import contextlib
 import re
 import secrets
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -93,6 +94,19 @@ class LogHandlers:
             return search
 
         return self._next_page(f"access/{role}", after, start)
+
+    def shipped(self, request: Request) -> list[lithos.ShippedUpdate]:
+        """What updates of a role's shipped directories have skipped or set aside on this node, oldest first."""
+        sandbox = self._sandbox(request.parameters["role"])
+        within_ms = request.query.get("within_ms")
+        if within_ms is not None and re.fullmatch("[0-9]{1,15}", within_ms) is None:
+            raise HttpProblem(400, "`within_ms` must be a number of milliseconds")
+        since_ms = 0 if within_ms is None else time.time() * 1000 - int(within_ms)
+        master = Path(self._node.settings.lithos.master)
+        if not master.exists() or not lithos.is_plain_name(sandbox):
+            return []
+        directory = lithos.Places.of(lithos.read_master(master).value, master).shipped_updates
+        return [update for update in lithos.read_shipped_updates(directory, sandbox) if update.at >= since_ms]
 
     def _next_page(self, source: str, after: str | None, start: Callable[[], LogSearch]) -> OutputPage:
         with self._lock:

@@ -11,6 +11,7 @@ import msgspec
 from manor import VERSION
 from manor.delivery.origin import Origin
 from manor.http.routes import Route
+from manor.lithos.process_config import ShippedUpdate
 from manor.verwalter import models
 from manor.verwalter.api.output_page import OutputPage
 from manor.verwalter.default_sandbox import DefaultSandbox
@@ -79,6 +80,9 @@ OPERATIONS: Final = {
         OutputPage,
         "node process instance since until grep ignore_case context last per_instance order after",
     ),
+    "/v1/logs/shipped/{role}": Operation(
+        "Shipped files that one node has skipped or set aside", list[ShippedUpdate], "node within_ms"
+    ),
     "/v1/audit": Operation("The audit log", list[models.AuditEntry], "node who since last"),
     "/v1/certificates": Operation("TLS certificates of the ingress", _CERTIFICATES),
     "/v1/certificates/add": Operation("Add a certificate", _CERTIFICATES, "", {"secret_pem": "KEY AND CHAIN"}),
@@ -98,6 +102,7 @@ PARAMETERS: Final = {
     "to": "Like `from`; default `now`.",
     "since": "Start time: milliseconds since 1970, or ISO 8601.",
     "until": "End time, like `since`.",
+    "within_ms": "Only entries of at most this age, in milliseconds.",
     "role": "Only this role.",
     "host": "Only decisions that affect or mention this node.",
     "text": "Only decisions that contain this text.",

@@ -116,6 +116,7 @@ def routes(
         Route("GET", "/v1/logs/changes", within_token_limits(here(blocking(logs.changes)))),
         Route("GET", "/v1/logs/output/{role}", within_token_limits(here(blocking(logs.output)))),
         Route("GET", "/v1/logs/access/{role}", within_token_limits(here(blocking(logs.access)))),
+        Route("GET", "/v1/logs/shipped/{role}", within_token_limits(here(blocking(logs.shipped)))),
         Route("GET", "/v1/audit", here(blocking(logs.audit)), "a"),
         *(certificates.routes(forwarding) if certificates is not None else ()),
         Route("GET", "/v1/whoami", sessions.whoami, "-"),

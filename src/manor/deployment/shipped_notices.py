@@ -1,0 +1,93 @@
+"""What a deployment says about local changes to shipped directories that do not reach the service.
+
+Only a node knows what a service has written, so most of this is fetched after the rollout.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from manor.compose.parser.resolve import shown_path
+from manor.config.errors import visible
+from manor.deployment.release import Release
+from manor.deployment.safeguard import volumes_of
+from manor.http.client import Client, ClientError, Refused
+from manor.kernel.threads import preload_msgspec_types
+from manor.lithos.formats.shipped_updates import ShippedUpdate
+
+_NODES_AT_ONCE: Final = 16
+
+
+def review_shipped_files(release: Release, current: Mapping[str, Any], existing: Collection[str]) -> Iterator[str]:
+    """Yield the warnings that need no node. `current` is the running release, and `existing` has its volumes."""
+    no_longer_shipped = volumes_of(current, "shipped_volumes") & volumes_of(release.metadata, "named_volumes")
+    for volume in sorted(no_longer_shipped.intersection(existing)):
+        yield (
+            f"{release.name}: warning: the volume `{volume}` keeps its files and gets no more updates, because its"
+            " local directory is now missing, empty, ignored by git, or a database server's"
+        )
+    for database in sorted(set(_databases_with_wal(release))):
+        yield (
+            f"{release.name}: warning: {visible(shown_path(database))} is shipped without the changes in its -wal file;"
+            " to include them, run `PRAGMA wal_checkpoint(TRUNCATE)` on it"
+        )
+
+
+def _databases_with_wal(release: Release) -> Iterator[Path]:
+    for image, mounted in release.mounted.items():
+        if (root := release.root_of(image)) is None:
+            continue
+        for inside, source in mounted.items():
+            for file in _shipped_files(root, inside, source):
+                with contextlib.suppress(OSError):
+                    if file.endswith((".db", ".sqlite", ".sqlite3")) and os.path.getsize(f"{file}-wal"):
+                        yield Path(file)
+
+
+def _shipped_files(root: Path, inside: str, source: Path) -> Iterator[str]:
+    """The local paths of the files that an image has at or below `inside`."""
+    from manor.delivery.manifest import read_cached_hashes
+
+    for path in map(os.fsdecode, read_cached_hashes(root.parent / "files", os.fsencode(inside))):
+        if path == inside or path.startswith(f"{inside}/"):
+            yield f"{source}{path.removeprefix(inside)}"
+
+
+def has_shipped_volumes(release: Release) -> bool:
+    return bool(volumes_of(release.metadata, "shipped_volumes"))
+
+
+def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
+    """Describe what a role's nodes have skipped or set aside since a time on the monotonic clock."""
+
+    def fetch(node: str) -> list[str]:
+        query = urlencode({"node": node, "within_ms": math.ceil(1000 * (time.monotonic() - since))})
+        try:
+            updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
+        except ClientError as error:
+            if isinstance(error, Refused) and error.status == 404:
+                return [f"warning: manor on {node} may replace a database in a shipped directory; run `manor setup`"]
+            return [f"warning: cannot tell whether {node} has skipped shipped files ({error}); see `manor logs`"]
+        return [line for update in updates for line in _describe(update, node)]
+
+    try:
+        nodes = (agent.get("/v1/roles").get(name) or {}).get("nodes") or ()
+    except ClientError as error:  # the deployment itself has succeeded
+        return [f"{name}: warning: cannot tell whether shipped files were skipped ({error}); see `manor logs`"]
+    preload_msgspec_types()
+    with ThreadPoolExecutor(_NODES_AT_ONCE) as pool:
+        notices = [f"{name}: {visible(line)}" for lines in pool.map(fetch, nodes) for line in lines]
+    return list(dict.fromkeys(notices))
+
+
+def _describe(update: ShippedUpdate, node: str) -> Iterator[str]:
+    yield from (f"warning: volume `{update.volume}`: {text}" for text in update.describe_skipped())
+    yield from (f"volume `{update.volume}`: {text} on {node}" for text in update.describe_replaced())
