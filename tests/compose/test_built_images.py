@@ -12,6 +12,7 @@ from manor.deployment.file_times import image_times, mounted_paths
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed, release_of
 from manor.deployment.shipped_notices import review_shipped_files
+from manor.deployment.start_times import record_base_images
 from manor.deployment.volume_notices import review_volumes
 from tests.compose.test_compiler import Compiled
 from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)
@@ -65,6 +66,32 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     frozen, journal = review_shipped_files(changed, was_shipped, [assets])
     assert "`assets` keeps its files and gets no more updates" in frozen
     assert "pages/open.db is shipped without the changes in its -wal file" in journal
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("flags", [["--layered"], []])
+def test_a_changed_setting_keeps_the_base_image(project, monkeypatch, flags):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    (project.root / "pages").mkdir()
+
+    def build(program, check):
+        shutil.rmtree(project.root / "image", ignore_errors=True)
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        write_layout(project.root / "image", [layer(("app", program, 0o755, 0))], Cmd=["/app"])
+        (project.root / "pages/index.html").write_text(check)
+        compiled = Compiled(project.root, COMPOSE.replace("image:", f"healthcheck: {{test: {check}}}, image:"))
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", *flags, "shop-web")
+        release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
+        record_base_images(release, release.metadata)
+        assert "base_image" not in release.metadata["daemons"]["web"]
+        record_base_images(release, {})
+        return release.metadata["daemons"]["web"]
+
+    first, changed, upgraded = build(b"16", "right"), build(b"16", "wrong"), build(b"17", "wrong")
+    assert first["image"] != changed["image"]
+    assert first["base_image"] == changed["base_image"] != upgraded["base_image"]
 
 
 @pytest.mark.system

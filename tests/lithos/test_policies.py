@@ -98,6 +98,25 @@ def probe_times(world: World, seconds: int, *, takes_s: float = 0.0) -> list[flo
     return times
 
 
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"timing": "docker"}, [True, True]),
+        ({"timing": "docker", "start_period": 15.0}, [False, True]),
+        ({"timing": "docker", "start_period": 86400.0}, [True, True]),
+        ({}, [False, False]),
+    ],
+)
+def test_when_a_check_that_cannot_run_is_reported(options: dict, expected: list[bool]) -> None:
+    world = running(instance(readiness=Probe(tcp="80", interval=5.0, deadline=100.0, **options)))
+    reported = []
+    for cannot_run in (True, True, False):
+        world.tick(10.0)
+        world.tell(e.ProbeDone(world.id(), "failed", cannot_run=cannot_run))
+        reported.append(world.status().check_cannot_run is True)
+    assert reported == [*expected, False]
+
+
 def test_dockers_timing() -> None:
     plain = Probe(tcp="80", timing="docker", interval=10.0)
     assert probe_times(running(instance(readiness=plain)), 35, takes_s=1.0) == [10, 21, 32]

@@ -33,7 +33,7 @@ from manor.deployment.safeguard import Safeguard, choose_reaction
 from manor.deployment.scaling import describe_manual_counts
 from manor.deployment.services import manual_counts, schedule_of
 from manor.deployment.shipped_notices import fetch_shipped_notices, has_shipped_volumes
-from manor.deployment.start_times import limit_patience
+from manor.deployment.start_times import limit_patience, record_base_images
 from manor.deployment.updates import begin, destination, update_target
 from manor.http.client import Client
 from manor.vagga.builder_choice import BuilderKind, add_builder_option
@@ -90,6 +90,7 @@ def deploy(options: argparse.Namespace, display: Display) -> int:
     releases = [release_of(directory, name, role) for name, role in roles.items()]
     for release in releases:  # the files of `--show` must give the release that their Compose file gave
         limit_patience(release)
+        record_base_images(release, {})
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)
 

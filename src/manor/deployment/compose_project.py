@@ -36,7 +36,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import is_in_roles_file, route_problems
 from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_default_sandbox, release_of
 from manor.deployment.shipped_notices import review_shipped_files
-from manor.deployment.start_times import extend_up_timeout, limit_patience
+from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
 from manor.deployment.volume_notices import adopted_volumes, preview_volumes, review_volumes, takes_over_volumes
 from manor.http.client import Client
 from manor.kernel.files import write_whole
@@ -175,6 +175,7 @@ class ComposeDeployment:
         architectures.record_if_rebuilt(release.metadata, facts.current, self._node_architectures)
         extend_up_timeout(release)
         limit_patience(release)
+        record_base_images(release, facts.current)
         return release
 
     def _announce_volumes(self, native: NativeProject, display: Display) -> None:

@@ -310,6 +310,8 @@ def _new_troubles(
         message = problem.message.removeprefix(f"{name}: ")
         if problem.kind == Kind.CRASH_LOOP and is_retried:
             found[problem.kind, problem.subject] = Trouble(name, f"{message}; retrying", [problem.subject or ""])
+        elif problem.kind == Kind.UPDATE_STUCK and problem.subject:
+            found[problem.kind, problem.subject] = Trouble(name, message, [problem.subject], problem.remedy)
         elif problem.kind in (Kind.ROLE_FROZEN, Kind.UNPLACEABLE):
             found[problem.kind, problem.subject] = Trouble(name, message, remedy=problem.remedy)
     followed.troubled_since = {key: followed.troubled_since.get(key, now) for key in found}

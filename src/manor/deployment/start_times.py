@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Final
+import hashlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
 
+from manor.delivery.source import shared_layers
 from manor.deployment.release import Release
 from manor.lithos.formats.container import DataVolume
 from manor.vagga.steps.image_probes import PROBE_SECONDS_MAX
 
 CHECKS_AWAITED: Final = 2  # the first may come too early
 STARTS_WITHIN_S: Final = 60  # apart from the waits for checks
+_BASE_IMAGE: Final = "base_image"
+_ADDED_TO_IMAGES: Final = (b"config/", b".manor/")
 
 
 def extend_up_timeout(release: Release) -> None:
@@ -35,3 +41,28 @@ def limit_patience(release: Release) -> None:
         if is_patient and (root := release.root_of(daemon["image"])) is not None:
             volumes = release.read_config(root, daemon["config"]).value.volumes.values()
             daemon["patient"] = any(isinstance(volume, DataVolume) and not volume.read_only for volume in volumes)
+
+
+def record_base_images(release: Release, current: Mapping[str, Any]) -> None:
+    """Let the scheduler tell a new image from a changed setting, which also gives a service's image a new name.
+
+    This alone makes no new release out of the running one, `current`.
+    """
+    daemons = release.metadata.get("daemons") or {}
+    if daemons == current.get("daemons"):
+        return
+    for daemon in daemons.values():
+        is_patient = isinstance(daemon, dict) and daemon.get("patient") is True
+        if is_patient and (root := release.root_of(daemon["image"])) is not None:
+            daemon[_BASE_IMAGE] = _base_digest(root)
+
+
+def _base_digest(root: Path) -> str:
+    """The names of layers stand for their content. Empty if the image has neither layers nor a list of its files."""
+    from manor.delivery.manifest import read_cached_hashes
+
+    parts = list(shared_layers(root))
+    if not parts:
+        files = sorted(read_cached_hashes(root.parent / "files").items())
+        parts = [f"{path!r} {digest}" for path, (_, _, digest) in files if not path.startswith(_ADDED_TO_IMAGES)]
+    return hashlib.sha256(" ".join(parts).encode()).hexdigest()[:16] if parts else ""

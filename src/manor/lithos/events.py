@@ -85,6 +85,7 @@ class ProbeDone:
     id: str
     failure: str | None
     waited: bool = False
+    cannot_run: bool = False  # its program is missing or not executable
 
 
 @dataclass(frozen=True, slots=True)

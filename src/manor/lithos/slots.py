@@ -9,6 +9,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
+from msgspec import UNSET
+
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import JOURNAL, log_of
@@ -68,6 +70,7 @@ class ProbeState:
     in_flight: bool = False
     failures: int = 0
     last_failure: str | None = None
+    cannot_run: bool = False
 
 
 @dataclass(slots=True)
@@ -144,6 +147,7 @@ class Slot:
         ports = {Address.parse(text): fd for text, fd in record.ports.items()} if record is not None else {}
         hosts = {address.host for address in ports}
         waits = self.phase is Phase.WAITING and self.not_before > now and not (self.final_exit or self.waits_for)
+        check_cannot_run = self.phase is Phase.STARTING and self.probe is not None and self.probe.cannot_run
         return InstanceStatus(
             name=str(self.name),
             image=shown.image,
@@ -161,6 +165,7 @@ class Slot:
             exit_status=self.exit_status,
             pending=self.pending,
             waits_for=self.waits_for,
+            check_cannot_run=check_cannot_run or UNSET,
         )
 
     @property

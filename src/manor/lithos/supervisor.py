@@ -27,7 +27,7 @@ from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import log_of
 from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record
 from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
-from manor.lithos.policies import first_probe_in_s, is_restarted, probe_interval_s
+from manor.lithos.policies import first_probe_in_s, is_probe_program_due, is_restarted, probe_interval_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, ProbeState, Slot, Step, counts_as_failure
 from manor.lithos.validation.results import Address, DesiredState, Instance, start_line
 
@@ -534,6 +534,7 @@ class Supervisor:
         slot.probe.next_at = max(now, counts_from + interval_s)
         if event.waited:
             return []
+        slot.probe.cannot_run = event.cannot_run and is_probe_program_due(settled, uptime_s)
         if event.failure is not None:
             return self._probe_failed(slot, event.failure, now)
         slot.probe.failures = 0

@@ -199,6 +199,7 @@ class Update(Struct, kw_only=True):
     reason: str | UnsetType | None = UNSET
     percent: int | float | UnsetType | None = UNSET
     rollback: bool | UnsetType = UNSET
+    overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
 
 
 class FailedVersion(Struct, kw_only=True):

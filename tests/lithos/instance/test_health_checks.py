@@ -93,6 +93,25 @@ def test_an_entry_starts_after_the_one_it_waits_for_is_ready(machine: Machine) -
     assert statuses["shop/api.0"].error is None
 
 
+def test_a_check_that_cannot_be_executed_differs_from_one_that_fails(machine: Machine) -> None:
+    checks = {
+        "missing": ["/bin/missing"],
+        "directory": ["/bin/sh", "-c", "/bin"],
+        "typo": ["/bin/sh", "-c", "pg_isredy -q"],
+        "hidden": ["/bin/sh", "-c", "kurl -f http://localhost/ || exit 1"],
+        "fails": ["/bin/sh", "-c", "cat /missing || exit 1"],
+        "fallback": ["/bin/sh", "-c", "kurl || cat /missing || exit 1"],
+    }
+    options = {"timing": "docker", "interval": 0.5, "timeout": 20, "with-secrets": True}
+    configs = {name: SLEEPER | WITH_PATH | {"readiness": options | {"exec": words}} for name, words in checks.items()}
+    machine.image("first", configs)
+    machine.processes({name: {"image": "first", "config": f"/config/{name}.yaml"} for name in checks})
+    machine.start()
+    wait_until(lambda: all(": status " in machine.error(f"shop/{name}.0") for name in checks), machine.describe)
+    executed = {status.name for status in machine.status().instances if status.check_cannot_run is not True}
+    assert executed == {"shop/fails.0", "shop/fallback.0"}
+
+
 def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Machine) -> None:
     http_machine(machine).touch()
     machine.start()

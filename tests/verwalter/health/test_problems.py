@@ -96,6 +96,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("not_ready critical site -", "0 of 3", lambda w: [one.update(instances={}) for one in w.reports.values()]),
     ("update_rolled_back warning site -", "v3 was rolled back: 4 failures",
      lambda w: w.site.update(failed_versions={"v3": {"reason": "4 failures"}})),
+    ("update_stuck critical site -", "will not roll back by itself", lambda w: w.update({}, overdue="web")),
     ("update_stuck warning site -", "waits for the image", lambda w: w.update({"goal_ts": OLD}, waits_for="the image")),
     ("update_stuck warning site -", "paused: 4 failures", lambda w: w.update({}, paused=True, reason="4 failures")),
     ("job_failed warning site n2", "clean.up failed with exit status 3 on n2", lambda w: w.run_job("n2", NOW, 3)),

@@ -20,7 +20,13 @@ def restarts():
 
 
 @pytest.fixture
-def play(states, restarts):
+def missing_checks():
+    """The images whose health check cannot be executed."""
+    return set()
+
+
+@pytest.fixture
+def play(states, restarts, missing_checks):
     play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 2}}")
     play._versions["slow"] = NewVersion(role="site", name="", like="", broken=True)
 
@@ -31,6 +37,8 @@ def play(states, restarts):
             for instance in node["report"]["instances"].values():
                 instance["state"] = states.get(instance["image"], instance["state"])
                 instance["restarts"] = restarts.get(instance["image"], 0)
+                if instance["image"] in missing_checks:
+                    instance.update(state="starting", check_cannot_run=True, error="status 127")
 
     edit_input(play, report)
     play.runtime["site"] = {"v1": release()}
@@ -98,3 +106,51 @@ def test_which_starts_outlast_the_time_limit(play, states, restarts, options, co
     states["db"], restarts["db"] = "starting", count
     update(play, "v2", db={"image": "db", "named_volumes": ["data"], "patient": True} | options)
     assert ("v2" not in role(after(play, 5)).get("failed_versions", {})) == is_awaited
+
+
+DATABASE = {"image": "db1", "base_image": "16", "named_volumes": ["data"], "patient": True}
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "is_awaited"),
+    [
+        ({}, {}, False),
+        ({}, {"base_image": "17"}, True),
+        ({"named_volumes": []}, {}, True),
+        ({"base_image": ""}, {}, True),
+        ({"base_image": ""}, {"base_image": ""}, True),
+    ],
+)
+def test_only_a_new_image_or_volume_outlasts_the_deadline_and_is_then_overdue(play, states, before, change, is_awaited):
+    update(play, "v2", db=DATABASE | before)
+    settle(play)
+    states["db2"] = "starting"
+    update(play, "v3", db=DATABASE | {"image": "db2"} | change)
+    early = role(after(play, 0.5))["update"]
+    assert early["direction"] == "forward" and "overdue" not in early
+    late = role(after(play, 1.5))
+    if is_awaited:
+        assert summary(play).update.overdue == "db" and "db2" in images(play)
+    else:
+        assert "no progress within 60 s" in late["failed_versions"]["v3"]["reason"] and "db1" in images(play)
+
+
+@pytest.mark.parametrize("change", [{}, {"base_image": "17"}, {"patient": False}])
+def test_a_check_that_cannot_be_executed_rolls_back_at_once(play, missing_checks, change):
+    update(play, "v2", db=DATABASE)
+    settle(play)
+    missing_checks.add("db2")
+    update(play, "v3", db=DATABASE | {"image": "db2"} | change)
+    reason = role(after(play, 0.5))["failed_versions"]["v3"]["reason"]
+    assert reason == "the health check of db cannot be executed on n1: status 127"
+    assert role(settle(play))["version"] == "v2" and "db1" in images(play)
+
+
+def test_the_wrong_check_of_another_service_interrupts_no_upgrade(play, states, missing_checks):
+    states["db1"] = "starting"
+    update(play, "v2", db=DATABASE, web={"image": "web2"})
+    after(play, 0.5)
+    missing_checks.add("web2")
+    assert role(after(play, 3))["update"]["direction"] == "forward"
+    del states["db1"]
+    assert "health check of web" in role(after(play, 0.5))["failed_versions"]["v2"]["reason"]

@@ -262,6 +262,7 @@ export type Instance = {
   listening?: boolean
   error?: string | null
   exit_status?: number | null
+  check_cannot_run?: boolean
 }
 
 export type InstanceInfo = {
@@ -620,6 +621,7 @@ export type Update = {
   reason?: string | null
   percent?: number | null
   rollback?: boolean
+  overdue?: string
 }
 
 export type VolumeInfo = {

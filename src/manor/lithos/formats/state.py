@@ -258,6 +258,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         exit_status: that of its last exit; 128 + N after signal N.
         pending: a configuration change that the running container has not picked up.
         waits_for: the service in `depends-on` that holds up its first start.
+        check_cannot_run: present while the program of its readiness check is missing or not executable.
     """
 
     name: str
@@ -278,6 +279,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     exit_status: int | None = None
     pending: str | None = None
     waits_for: str | None = None
+    check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from manor.kernel.process import boottime
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
+from manor.lithos.instance.check_commands import why_not_executed
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.plan import environment
@@ -75,6 +76,8 @@ class Prober:
             if probe.exec is not None or probe.file is not None:
                 return await self._run_in_slot(asked)
             failure = await _check_ports(asked, self._in_thread)
+        except _NotExecuted as error:
+            return ProbeDone(container_id, f"{probe.describe()}: {error}", cannot_run=True)
         except TimeoutError:
             failure = f"no response within {probe.timeout:g} s"
         except (OSError, ValueError) as error:
@@ -137,19 +140,26 @@ class Prober:
             status = await answer
             if not status:
                 return "the container's init has ended, or has no task left under `pids-limit` to run it"
-            if with_secrets and status != b"0":  # its output could put a secret into status.json
-                return f"status {int(status)}"
-            return None if status == b"0" else _describe_exit(int(status), said)
+            return None if status == b"0" else _describe_exit(command, int(status), said, with_secrets=with_secrets)
 
 
-def _describe_exit(status: int, said: int) -> str:
-    """Format the exit status and the first line of output."""
-    os.set_blocking(said, False)
+class _NotExecuted(Exception):
+    """The program of an `exec` probe is missing or not executable."""
+
+
+def _describe_exit(command: Sequence[str], status: int, output: int, *, with_secrets: bool) -> str:
+    """Format the exit status and the first line of output. Raises _NotExecuted with that text."""
+    os.set_blocking(output, False)
     try:
-        words = os.read(said, OUTPUT_BYTES_MAX).decode(errors="replace").split("\n")[0].strip()
+        first_line = os.read(output, OUTPUT_BYTES_MAX).decode(errors="replace").split("\n")[0].strip()
     except BlockingIOError:
-        words = ""
-    return f"status {status}{': ' if words else ''}{words}"
+        first_line = ""
+    cause = why_not_executed(command, status, first_line)
+    detail = cause if with_secrets else first_line  # its output could put a secret into status.json
+    failure = f"status {status}: {detail}" if detail else f"status {status}"
+    if cause is not None:
+        raise _NotExecuted(failure)
+    return failure
 
 
 def _file_failure(record: Record, path: str, modified_within_s: float | None) -> str | None:

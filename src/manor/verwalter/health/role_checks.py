@@ -27,7 +27,7 @@ VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
 def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
     by_daemon: dict[tuple[str, str], list[InstanceInfo]] = defaultdict(list)
     for name, role in snapshot.roles.items():
-        for check in (_releases, _rendering, _rolled_back, _stuck, _jobs):
+        for check in (_releases, _rendering, _rolled_back, _stuck, _overdue, _jobs):
             yield from check(snapshot, name, role)
         by_daemon.update({(name, daemon): [] for daemon in role.unplaced})
     for one in snapshot.instances:
@@ -246,6 +246,24 @@ def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
         since=since,
         remedy="Remove the obstacle and let the update continue, or roll back.",
         command=_explain_command(snapshot, name),
+    )
+
+
+def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+    update = role.update
+    if update is None or not isinstance(daemon := update.overdue, str):
+        return
+    instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
+    unready = [instance for instance in instances if instance.state != "ready"]
+    yield snapshot.problem(
+        Kind.UPDATE_STUCK,
+        "critical",
+        f"{daemon} is still not ready, and {update.to} will not roll back by itself{_first_error(unready)}",
+        role=name,
+        subject=daemon,
+        instances=unready,
+        remedy=f"If its output shows an import or a data upgrade, wait. If not, run `manor rollback -p {name}`.",
+        command=_logs_command(snapshot, name, daemon),
     )
 
 

@@ -307,6 +307,7 @@ class Reporter:
                     listening=one.listening,
                     error=one.error or one.pending,
                     exit_status=one.exit_status,
+                    check_cannot_run=one.check_cannot_run,
                 )
                 for one in (status.instances if status is not None else ())
             },

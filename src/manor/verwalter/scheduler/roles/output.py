@@ -19,6 +19,7 @@ from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
+from manor.verwalter.scheduler.roles.starts import overdue_daemon
 from manor.verwalter.scheduler.roles.state import Setup, plain
 from manor.verwalter.scheduler.roles.update_health import health_query
 
@@ -197,6 +198,8 @@ def _update(this: RoleRound) -> dict[str, Any]:
     }
     if update.rollback:
         shown["rollback"] = True
+    if (daemon := overdue_daemon(this)) is not None:
+        shown["overdue"] = daemon
     return {**shown, "reason": update.reason} if update.reason else shown
 
 

@@ -7,35 +7,75 @@ from typing import Any, Final
 
 from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
+from manor.verwalter.scheduler.roles.state import Slot, Update
+from manor.verwalter.scheduler.versions import Process
 
 RESTARTS_MAX: Final = 2  # it may have started before its database; more is a crash loop
 
 
 def final_failure(this: RoleRound, slot: str) -> str | None:
-    """Describe a new instance that has failed and will not be restarted, so that waiting is of no use."""
+    """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
     for daemon in this.changed_daemons(slot):
         for host, instance in _instances(this, daemon, slot):
             if instance["state"] == "failed":
                 return f"{daemon} on {host} {instance.get('error') or 'has failed'}"
+            if instance.get("check_cannot_run"):
+                return f"the health check of {daemon} cannot be executed on {host}: {instance.get('error')}"
     return None
 
 
 def initializing_daemon(this: RoleRound) -> str | None:
-    """Return a daemon that is starting on a volume.
+    """Return a daemon that is starting on a volume for the first time, or with a new image.
 
     A rollback must not stop it: half an import looks complete, and half an upgrade suits neither version.
     """
-    update, slots = this.state.update, this.state.slots
-    if update is None or update.backward:
-        return None
-    release = this.versions.usable.get(slots[update.target].version)
-    for daemon in this.changed_daemons(update.target):
-        is_patient = release is not None and daemon in release.daemons and release.daemons[daemon].patient
-        if is_patient and binding_volumes(this, slots[update.target].daemons[daemon]):
-            instances = (instance for _, instance in _instances(this, daemon, update.target))
-            if any(one["state"] == "starting" and (one.get("restarts") or 0) <= RESTARTS_MAX for one in instances):
-                return daemon
+    return next((daemon for daemon, _ in _initializing(this)), None)
+
+
+def overdue_daemon(this: RoleRound) -> str | None:
+    """Return such a daemon once it has taken longer than any other may."""
+    for daemon, since in _initializing(this):
+        due_at = since + int(this.role.update.up_timeout * 1000)
+        if this.now >= due_at:
+            return daemon
+        this.wake(due_at)
     return None
+
+
+def _initializing(this: RoleRound) -> Iterator[tuple[str, int]]:
+    """The daemon and the start time of each instance that is awaited without a time limit."""
+    update = this.state.update
+    if update is None or update.backward:
+        return
+    for daemon in this.changed_daemons(update.target):
+        if not _may_convert_data(this, update, daemon):
+            continue
+        for _, instance in _instances(this, daemon, update.target):
+            is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > RESTARTS_MAX
+            if instance["state"] == "starting" and not is_hopeless:
+                yield daemon, instance["since"]
+
+
+def _may_convert_data(this: RoleRound, update: Update, daemon: str) -> bool:
+    source, target = this.state.slots[update.source], this.state.slots[update.target]
+    process = _released(this, target, daemon)
+    if process is None or not process.patient:
+        return False
+    volumes = binding_volumes(this, target.daemons[daemon])
+    if not volumes:
+        return False
+    before = source.daemons.get(daemon)
+    if before is None or not set(volumes) <= {*before.volumes, *before.shipped_volumes}:
+        return True
+    previous = _released(this, source, daemon)
+    if previous is not None and previous.base_image and process.base_image:
+        return previous.base_image != process.base_image
+    return before.image != process.image
+
+
+def _released(this: RoleRound, slot: Slot, daemon: str) -> Process | None:
+    release = this.versions.usable.get(slot.version)
+    return None if release is None else release.daemons.get(daemon)
 
 
 def _instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
