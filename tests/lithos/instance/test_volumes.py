@@ -165,6 +165,16 @@ def test_shipped_files_are_updated_and_what_the_service_wrote_is_kept(machine):
     assert deployment_notices(machine, time.monotonic()) == []
 
 
+def test_a_database_with_a_read_only_mount_of_its_own_is_updated_without_a_warning(machine):
+    options = "volumes: {/site: !Volume {name: site, ship: /shipped}, /site/cities.db: !ImagePath /shipped/cities.db}"
+    began = time.monotonic()
+    for version in "12":
+        ship(machine, "first", dict.fromkeys(("app.db", "cities.db"), version))
+        assert run(machine, "cd /site; touch upload; cat app.db cities.db", options)[-1] == f"1{version}"
+    (notice,) = deployment_notices(machine, began)
+    assert "`app.db` is not updated, because it is a database" in notice
+
+
 def test_an_update_writes_through_no_symlink(machine):
     ship(machine, "first", {"sub/file": "1"})
     run(machine, f"rm -r /site/sub; ln -s {machine.host_dir} /site/sub", SHIPPED)

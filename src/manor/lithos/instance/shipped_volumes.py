@@ -180,7 +180,19 @@ def _add_user(
         with closing_fd(os.open(volume.directory, os.O_PATH)) as top:
             if os.fstat(top).st_uid == 0:
                 give_to(top, record.shipped, (instance.identity.uid, instance.identity.gid))
-    return volume.update(record, user)
+    update = volume.update(record, user)
+    covered = _covered_paths(instance, mounts)
+    return msgspec.structs.replace(update, databases=[path for path in update.databases if path not in covered])
+
+
+def _covered_paths(instance: Instance, mounts: list[PlannedVolume]) -> set[str]:
+    """The paths in a volume at which the container sees another mount."""
+    return {
+        posixpath.join(outer.volume.subpath or "", posixpath.relpath(inner.mount_point, outer.mount_point))
+        for outer in mounts
+        for inner in instance.volumes
+        if isinstance(outer.volume, DataVolume) and inner not in mounts
+    }
 
 
 def _mount_points(instance: Instance, mount_point: str, subpath: str) -> Iterator[str]:
