@@ -11,7 +11,7 @@ _HIDES_STATUS: Final = re.compile(r"\s*(?P<program>[\w./-]+)(\s((?!\|\|)[^;\n])*
 
 
 def why_not_executed(command: Sequence[str], status: int, first_line: str) -> str | None:
-    """Return the cause, if a failed command's program never ran. It quotes no output, which may hold a secret.
+    """Return the cause, if a failed command's program never ran. It quotes nothing, because of secrets.
 
     The usual `curl … || exit 1` hides the status, so there the shell's complaint about that program counts.
     """
@@ -22,4 +22,4 @@ def why_not_executed(command: Sequence[str], status: int, first_line: str) -> st
         return None
     causes = "(command )?not found|No such file or directory|Permission denied"
     complaint = rf"\S*sh: ((line )?1: )?{re.escape(script['program'])}: ({causes})"
-    return f"`{script['program']}` is not found or not executable" if re.fullmatch(complaint, first_line) else None
+    return "its program is not found or not executable" if re.fullmatch(complaint, first_line) else None

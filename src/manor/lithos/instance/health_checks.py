@@ -19,6 +19,7 @@ from manor.lithos.instance.check_commands import why_not_executed
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.plan import environment
+from manor.lithos.instance.secret_arguments import reveal_arguments
 from manor.lithos.log import log
 from manor.lithos.validation.results import Address
 
@@ -140,7 +141,9 @@ class Prober:
             status = await answer
             if not status:
                 return "the container's init has ended, or has no task left under `pids-limit` to run it"
-            return None if status == b"0" else _describe_exit(command, int(status), said, with_secrets=with_secrets)
+            if status == b"0":
+                return None
+            return _describe_exit(reveal_arguments(files, command), int(status), said, with_secrets=with_secrets)
 
 
 class _NotExecuted(Exception):
