@@ -90,7 +90,7 @@ class Worker:
             case protocol.Sync(version=version) if version != protocol.VERSION:
                 raise ManorError("this node has another version of manor; install the same one here and on the nodes")
             case protocol.Sync(files):
-                return Reply(wanted=self._copy.sync(files), public_key=str(self._identity.to_public()))
+                return Reply(wanted=self._copy.sync(files), public_key=str(self._identity.to_public()), takes_pins=True)
             case protocol.Upload(batch):
                 self._copy.store(batch)
             case protocol.Build():

@@ -25,6 +25,7 @@ from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
 from manor.deployment.build_images import build_roles, needs_node
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
 from manor.deployment.release_diff import describe_changes, differs
@@ -102,14 +103,14 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
 
 
 def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
+    if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
+        options.pull = options.roles.pop(0) == "always"
     try:
         compose = ComposeDeployment(options)
     except NoComposeFile:
         raise NoProject(
             f"compose.yaml or {FILE} not found in this directory or its parents; run `manor init`"
         ) from None
-    if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
-        options.pull = options.roles.pop(0) == "always"
     if set(options.roles) - {compose.name}:
         raise NoProject("a Compose project is deployed as a whole, and only changed services restart; name none")
     if options.show:
@@ -137,12 +138,16 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         from manor.deployment.node_build import open_node_build
 
         with open_node_build(agent, compose, display) as on_node:
-            release = compose.release(on_node.build(role, refresh=options.pull), display)
+            release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display)
             release.deliver_images = on_node.deliver
             safeguard.check_releases([release])
             return _roll_out(options, cluster, reads, [release], display)
-    build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
-    releases = [compose.release(role, display)]
+
+    def build_here() -> ProjectRole:
+        build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
+        return role
+
+    releases = [compose.build_release(build_here, display)]
     safeguard.check_releases(releases)
     return _roll_out(options, cluster, reads, releases, display)
 

@@ -84,6 +84,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     images: list[str] | None = None  # once the build has succeeded
     files: dict[str, bytes] = {}
     content: bytes = b""
+    takes_pins: bool = False  # in reply to `Sync`: its vagga knows the steps' option `pins`
 
 
 Message = Poll | Sync | Upload | Build | Describe | Export

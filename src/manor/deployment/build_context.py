@@ -17,12 +17,13 @@ from manor.delivery.layers import LAYER_FILE
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.file_selection import FileFilter, parse_rules
+from manor.vagga.inputs.image_digests import PULLED_FILE
 from manor.vagga.inputs.path_rules import below_work
 from manor.vagga.inputs.registry_logins import registry_of
 
 # All that a deployment reads of a built image, relative to its directory.
 IMAGE_FILES: Final = (
-    "files", "uid_map", "gid_map",
+    "files", "uid_map", "gid_map", PULLED_FILE,
     *(f"root/config/{name}.yaml" for name in ("service", "image", "before-deploy", "before-deploy-image")),
     f"root/{LAYER_FILE}",
 )  # fmt: skip

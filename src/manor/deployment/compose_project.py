@@ -6,7 +6,7 @@ import argparse
 import contextlib
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -30,6 +30,7 @@ from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
 from manor.deployment.hostnames import describe_kept_hostnames, find_kept_hostnames, record_hostnames
+from manor.deployment.image_pins import ImagePins
 from manor.deployment.image_sources import record_image_sources
 from manor.deployment.image_volumes import find_image_volumes
 from manor.deployment.manifest import ProjectRole
@@ -38,7 +39,7 @@ from manor.deployment.release import ENABLE, DeployFailed, Release, fetch_defaul
 from manor.deployment.shipped_notices import review_shipped_files
 from manor.deployment.start_times import extend_up_timeout, limit_patience, record_base_images
 from manor.deployment.volume_notices import adopted_volumes, preview_volumes, review_volumes, takes_over_volumes
-from manor.http.client import Client
+from manor.http.client import Client, Refused
 from manor.kernel.files import write_whole
 from manor.verwalter.allowances import Allowances
 from manor.verwalter.models import NodeInfo
@@ -66,6 +67,8 @@ class ComposeDeployment:
     def __init__(self, options: argparse.Namespace) -> None:
         self._remove_orphans = options.remove_orphans
         self._pull = vars(options).get("pull", False)
+        self._no_build = vars(options).get("no_build", False)
+        self._pins: ImagePins | None = None  # set by `prepare`
         self._announced: list[str] = []  # the notices that came before the build
         self._diagnostics = Diagnostics()
         selection = Selection(
@@ -88,6 +91,11 @@ class ComposeDeployment:
     def restricted_to(self) -> str | None:
         """The architecture that `prepare` chose, if any."""
         return self._facts.restricted_to
+
+    @property
+    def pinned_names(self) -> list[str]:
+        """The tags for which the build is told to use the cluster's image."""
+        return [] if self._pins is None else self._pins.pinned_names
 
     def show(self, what: str, cluster: str) -> str:
         if what == "compose":
@@ -151,16 +159,30 @@ class ComposeDeployment:
             ".gitignore": b"*\n",
             "cluster.json": msgspec.json.encode(stored),
             "release.yaml": dump(native.release).encode(),
-            self.vagga_file.name: dump({"containers": native.containers}).encode(),
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
+        earlier = {} if self._pull else self._facts.current or self._removed_release(agent, present)
+        self._pins = ImagePins(native, earlier, self._generated / "pulled.json")
+        self._write_containers()
         self._announce_volumes(native, display)
         build_credentials(self.project).export()
         return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
 
     def release(self, role: ProjectRole, display: Display) -> Release:
         """Assemble the release from the built images."""
-        release = release_of(self.root, self.name, role)
+        return self.build_release(lambda: role, display)
+
+    def build_release(self, build: Callable[[], ProjectRole], display: Display) -> Release:
+        """Assemble the release from the images of `build`, which runs again if a cached tag turns out to have moved."""
+        release = release_of(self.root, self.name, build())
+        while self._pins is not None and (moved := self._pins.record(release)):
+            if self._no_build:
+                problem = f"the last build may have another {moved[0]} than the cluster runs"
+                raise DeployFailed(f"{problem}; leave out --no-build, or add --pull to deploy it anyway")
+            self._write_containers()
+            release = release_of(self.root, self.name, build())
+        if names := self.pinned_names:
+            display.say(f"{self.name}: using the cluster's {', '.join(names)}; --pull fetches newer images")
         release.explain = partial(explain_finding, self.project)
         facts = self._facts
         self._refuse_shared_volumes(release.metadata)
@@ -177,6 +199,23 @@ class ComposeDeployment:
         limit_patience(release)
         record_base_images(release, facts.current)
         return release
+
+    def _write_containers(self) -> None:
+        assert self.native is not None and self._pins is not None
+        if not self._no_build:
+            self._pins.apply()
+        write_whole(self.vagga_file, dump({"containers": self.native.containers}).encode(), mode=0o600)
+
+    def _removed_release(self, agent: Client | CachedReads, present: Mapping[str, Any]) -> dict[str, Any]:
+        """The newest release of a project that does not run, whose volumes may have outlived it."""
+        if not (versions := present.get("versions")):
+            return {}
+        try:
+            return dict(agent.get(f"/v1/delivery/base/{self.name}/{versions[0]}")["release"])
+        except Refused as error:
+            if error.status != 404:
+                raise
+            return {}
 
     def _announce_volumes(self, native: NativeProject, display: Display) -> None:
         """Say what the volumes will mean, and add the images' new ones to those that the safeguard checks."""

@@ -105,7 +105,11 @@ class NodeBuild:
         self._display.say(f"building on {self._node}")
         private = frozenset({compose.project.directory / ".env", *secret_files(compose.project)})
         context = BuildContext(compose.root, compose.native.containers, private)
-        recipient = pyrage.x25519.Recipient.from_str(self._upload(context.files))
+        synced = self._upload(context.files)
+        if compose.pinned_names and not synced.takes_pins:
+            problem = f"manor on {self._node} is too old to keep the cluster's {compose.pinned_names[0]}"
+            raise DeployFailed(f"{problem}; run `manor setup`, or take the newest images with --pull")
+        recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
         logins = {registry: login for registry in context.registries if (login := find_login(registry))}
         credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""))
         containers = {
@@ -142,8 +146,8 @@ class NodeBuild:
             return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
         return step
 
-    def _upload(self, files: dict[str, protocol.File]) -> str:
-        """Send the files that the node lacks, and return the key for credentials."""
+    def _upload(self, files: dict[str, protocol.File]) -> protocol.Reply:
+        """Send the files that the node lacks, and return its reply to their listing."""
         while waiting := self._ask(protocol.Poll()).waiting:
             show_row(self._display, "build", waiting)
         reply = self._ask(protocol.Sync(files))
@@ -154,7 +158,7 @@ class NodeBuild:
             started = time.monotonic()
             self._ask(protocol.Upload(read_batch(batch, lambda name: os.open(paths[name], os.O_RDONLY))))
             batches.record(batch, time.monotonic() - started)
-        return reply.public_key
+        return reply
 
     def _follow(self) -> list[str]:
         last: collections.deque[str] = collections.deque(maxlen=2 * LAST_LINES)

@@ -14,6 +14,7 @@ from tests.compose.stand_in_images import files_layer
 from tests.demo.docker import choose_image_store, client_environment, docker_node, run
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
+from tests.vagga.moving_registry import moving_registry
 from tests.vagga.oci_images import busybox_layer, write_layout
 
 pytestmark = [
@@ -122,6 +123,27 @@ def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, 
         step = {"context": "app", "text": f"FROM {address}/base\nRUN echo ran > /ran"}
         build(f"!Dockerfile {json.dumps(step)}", "--builder=docker")
         assert (project.image("c") / "ran").read_text() == "ran\n"
+
+
+@on_demand
+def test_a_pin_selects_the_recorded_image_after_its_tag_has_moved(build, project, node):
+    with moving_registry(project.home) as registry, forwarded(node, "-R", f"{registry.address}:{registry.address}"):
+        wait_until("the forwarded port", lambda: registry.address in run(node, "ss -ltn"), within_s=60)
+        image = {"reference": f"docker://{registry.image}"}
+        digest = registry.push("17")
+        build(f"!Image {json.dumps(image)}", "--builder=docker")
+        pins = json.loads((project.image("c").parent / "pulled.json").read_text())
+        config = json.loads(registry.blob(digest).read_text())["config"]
+        assert [(pin["digest"], pin["id"]) for pin in pins] == [(digest, config["digest"])]
+        registry.push("18")
+        build(f"!Image {json.dumps(image)}", "--builder=docker", "--refresh")
+        assert (project.image("c") / "version").read_text() == "18"
+        for tag, options in {
+            "Image": image,
+            "Dockerfile": {"context": "app", "text": f"FROM {registry.image}"},
+        }.items():
+            build(f"!{tag} {json.dumps(options | {'pins': pins})}", "--builder=docker")
+            assert (project.image("c") / "version").read_text() == "17"
 
 
 @on_demand

@@ -40,6 +40,7 @@ from manor.vagga.image_store.layers import (
 )
 from manor.vagga.image_store.shared_layers import store_shared_layers, write_description, write_layer
 from manor.vagga.image_store.store import LAST_USE, Image, ImageMeta, Store, exclusive_lock, storage_problem, write_json
+from manor.vagga.inputs.image_digests import add_pulled, read_pulled
 from manor.vagga.project.config import Container
 from manor.vagga.redaction import redact_data
 from manor.vagga.settings import Settings
@@ -229,7 +230,9 @@ class Builder:
                 with exclusive_lock(store.steps / f".{part_key}.lock", f"unpacks the same layer: {title}"):
                     found = [] if self._order.force else find_step_layers(store, part_key)
                     done.add(found or [make(part_key, action)])
-            return make(key, rest, tuple(layer.directory.name for layer in done.layers[first:]))
+            top = make(key, rest, tuple(layer.directory.name for layer in done.layers[first:]))
+            add_pulled(top.directory, guest.pulled)
+            return top
 
     def _make(
         self,
@@ -275,10 +278,12 @@ class Builder:
                         action()
             finally:
                 mounts.unmount(store.stage, lazy=True)
-            return commit_layer(
+            made = commit_layer(
                 store, place, key=key, below=done.below, ids=self._order.ids,
                 step=title, seconds=time.time() - began, state=guest.state, parts=parts,
             )  # fmt: skip
+            add_pulled(made.directory, guest.pulled)
+            return made
 
     def _end(self, log: BinaryIO) -> None:
         """Add the final layer, which removes build dependencies and temporary files."""
@@ -306,6 +311,10 @@ class Builder:
         (place / "timings.log").write_text("".join(done.timings))
         (place / LAST_USE).touch()
         image = order.store.commit(place, meta, order.key_of(version, done.made_from))
+        add_pulled(
+            order.store.own(image.directory),
+            (pulled for layer in done.layers for pulled in read_pulled(layer.directory)),
+        )
         mark_synced(layer for layer in done.layers if layer.directory.parent == order.store.layers)
         if not is_quiet():
             seconds = time.time() - self._began

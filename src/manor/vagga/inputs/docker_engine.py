@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import posixpath
+import re
 import secrets
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import dig_holes
 from manor.vagga.image_store.oci_layout import host_architecture
 from manor.vagga.image_store.sparse import write_sparse
+from manor.vagga.inputs.image_digests import DIGEST_FILE
 from manor.vagga.redaction import Redactor
 
 LAST_LINES: Final = 50
@@ -54,6 +56,14 @@ def pull_image(name: str, architecture: str | None, to: Path, *, refresh: bool) 
                 raise PreparationError(problem)
             warn(f"{problem}; using the `{name}` that Docker has")
     _export(name, to)
+    known_as = _docker("image", "inspect", "--format={{range .RepoDigests}}{{.}} {{end}}", "--", name).stdout.split()
+    if digests := [other.partition("@")[2] for other in known_as if _repository(other) == _repository(name)]:
+        (to / DIGEST_FILE).write_text(digests[0])
+
+
+def _repository(name: str) -> str:
+    """An image's name without tag and digest, in the short form that Docker prints."""
+    return re.sub(r"^((index\.)?docker\.io/)?(library/)?|:[^/]*$", "", name.partition("@")[0])
 
 
 def exports_layouts() -> bool:

@@ -25,6 +25,7 @@ from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.image_digests import PulledImage, image_id
 from manor.vagga.inputs.image_references import without_ignored_tag
 from manor.vagga.inputs.private_directory import private_directory
 from manor.vagga.inputs.registry_logins import auth_file_text, find_store_login, registry_of
@@ -209,9 +210,27 @@ class Fetcher:
                     raise PreparationError(f"{text}; export or push the image again") from None
                 raise
 
-        entry = self.kept(f"images/{hashlib.sha256(' '.join([key, *options]).encode()).hexdigest()}", copy)
+        entry = self.kept(_image_entry(key, architecture), copy)
         self.used_images.add(entry.name)
         return entry
+
+    def pinned_image(self, pin: PulledImage, architecture: str | None = None) -> Path:
+        """Return exactly this image: by its tag if the cache has it so, else by its digest, else by its tag."""
+        references = [f"{pin.reference}@{pin.digest}", pin.reference]
+        if image_id(self._cache / _image_entry(pin.reference, architecture)) == pin.id:
+            references.reverse()
+        causes = []
+        for reference in references:
+            try:
+                if image_id(entry := self.image(reference, architecture)) == pin.id:
+                    return entry
+                causes.append("that is another image")
+            except PreparationError as error:
+                causes.append(str(error))
+        raise PreparationError(
+            f"cannot fetch {pin.name}@{pin.digest}, which the cluster runs: {causes[0]};"
+            " `manor deploy --pull` takes the tag's current image instead"
+        )
 
     def _pull_with_docker(self, reference: str, architecture: str | None, to: Path) -> bool:
         """Return False if skopeo should try, which has logins and mirrors of its own."""
@@ -229,6 +248,11 @@ class Fetcher:
             remove_tree(to)
             return False
         return True
+
+
+def _image_entry(key: str, architecture: str | None) -> str:
+    text = f"{key} --override-arch={architecture}" if architecture else key
+    return f"images/{hashlib.sha256(text.encode()).hexdigest()}"
 
 
 @contextlib.contextmanager

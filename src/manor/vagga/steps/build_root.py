@@ -27,6 +27,7 @@ from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.store import Store, in_cache
 from manor.vagga.inputs.file_digests import TEXT_BYTES_MAX, ProjectFiles
 from manor.vagga.inputs.git_worktree import worktree_mounts
+from manor.vagga.inputs.image_digests import PulledImage
 from manor.vagga.inputs.path_rules import below_work, normal
 from manor.vagga.redaction import Redactor, read_secrets, redact_urls
 from manor.vagga.settings import Settings, expanded
@@ -98,6 +99,7 @@ class BuildRoot:
         self.is_empty = is_empty
         self.force = force
         self.at_success: list[Callable[[], None]] = []
+        self.pulled: list[PulledImage] = []  # the registry images that the step has used
         self.held = contextlib.ExitStack()
         self._store = store
         self._log = log

@@ -37,6 +37,7 @@ from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translati
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
+from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import image_problem, image_reference
 from manor.vagga.inputs.path_rules import ProjectPath, normal
 from manor.vagga.inputs.private_directory import private_directory, remove_abandoned
@@ -47,7 +48,7 @@ from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
 from manor.vagga.steps.buildah_cache import locked_cache
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
 from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
-from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, import_image, split_import
+from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, import_image, note_pull, split_import
 from manor.vagga.steps.step import Action, CacheInputs, Step, content_fields
 
 if TYPE_CHECKING:
@@ -84,6 +85,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     image_contexts: dict[str, str] = {}  # noqa: RUF012
     secrets: dict[MountId, str] = {}  # noqa: RUF012
     ssh: dict[MountId, str] = {}  # noqa: RUF012
+    pins: tuple[PulledImage, ...] = ()
 
     @property
     def words(self) -> str:
@@ -103,6 +105,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             # Without this, an image that was cached with the builder's own TARGETARCH would be used again.
             **({"cross": True} if self.architecture not in (None, host_architecture()) else {}),
             **({} if self.lithos_config else {"lithos_config": False}),
+            **({"pins": " ".join(pin.id for pin in self.pins)} if self.pins else {}),
             "images": [image_cache_inputs(self._reference(image), files) for image in self._parse(files).images],
             "files": content_fields(files, self._select_context(files)),
             **{f"context {name}": content_fields(files, found) for name, found in self._select_others(files).items()},
@@ -117,10 +120,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             raise parsed.error(local[0], "Docker cannot read an image from the project; use `--builder buildah`")
         if not local and fetcher.uses_docker:
             return self._run_docker(fetcher, files, parsed)
-        return [
-            [*image, str(fetcher.image(self._reference(image), image.architecture or self.architecture))]
-            for image in parsed.images
-        ]
+        return [[*image, str(fetch_image(fetcher, *self._source(image), self.pins))] for image in parsed.images]
 
     def build(self, guest: BuildRoot) -> None:
         import_image(guest, self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
@@ -137,6 +137,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         if fetched["inputs"] != _inputs_digest(guest.counted):
             raise InputChanged("the build context keeps changing during the build; run it again when it is stable")
         guest.tell("vagga: built with docker")
+        guest.pulled += self._docker_pins(self._parse(guest.files)).values()
         return Path(fetched["image"])
 
     def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, parsed: ParsedDockerfile) -> dict[str, str]:
@@ -156,7 +157,9 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         options += ["--pull"] * (fetcher.refresh_before > 0)
         options += [f"--build-arg={name}={value}" for name, value in self.args.items()]
         options += [f"--build-context={name}={job / path}" for name, path in self._copy_others(files, job).items()]
-        options += [f"--build-context={name}={IMAGE_CONTEXT}{image}" for name, image in self.image_contexts.items()]
+        pinned = {name: f"{pin.name}@{pin.digest}" for name, pin in self._docker_pins(parsed).items()}
+        replaced = self.image_contexts | pinned
+        options += [f"--build-context={name}={IMAGE_CONTEXT}{image}" for name, image in replaced.items()]
         with self._with_secrets(fetcher.settings) as settings:
             paths = {name: expanded(file) for name, file in settings.build_secrets.items()}
             options += [f"--secret=id={name},src={path}" for name, path in paths.items()]
@@ -207,6 +210,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
         commands, names, linked = [], {}, guest.own_directory(job.parent)
         for number, (image, place) in enumerate(bases.items()):
+            note_pull(guest, place, *self._source(image), self.pins)
             link_for_buildah(place, image.architecture or self.architecture, linked / str(number))
             names[image] = f"localhost/{number}-{'-'.join(re.findall('[a-z0-9]+', image.name.lower()[:80]))}"
             commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
@@ -262,6 +266,16 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     def _reference(self, image: BaseImage) -> str:
         return image_reference(self.image_contexts.get(image.name, image.name))
+
+    def _source(self, image: BaseImage) -> tuple[str, str | None]:
+        """A base image's reference and architecture."""
+        return self._reference(image), image.architecture or self.architecture
+
+    def _docker_pins(self, parsed: ParsedDockerfile) -> dict[str, PulledImage]:
+        """Docker replaces an image by its name, so one that is used for several platforms cannot be pinned."""
+        names = [image.name for image in parsed.images]
+        pins = {image.name: find_pin(self.pins, *self._source(image)) for image in parsed.images}
+        return {name: pin for name, pin in pins.items() if pin is not None and names.count(name) == 1}
 
     def _select_context(self, files: ProjectFiles) -> list[SelectedFile]:
         return _select(files, self.context or os.path.dirname(self.file), f"{self.file}.dockerignore")

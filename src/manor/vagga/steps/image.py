@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
@@ -17,6 +18,7 @@ from manor.vagga.image_store.oci_layout import Layout, read_layout
 from manor.vagga.inputs import archives
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.inputs.image_digests import PulledImage, describe_pull, find_pin
 from manor.vagga.inputs.image_references import image_problem
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config, lithos_config
 from manor.vagga.steps.step import Action, CacheInputs, Problems, Step
@@ -42,6 +44,7 @@ class Image(Step, frozen=True):
     reference: str
     architecture: Architecture | None = None
     lithos_config: bool = True
+    pins: tuple[PulledImage, ...] = ()
 
     def __problems__(self) -> Problems:
         if problem := image_problem(self.reference):
@@ -53,13 +56,30 @@ class Image(Step, frozen=True):
             "architecture": self.architecture,
             "format": IMPORT_FORMAT,
         }
+        if self.pins:
+            inputs["pins"] = " ".join(pin.id for pin in self.pins)
         return inputs if self.lithos_config else inputs | {"lithos_config": False}
 
     def fetch(self, fetcher: Fetcher) -> Any:
-        return str(fetcher.image(self.reference, self.architecture))
+        return str(fetch_image(fetcher, self.reference, self.architecture, self.pins))
 
     def build(self, guest: BuildRoot) -> None:
-        import_image(guest, Path(guest.fetch()), self.architecture, for_lithos=self.lithos_config)
+        directory = Path(guest.fetch())
+        note_pull(guest, directory, self.reference, self.architecture, self.pins)
+        import_image(guest, directory, self.architecture, for_lithos=self.lithos_config)
+
+
+def fetch_image(fetcher: Fetcher, reference: str, architecture: str | None, pins: Iterable[PulledImage]) -> Path:
+    pin = find_pin(pins, reference, architecture)
+    return fetcher.image(reference, architecture) if pin is None else fetcher.pinned_image(pin, architecture)
+
+
+def note_pull(
+    guest: BuildRoot, directory: Path, reference: str, architecture: str | None, pins: Iterable[PulledImage]
+) -> None:
+    """Record the result of `fetch_image` with the step's layer."""
+    if pulled := find_pin(pins, reference, architecture) or describe_pull(directory, reference, architecture):
+        guest.pulled.append(pulled)
 
 
 def import_image(guest: BuildRoot, directory: Path, architecture: str | None, *, for_lithos: bool = True) -> None:

@@ -1,0 +1,112 @@
+"""Keep the image that the cluster runs for each tag, whatever this checkout has cached or the registry has now.
+
+A release records what its tags stood for, and the next deployment gives those records to vagga as pins. A pin changes
+a step's cache key, so it is left out where this checkout's last build got the same image without it. The built images
+then show whether that still holds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from manor.compose.compiler import NativeProject
+from manor.compose.parser.model import Data
+from manor.compose.yaml_output import Tagged
+from manor.config.dialect import MIB
+from manor.config.errors import ManorError
+from manor.config.files import read_at_most
+from manor.deployment.release import Release
+from manor.kernel.files import write_whole
+from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
+from manor.vagga.inputs.image_digests import PulledImage, read_pulled
+from manor.vagga.inputs.image_references import image_reference
+
+DIGESTS_KEY: Final = "image_digests"  # of a daemon or command in a release
+
+_ByTag = dict[tuple[str, str], PulledImage]  # by `PulledImage.key`
+
+
+class ImagePins:
+    """The pins of one deployment that follows the release `earlier`. Dictionaries are by base container."""
+
+    def __init__(self, native: NativeProject, earlier: Mapping[str, Any], cache: Path) -> None:
+        self._native = native
+        self._cache = cache
+        bases = {process: native.containers[name]["setup"][0].value for process, name in native.images.items()}
+        self._base_of = {process: base for process, base in bases.items() if base in native.containers}
+        self._references = {base: _references(self._step(base), native.root) for base in {*self._base_of.values()}}
+        recorded = _recorded(earlier)
+        self._wanted = {base: self._choose(base, recorded) for base in self._references}
+        self._unpinned: dict[str, list[PulledImage]] = {}  # what the last build got without a pin
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            self._unpinned = msgspec.json.decode(cache.read_bytes(), type=dict[str, list[PulledImage]])
+        self._applied: dict[str, _ByTag] = {base: {} for base in self._references}
+
+    def apply(self) -> None:
+        """Add the pins that are needed to the project's containers."""
+        for base, applied in self._applied.items():
+            applied |= self._needed(base)
+            if applied:
+                self._step(base).value["pins"] = msgspec.to_builtins(sorted(applied.values()))
+
+    @property
+    def pinned_names(self) -> list[str]:
+        return sorted({pin.name for applied in self._applied.values() for pin in applied.values()})
+
+    def record(self, release: Release) -> list[str]:
+        """Write the digests into a built release. Returns the tags for which it may not have the cluster's image."""
+        processes = release.metadata["daemons"] | release.metadata["commands"]
+        unpinned = {}
+        for name, base in self._base_of.items():
+            root = release.root_of(processes[name]["image"])
+            assert root is not None
+            built = [image for image in read_pulled(root.parent) if image.reference in self._references[base]]
+            unpinned[base] = [image for image in built if image.key not in self._applied[base]]
+            if built:  # the cluster's records stay as they are, because Docker and skopeo name other digests
+                digests = [self._wanted[base].get(image.key, image) for image in built]
+                processes[name][DIGESTS_KEY] = msgspec.to_builtins(digests)
+        if unpinned != self._unpinned:
+            self._unpinned = unpinned
+            write_whole(self._cache, msgspec.json.encode(unpinned), mode=0o600)
+        return sorted({pin.name for base in self._wanted for pin in self._needed(base).values()})
+
+    def _step(self, base: str) -> Tagged:
+        step: Tagged = self._native.containers[base]["setup"][0]
+        return step
+
+    def _choose(self, base: str, recorded: Mapping[str, list[PulledImage]]) -> _ByTag:
+        """A service's own record decides. A new or renamed service gets that of another one with the same tag."""
+        own_last = sorted(recorded, key=lambda process: (self._base_of.get(process) == base, process))
+        images = (image for process in own_last for image in recorded[process])
+        return {image.key: image for image in images if image.reference in self._references[base]}
+
+    def _needed(self, base: str) -> _ByTag:
+        ids = {image.key: image.id for image in (*self._unpinned.get(base, ()), *self._applied[base].values())}
+        return {key: pin for key, pin in self._wanted[base].items() if ids.get(key) != pin.id}
+
+
+def _recorded(release: Mapping[str, Any]) -> dict[str, list[PulledImage]]:
+    processes = (release.get("daemons") or {}) | (release.get("commands") or {})
+    records = {name: (process or {}).get(DIGESTS_KEY, []) for name, process in processes.items()}
+    try:
+        return msgspec.convert(records, dict[str, list[PulledImage]])
+    except msgspec.ValidationError as error:
+        raise ManorError(f"the cluster's release has invalid `{DIGESTS_KEY}`: {error}; deploy with --pull") from None
+
+
+def _references(step: Tagged, root: Path) -> set[str]:
+    """The images that an `!Image` or `!Dockerfile` step names."""
+    options: Data = step.value
+    if step.tag == "Image":
+        return {options["reference"]}
+    try:
+        text = options.get("text") or read_at_most(root / options["path"], MIB).decode("utf-8-sig", errors="replace")
+        images = ParsedDockerfile(text, "Dockerfile", options.get("target"), options.get("args", {})).images
+    except (OSError, ManorError):  # the build reports it
+        return set()
+    return {image_reference(options.get("image-contexts", {}).get(image.name, image.name)) for image in images}

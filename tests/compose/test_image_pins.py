@@ -1,0 +1,102 @@
+"""Several checkouts deploy a tag that moves, with the real vagga, skopeo and buildah."""
+
+import argparse
+import json
+import os
+from unittest.mock import Mock
+
+import pytest
+
+from manor.delivery.progress import QuietDisplay
+from manor.deployment.build_images import build as build_images
+from manor.deployment.build_images import build_roles
+from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.release import DeployFailed
+from manor.verwalter.default_sandbox import DefaultSandbox
+from tests.cli.test_safeguard import Cluster
+from tests.vagga.conftest import project  # noqa: F401 (fixtures)
+from tests.vagga.moving_registry import moving_registry
+
+pytestmark = pytest.mark.system
+
+
+class Team:
+    """Checkouts with caches of their own, and the release that their cluster has."""
+
+    def __init__(self, directory, registry):
+        self.directory = directory
+        self.registry = registry
+        self.services = {"db": {"image": registry.image}}
+        self.release = {}
+        self.cluster = Cluster(directory, volumes=())
+        self.cluster.responses["/v1/default-sandbox"] = DefaultSandbox(roles_from_releases=True, public_key="age1")
+
+    def deploy(self, checkout, *, pull=False, no_build=False, is_removed=False):
+        """Return /version of the release's image."""
+        (root := self.directory / checkout).mkdir(exist_ok=True)
+        os.chdir(root)
+        (root / "compose.yaml").write_text(json.dumps({"services": self.services}))
+        base = {"fingerprint_key": "00", "machine": os.uname().machine}
+        self.cluster.responses["/v1/delivery/base/shop"] = base | {"release": {}}
+        self.cluster.responses["/v1/delivery/base/shop/v1"] = base | {"release": self.release}
+        options = argparse.Namespace(
+            file=[], env_file=[], profile=[], project_name="shop", show=None, remove_orphans=True, builder="buildah",
+            pull=pull, no_build=no_build,
+        )  # fmt: skip
+        compose = ComposeDeployment(options)
+        role = compose.prepare(self.cluster, {"versions": ["v1"]}, None if is_removed else "v1", self.cluster)
+
+        def build():
+            build_roles(options, root, {"shop": role}, QuietDisplay(Mock()), compose.vagga_file)
+            return role
+
+        release = compose.build_release(build, self.cluster)
+        self.release = release.metadata
+        (layer,) = release.layers().values()
+        return (layer / "version").read_text()
+
+
+@pytest.fixture
+def team(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    monkeypatch.setenv("HOME", str(project.home))
+    monkeypatch.delenv("VAGGA_SETTINGS", raising=False)
+    with moving_registry(project.home) as registry:
+        yield Team(project.root, registry)
+
+
+def test_the_clusters_image_stays_until_someone_pulls(team):
+    team.registry.push("17")
+    assert team.deploy("laptop") == "17"
+    digest = team.registry.push("18")
+    team.registry.requested.clear()
+    assert team.deploy("laptop") == "17"
+    assert team.registry.requested == team.cluster.said == []
+
+    assert team.deploy("colleague", pull=True) == "18"
+    pulled = team.release
+    assert [image["digest"] for image in pulled["daemons"]["db"]["image_digests"]] == [digest]
+    team.registry.push("19")
+    with pytest.raises(DeployFailed, match="leave out --no-build"):
+        team.deploy("laptop", no_build=True)
+    assert team.deploy("laptop") == "18"
+    assert team.release == pulled
+    assert team.cluster.said == [f"shop: using the cluster's {team.registry.image}; --pull fetches newer images"]
+    assert team.deploy("laptop", no_build=True) == "18"
+
+    team.services = {"renamed": team.services["db"]}
+    assert team.deploy("fresh", is_removed=True) == "18"
+    team.registry.blob(digest).unlink()
+    with pytest.raises(DeployFailed, match=f"{digest}, which the cluster runs.*--pull"):
+        team.deploy("too-late")
+    assert team.deploy("laptop", pull=True) == "19"
+
+
+def test_a_base_image_stays_although_another_command_has_refreshed_the_cache(team, project):  # noqa: F811
+    team.services = {"db": {"build": {"context": ".", "dockerfile_inline": f"FROM {team.registry.image}\nENV A=b"}}}
+    team.registry.push("17")
+    assert team.deploy("laptop") == "17"
+    team.registry.push("18")
+    refresh = ["--file", ".vagga/.compose/shop/vagga.yaml", "_build", "--layered", "--refresh"]
+    build_images(project.root / "laptop", ["shop-db"], QuietDisplay(Mock()), refresh)
+    assert team.deploy("laptop") == "17"

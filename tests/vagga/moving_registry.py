@@ -1,0 +1,66 @@
+"""A registry on the loopback, with one image whose tag can be moved."""
+
+import contextlib
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from manor.vagga.image_store.oci_layout import MANIFEST
+from tests.vagga.oci_images import layer, write_layout
+
+
+class Handler(BaseHTTPRequestHandler):
+    default_request_version = "HTTP/1.0"  # containerd tries TLS first, and needs a status line in the refusal
+
+    def do_GET(self):
+        name = self.path.rpartition("/")[2]
+        digest = self.server.latest if name == "latest" else name
+        self.server.requested.append(name)
+        try:
+            content = self.server.blob(digest).read_bytes() if name else b"{}"
+        except FileNotFoundError:
+            self.send_error(404)
+            return
+        self.send_response(200)
+        self.send_header("Content-Type", MANIFEST)
+        self.send_header("Content-Length", str(len(content)))
+        self.send_header("Docker-Content-Digest", digest)
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(content)
+
+    do_HEAD = do_GET
+
+    def log_message(self, *_):
+        pass
+
+
+class Registry(ThreadingHTTPServer):
+    def __init__(self, layout):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.layout = layout
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.image = f"{self.address}/db:latest"
+        self.requested = []
+
+    def blob(self, digest):
+        return self.layout / "blobs" / digest.replace(":", "/")
+
+    def push(self, version):
+        """Move the tag to an image with this text in /version, and return its digest."""
+        write_layout(self.layout, [layer("app", ("version", version.encode(), 0o644, 0))], Cmd=["/app"])
+        self.latest = json.loads((self.layout / "index.json").read_text())["manifests"][0]["digest"]
+        return self.latest
+
+
+@contextlib.contextmanager
+def moving_registry(home):
+    """skopeo accepts it without TLS if `home` is its HOME."""
+    with Registry(home / "registry") as registry:
+        (config := home / ".config/containers").mkdir(parents=True, exist_ok=True)
+        (config / "registries.conf").write_text(f'[[registry]]\nlocation = "{registry.address}"\ninsecure = true\n')
+        threading.Thread(target=registry.serve_forever).start()
+        try:
+            yield registry
+        finally:
+            registry.shutdown()
