@@ -118,6 +118,9 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
         # Deploy, then restore: the backup of the new, empty volume does not count.
         manor("deploy")
         manor("backup", "now", "shop")
+        assert "off-site" in manor("volumes")
+        assert "replaces: the live copy" in manor("backup", "restore", "shop/data", "--dry-run")
+        in_db("test ! -e /data/note")
         manor("backup", "restore", "shop/data")
         note, restored_rows = in_db("cat /data/note; wc -l < /data/rows").split()
         assert note == "first"

@@ -1,4 +1,4 @@
-"""Moving and loading volumes with the real scheduler, rsync and tar on simulated nodes, killed at every step."""
+"""Moves and loads as a command carries them out for older nodes, with the real scheduler, rsync and tar."""
 
 import itertools
 import os
@@ -62,7 +62,9 @@ class Nodes(Transfer):
         self.step()
         return answer_to(self.play, **action)
 
-    def get(self, _path):
+    def get(self, path):
+        if path == "/v1/nodes":  # too old for operations
+            return {"n1": {"report": {"id": "n1", "hostname": "n1", "at": 0}}}
         return {"data": self.play.round().outcome.data}
 
     def command(self, node, operation, key):

@@ -1,4 +1,4 @@
-"""Run random operator commands on real nodes on this machine, and check five invariants. Needs root."""
+"""Run random operator commands on real nodes on this machine, and check the invariants. Needs root."""
 
 import argparse
 import os

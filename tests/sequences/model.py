@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 NODES = ("node1", "node2", "node3", "node4")
+STORE = "node5"  # has the backup repository, and a second cluster
 ADMINISTRATORS = ("ann", "bob")
 CI = "ci"
 PORTS = {"shop": (8001, 8002), "store": (8003, 8004)}  # of each project's db and web
@@ -15,6 +16,7 @@ PORTS = {"shop": (8001, 8002), "store": (8003, 8004)}  # of each project's db an
 class Invariant(Enum):
     DURABILITY = "every acknowledged write is served, or an explicit command gave it up"
     FRESHNESS = "no stale or empty data is served silently"
+    LAST_COPY = "the last backup of a volume id is never deleted unasked"
     CREDENTIALS = "valid credentials work and revoked ones do not"
     RESULTS = "a command that reports success did what it said"
     RESTARTS = "no container restarts without need"
@@ -44,8 +46,17 @@ class Volume:
     unconfirmed: set = field(default_factory=set)  # sent without a response, so stored or not
     is_destroyed: bool = False  # its home was reinstalled
     backup: Path | None = None
+    saved_rows: set | None = None  # any newer backup of this content has them; None before an off-site one
+    earlier_contents: list = field(default_factory=list)  # since then: the least and the most that a backup may have
+
+    def may_be_newest_backup(self, rows):
+        contents = [*self.earlier_contents, (self.saved_rows, self.rows | self.unconfirmed)]
+        return any(least <= rows <= most for least, most in contents)
 
     def replace_content(self, home, rows):
+        if self.saved_rows is not None:
+            self.earlier_contents.append((self.saved_rows, self.rows | self.unconfirmed))
+            self.saved_rows = set(rows)
         self.home, self.rows, self.unconfirmed, self.is_destroyed = home, set(rows), set(), False
 
 
@@ -74,6 +85,9 @@ class Model:
         self.tokens = {}  # who -> the token that they use
         self.valid_tokens, self.revoked_tokens = [], []
         self.retired_keys = set()
+        self.repository = None  # the arguments of `manor backup enable`
+        self.backed_up_ids = set()
+        self.has_second_cluster = False
 
     @property
     def up(self):
@@ -102,6 +116,9 @@ class Model:
 
     def volumes_on(self, *nodes):
         return [key for key, volume in self.volumes.items() if volume.home in nodes]
+
+    def volumes_of(self, project):
+        return [key for key in self.volumes if key.startswith(f"{project}/")]
 
     def database_of(self, key):
         """The services that mount a volume."""

@@ -5,7 +5,7 @@ from collections import defaultdict
 import msgspec
 
 from manor.provision.clusters import ClusterFile
-from tests.sequences import access_steps, node_steps, project_steps
+from tests.sequences import access_steps, backup_steps, node_steps, project_steps
 from tests.sequences.model import ADMINISTRATORS, CI, NODES, Step, token_name
 
 KILLED_SHARE = 0.12
@@ -44,9 +44,19 @@ KINDS = {
     "restore": (project_steps.restore, 2),
     "restore_elsewhere": (project_steps.restore, 20),
     "promote": (project_steps.promote, 30),
-    "move": (project_steps.move, 2),
+    "move": (project_steps.move, 4),
     "delete_stale_copy": (project_steps.delete_stale_copy, 2),
     "delete_volume": (project_steps.delete_volume, 1),
+    "enable_backups": (backup_steps.enable, 30),
+    "back_up_off_site": (backup_steps.back_up, 8),
+    "list_backups": (backup_steps.list_backups, 2),
+    "restore_backup": (backup_steps.restore, 6),
+    "restore_lost": (backup_steps.restore, 25),
+    "second_cluster": (backup_steps.second_cluster, 1),
+    "partition": (backup_steps.partition, 5),
+    "boot_without_disk": (backup_steps.boot_without_disk, 2),
+    "down_with_volumes": (backup_steps.down_with_volumes, 1.5),
+    "ship_directory": (backup_steps.ship_directory, 1),
 }
 
 
@@ -81,7 +91,12 @@ def possible_steps(run):
         if _can_work(run, who):
             steps += [*_access_steps(model, who), *_node_steps(run, who)]
             if model.has_majority:
-                steps += [*_project_steps(model, who), *_volume_steps(run, who)]
+                steps += [
+                    *_project_steps(model, who),
+                    *_volume_steps(run, who),
+                    *_backup_steps(model, who),
+                    *_mishaps(run, who),
+                ]
     return steps
 
 
@@ -200,3 +215,39 @@ def _volume_steps(run, who):
             yield Step("restore", who, subject=key)
         if not model.database_of(key) and run.bed.copies(key) <= model.up:
             yield Step("delete_volume", who, subject=key)
+
+
+def _backup_steps(model, who):
+    if model.repository is None:
+        if not model.down:
+            yield Step("enable_backups", who)
+        return
+    yield Step("list_backups", who)
+    if not model.has_second_cluster:
+        yield from (Step("second_cluster", who, subject=project.name) for project in model.deployed)
+    for key, volume in model.volumes.items():
+        if model.is_available(key):
+            yield Step("back_up_off_site", who, subject=key)
+        if volume.saved_rows is None:
+            continue
+        if model.is_available(key):
+            yield Step("restore_backup", who, subject=key)
+        else:
+            yield from (Step("restore_lost", who, node, key) for node in sorted(model.active))
+
+
+def _mishaps(run, who):
+    """Each begins and ends with all members up."""
+    model = run.model
+    if model.down or not model.active:
+        return
+    yield Step("ship_directory", who)
+    for project in model.deployed:
+        key, volume = project.key, model.volumes[project.key]
+        if all(run.bed.copies(name) <= model.up for name in model.volumes_of(project.name)):
+            yield Step("down_with_volumes", who, subject=project.name)
+        if not model.is_available(key):
+            continue
+        yield Step("boot_without_disk", who, subject=key)
+        if len(model.members) > 2 and volume.saved_rows is not None:
+            yield from (Step("partition", who, node, key) for node in sorted(model.active - {volume.home}))

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from manor.config.errors import ManorError
 from manor.provision.forgetting import read_view
+from manor.volumes.operation import read_operations, running_on
 from tests.sequences import invariants
 from tests.sequences.model import CI, Invariant, Model, Step, Violation
 
@@ -104,14 +105,16 @@ class Run:
         return done
 
     def _wait_for_leftovers(self):
-        """The locks and updates of a killed command end by themselves."""
+        """The locks, operations and updates of a killed command end by themselves."""
         deadline = time.monotonic() + SETTLE_WITHIN_S
         while time.monotonic() < deadline:
             try:
                 pins, roles = read_view(self.observe()).pins, self.observe().get("/v1/roles")
+                operations = read_operations(self.observe().get("/v1/schedule")["data"])
             except ManorError:  # the command has stopped this node
                 return
-            if not any(pin.lock for pin in pins.values()) and not any(role.get("update") for role in roles.values()):
+            is_busy = running_on(pins, operations) or any(pin.lock for pin in pins.values())
+            if not is_busy and not any(role.get("update") for role in roles.values()):
                 return
             time.sleep(POLL_S)
 

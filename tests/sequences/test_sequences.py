@@ -37,6 +37,9 @@ def test_commands_hold_the_invariants_and_planted_defects_do_not(run):
     rng = random.Random(SEED)
     for _ in range(COMMANDS):
         play(run, plan.choose_step(run, rng, KINDS, killed_share=0))
+    (target,) = run.model.up - {run.model.volumes["shop/data"].home}
+    play(run, Step("move", "ann", target, "shop/data", kill_at=0.9))
+    play(run, Step("boot_without_disk", "ann", subject="shop/data"))
     plant_defects(run)
 
 

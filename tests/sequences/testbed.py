@@ -1,4 +1,4 @@
-"""Four machines, the operators' computers and a Compose project, and what can be seen of them without asking manor."""
+"""Five machines, the operators' computers and a Compose project, and what can be seen of them without asking manor."""
 
 import contextlib
 import http.client
@@ -23,7 +23,7 @@ from tests.chaos.observer import read_instances
 from tests.chaos.timeline import Timeline
 from tests.demo.machines import label
 from tests.sequences import defects
-from tests.sequences.model import NODES, PORTS
+from tests.sequences.model import NODES, PORTS, STORE
 
 PROJECT = Path(__file__).with_name("project")
 SECRET = "not-a-real-secret"
@@ -41,7 +41,7 @@ def open_testbed(directory, *, keep=False):
     clean(directory / "cluster")
     remove_tree(directory)
     directory.mkdir(parents=True)
-    cluster = Cluster.create(directory / "cluster", label=label(), count=len(NODES))
+    cluster = Cluster.create(directory / "cluster", label=label(), count=len([*NODES, STORE]))
     try:
         yield Testbed(cluster, directory)
     finally:

@@ -29,7 +29,9 @@ def moved_by(epoch, pin, host, now):
 def test_no_sequence_of_events_lets_a_start_create_a_volume_again():
     reached = set()
     for events in itertools.product(Event, repeat=4):
-        pins = list(itertools.accumulate(events, advance, initial=create(KEY, "a", 1)))
+        pins = list(
+            itertools.accumulate(events, lambda pin, event: advance(pin, event, "move"), initial=create(KEY, "a", 1))
+        )
         existed = [pin.has_existed for pin in pins]
         assert existed == sorted(existed), events
         assert len({pin.id for pin in pins}) == 1

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from manor.backup import deferred, drill
+from manor.backup.leader_contact import is_cut_off
 from manor.backup.model import BackupFailed, excluded_volumes, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import is_being_replaced
@@ -69,6 +70,8 @@ def take_due_backups(node: Node) -> None:
                 expiring.append(key)
             elif status.retention_retry is not None and status.retention_retry <= now_ms():
                 expiring.append(key)
+    if expiring and is_cut_off():  # its copies may be stale by now
+        return
     with _logging_errors("retention"):
         expire_backups(node, expiring)
 

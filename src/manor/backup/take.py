@@ -25,6 +25,7 @@ from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.verwalter.volume_files import Volume
 from manor.volumes.pin import read_pins
+from manor.volumes.presence import require_current
 
 
 def back_up(node: Node, key: str) -> Snapshot:
@@ -53,6 +54,8 @@ def back_up(node: Node, key: str) -> Snapshot:
 def _take(node: Node, key: str, work: Path) -> Snapshot:
     target, status, restic = node.target(key), node.status(key), node.restic()
     pin = read_pins(target.schedule).get(key)
+    if pin is not None:
+        require_current(target.path, pin.oldest_copy)
     top = target.path.stat()
     is_repository_damaged = damage.prepare_backup(node, key)
     capture = methods.capture(target, work)

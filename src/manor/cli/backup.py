@@ -153,7 +153,13 @@ main = Command(
         Command("now", "take a backup at once", _now, _name_argument),
         Command("list", "list the backups", _list, _list_arguments, json="print the list as JSON"),
         Command("drill", "check that the newest backups restore, and their services start", _drill, _name_argument),
-        Command("restore", "restore a project or a volume; with -p, into that project", _restore, _restore_arguments),
+        Command(
+            "restore",
+            "restore a project or a volume; with -p, into that project",
+            _restore,
+            _restore_arguments,
+            interrupted="a restore that has begun goes on; see `manor volumes wait` and `manor volumes cancel`",
+        ),
         Command("remove", "delete backups, such as those of a deleted volume", _remove, _remove_arguments),
     ],
 )

@@ -1,4 +1,4 @@
-"""`manor backup list` and `manor backup remove`: off-site backups together with those stored on nodes."""
+"""`manor backup list` and `manor backup remove`: off-site backups, those stored on nodes, and saved files."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
     options = context.options
     name = options.name or options.project_name
     listing = nodes.list_all(name, stored_only=options.stored)
-    if not (listing.id or listing.snapshots or options.stored):
-        raise ManorError(NOT_ENABLED)
     pins = nodes.transfer.pins()
+    saved = {key: pin.saved for key, pin in pins.items() if pin.saved and is_selected(key, name) and not options.stored}
+    if not (listing.id or listing.snapshots or saved or options.stored):
+        raise ManorError(NOT_ENABLED)
     statuses = _fetch_statuses(context, nodes, name)
     documents, rows = [], []
     for copies in _traced(listing.snapshots, listing.id, pins):
@@ -48,7 +49,13 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
             THIS_CLUSTER if is_own else snapshot.cluster[:8], format_size(snapshot.size), place, drill or "-",
             _note(snapshot, pins.get(snapshot.volume), is_own=is_own),
         ])  # fmt: skip
+    for key, file in saved.items():
+        rows.append(
+            [key, format_time(file.ts), "saved", "-", THIS_CLUSTER, format_size(file.size), file.place, "-", ""]
+        )
     context.print_listing(documents, _HEADER, rows)
+    if not (listing.id or options.stored):
+        context.warn(f"off-site {NOT_ENABLED}")
     for key, status in statuses.items():
         for text in _failures(key, status):
             context.warn(text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import re
 import tarfile
 import tempfile
@@ -10,6 +11,9 @@ import time
 from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.backup.config import NOT_ENABLED
 from manor.backup.history import format_time as format_time
@@ -31,13 +35,15 @@ from manor.config.units import parse_duration
 from manor.deployment.scaling import POLL_S, is_stuck
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
+from manor.transfer.order import Content
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import take_inventory
+from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import read_pins
 from manor.volumes.space import Space, require_space
 
 _END_OF_TIME_MS: Final = 2**62
-_REASON: Final = "`manor backup restore`"
+_REASON: Final = "a restore"
 
 
 def parse_time(text: str, now: datetime | None = None) -> int:
@@ -66,27 +72,51 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
         scope=getattr(options, "scope", None),
         allow_empty=getattr(options, "allow_empty", False),
     )
+    is_dry_run = getattr(options, "dry_run", False)
+    digest = hashlib.sha256(msgspec.json.encode([request, options.stored])).hexdigest()[:16]
+    operations = nodes.transfer.operations
+    if not is_dry_run and (earlier := operations.resume(digest)) is not None:
+        _report(nodes, earlier)
+        return
     facts = _gather_facts(nodes, name, stored_only=options.stored)
     try:
         plan = plan_restore(request, facts)
     except NoBackup as error:
         remedy = "see `manor backup list`" if facts.id or facts.snapshots or options.stored else NOT_ENABLED
         raise NoBackup(f"{error}; {remedy}") from None
+    operations.require_idle(step.volume for step in plan.steps)
     _check_nodes(nodes, plan, facts)
     _show(nodes, plan, facts)
-    if getattr(options, "dry_run", False):
+    if is_dry_run:
         return
     if not getattr(options, "yes", True):
         confirm(refusal=None)
-    deferred = _carry_out(nodes, plan, facts)
-    volumes = facts.inventory.volumes
-    users = {user for step in plan.steps if step.volume in volumes for user in volumes[step.volume].users}
+    steps = [_operation_step(step, facts) for step in plan.steps]
+    operation = Operation(reason=_REASON, steps=steps, request=digest)
+    if operations.are_available():
+        contents = {
+            step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
+        }
+        operation = operations.run(operation, contents)
+    else:
+        operation = replace(operation, deferred=_carry_out_from_here(nodes, plan, facts))
+    _report(nodes, operation, empty=[step.volume for step in plan.steps if step.snapshot is None])
+
+
+def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
+    generation = facts.pins[step.volume].generation if step.volume in facts.pins else 0
+    return Step(volume=step.volume, target=step.node, generation=generation, lost=step.replaces == "lost")
+
+
+def _report(nodes: BackupNodes, operation: Operation, empty: Collection[str] = ()) -> None:
+    volumes = nodes.inventory().volumes
+    users = {user for key in operation.volumes if key in volumes for user in volumes[key].users}
     wait_until_ready(nodes.transfer.agent, sorted(users))
-    for step in plan.steps:
-        if step.volume in deferred:
-            print(f"{step.volume} is a dump; {step.node} loads it when you deploy, before its service starts")
+    for step in operation.steps:
+        if step.volume in operation.deferred:
+            print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")
         else:
-            print(f"{step.volume} is {'restored' if step.snapshot else 'empty'} on {step.node}")
+            print(f"{step.volume} is {'empty' if step.volume in empty else 'restored'} on {step.target}")
 
 
 def _gather_facts(nodes: BackupNodes, name: str, *, stored_only: bool) -> ClusterFacts:
@@ -130,8 +160,8 @@ def _show(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> None:
         require_space(node, needs)
 
 
-def _carry_out(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> Collection[str]:
-    """Return the volumes whose dump waits for a deployment."""
+def _carry_out_from_here(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> list[str]:
+    """For a cluster with older nodes. Returns the volumes whose dump waits for a deployment."""
     transfer = nodes.transfer
     try:
         deferred = [step.volume for step in plan.steps if _stage(nodes, step).deferred]

@@ -1,8 +1,9 @@
 """Save, load and move named volumes over SSH, so that killing the command at any step loses no data.
 
-The scheduler stops a volume's users while this process holds a lease on it; `verwalter/volume_files.py` does the work
-on the nodes. In a move the source is hidden before the target appears, and deleted last. The scheduler follows the new
-copy, so whether or not the final action reaches it, the service never resumes on stale data.
+Loads and moves are submitted through `volume_operations.py`. While some node is too old for that, the command carries
+them out, as it does a save: the scheduler stops a volume's users while this process holds a lease on it, and
+`verwalter/volume_files.py` does the work on the nodes. In such a move the source is hidden before the target appears,
+and deleted last. The scheduler follows the new copy, whether or not the final action reaches it.
 """
 
 from __future__ import annotations
@@ -14,17 +15,21 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
 from manor.cli.clusters import Cluster, act
 from manor.cli.remote import Remote
+from manor.cli.volume_operations import Operations
 from manor.config.errors import ManorError
 from manor.delivery.retry import retrying
 from manor.http.client import Client
 from manor.provision.new_members import learn_logins
+from manor.transfer.order import Content
+from manor.volumes.operation import Operation, Step
 from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.space import Space, require_space
 
 ON_NODE: Final = "/usr/lib/manor/bin/python3 -Im manor.verwalter.volume_files"
 RENEW_EVERY_S: Final = 20.0
@@ -40,6 +45,10 @@ class Transfer:
     agent: Client
     say: Callable[[str], None]
     id: str = field(default_factory=lambda: secrets.token_hex(8))
+
+    @property
+    def operations(self) -> Operations:
+        return Operations(self.agent, self.remote, self.say)
 
     def schedule(self) -> Any:
         return retrying(lambda: self.agent.get("/v1/schedule"))["data"]
@@ -143,6 +152,11 @@ class Transfer:
 
     def activate(self, key: str, node: str) -> None:
         """Replace a volume's content with what this transfer has uploaded."""
+        if self.operations.are_available():
+            pin = self.pins()[key]
+            step = Step(volume=key, target=node, generation=pin.generation, lost=pin.host != node)
+            self.operations.run(Operation(reason="a load", steps=[step]), {key: Content(upload=self.id)})
+            return
         with self.stopped([key], "`manor volumes load`"):
             replaced = self.on_node(node, "activate", key)
         self.act("unlock_volume", key, node=node, filled="yes")
@@ -160,13 +174,29 @@ class Transfer:
 
     def move(self, key: str, target: str) -> None:
         """Also moves the volumes that share a daemon with it, and completes a move that was interrupted."""
+        request = f"move {key} {target}"
+        if self.operations.resume(request) is not None:
+            return
         together, pins = self.act("check_volume_move", key, node=target).split(), self.pins()
         sources = {one: pins[one].host for one in together if one in pins and self._must_copy(one, pins[one], target)}
+        if not sources:
+            return
+        if not self.operations.are_available():
+            self._move_through_here(sources, target)
+            return
+        available = int(self.on_node(target, "available", key))
+        sizes = [int(self.on_node(source, "size", volume)) for volume, source in sources.items()]
+        require_space(target, [Space(needed=size, available=available) for size in sizes])
+        steps = [
+            Step(volume=volume, source=source, target=target, generation=pins[volume].generation)
+            for volume, source in sources.items()
+        ]
+        self.operations.run(Operation(reason=f"a move to {target}", steps=steps, request=request), {})
+
+    def _move_through_here(self, sources: Mapping[str, str], target: str) -> None:
         for one, source in sources.items():
             self.say(f"copying {one} from {source} to {target} while it is in use")
             self.copy(one, source, target, final=False)
-        if not sources:
-            return
         in_place = {one: self._can_update_in_place(one, source, target) for one, source in sources.items()}
         with self.stopped(list(sources), f"a move to {target}"):
             for one, source in sources.items():
@@ -189,6 +219,8 @@ class Transfer:
 
     def _must_copy(self, key: str, pin: VolumePin, target: str) -> bool:
         source = pin.host
+        if pin.swap:
+            raise ManorError(f"{key} waits for {source} to finish a move or restore; see `manor volumes`")
         here = self.on_node(source, "state", key)
         if source != target and self.on_node(target, "state", key) == "present":
             if here == "present":

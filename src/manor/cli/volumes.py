@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import shlex
+import socket
 import sys
 import tempfile
 import time
@@ -22,6 +23,7 @@ from manor.cli.confirmation import confirm
 from manor.cli.listing import print_rows
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
+from manor.cli.volume_operations import describe, has_succeeded
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import POLL_S, Transfer, run_on
 from manor.config.errors import ManorError
@@ -30,6 +32,7 @@ from manor.verwalter.ctl.tables import ago
 from manor.verwalter.models import NodeInfo
 from manor.verwalter.projects.volumes import VolumeInfo as VolumeInfo
 from manor.verwalter.projects.volumes import take_inventory
+from manor.volumes.operation import Operation, Phase, read_operations
 from manor.volumes.space import format_size
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
@@ -76,6 +79,35 @@ class Volumes:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
             print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(one) for one in volumes])
+        for operation in self._last_operations().values():
+            if not has_succeeded(operation):
+                self._transfer.say(describe(operation))
+
+    def _last_operations(self) -> dict[str, Operation]:
+        """Those that are the latest of some volume, by id, newest first."""
+        operations = read_operations(self._schedule)
+        ids = sorted(operations, key=lambda id: (not operations[id].has_ended, operations[id].phase_ts))
+        latest = {key: id for id in ids for key in operations[id].volumes}
+        return {id: operations[id] for id in reversed(ids) if id in latest.values()}
+
+    def _operation_of(self, name: str) -> tuple[str, Operation]:
+        key = name if "/" in name else self._find(name).name  # a restore may be creating it
+        for id, operation in self._last_operations().items():
+            if key in operation.volumes:
+                return id, operation
+        raise ManorError(f"{key} has had no move, restore or load in the last day")
+
+    def wait(self, options: argparse.Namespace) -> None:
+        id, _ = self._operation_of(options.name)
+        print(describe(self._transfer.operations.follow(id)))
+
+    def cancel(self, options: argparse.Namespace) -> None:
+        id, operation = self._operation_of(options.name)
+        if not operation.has_ended:
+            operation = self._transfer.operations.cancel(id)
+        if operation.phase != Phase.FAILED:
+            raise ManorError(f"it is too late to cancel; {describe(operation)}")
+        print(describe(operation))
 
     def _row(self, volume: VolumeInfo) -> list[str]:
         nodes = []
@@ -97,6 +129,10 @@ class Volumes:
                 run_on(node, transfer.remote(node).command(shlex.join(words)), stdout=output)
             else:
                 transfer.save(volume.name, node, output)
+        if not options.last_backup:
+            place = f"{socket.gethostname()}:{path.name}"
+            with contextlib.suppress(ManorError):  # an older leader keeps no such record
+                transfer.act("note_volume_save", volume.name, place=place, size=str(path.stat().st_size))
         print(path)
 
     def _last_backup(self, volume: VolumeInfo) -> tuple[str, list[str], str]:
@@ -123,6 +159,7 @@ class Volumes:
     def load(self, options: argparse.Namespace) -> None:
         self._pin_if_unwritten(options.name, options.node)
         volume, transfer = self._find(options.name), self._transfer
+        transfer.operations.require_idle([volume.name])
         node = options.node or self._live_node(volume)
         if node != volume.node:
             if volume.node and not volume.lost and transfer.on_node(volume.node, "state", volume.name) == "present":
@@ -140,6 +177,7 @@ class Volumes:
         volume = self._find(options.name)
         self._live_node(volume)
         self._transfer.move(volume.name, options.node)
+        wait_until_ready(self._transfer.agent, volume.users)
         print(f"{volume.name} is on {options.node}")
 
     def promote(self, options: argparse.Namespace) -> None:
@@ -164,6 +202,7 @@ class Volumes:
             raise ManorError(
                 f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor remove` the project"
             )
+        self._transfer.operations.require_idle([volume.name])
         if not options.yes:
             effect = f"This will delete {volume.name} on {', '.join(hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=volume.name)
@@ -191,6 +230,8 @@ def _last_backups(volume: VolumeInfo) -> str:
     if volume.off_site is not None:
         drill = {None: "", True: ", drill passed", False: ", drill failed"}[volume.off_site.drill_passed]
         texts.append(f"{ago(volume.off_site.ts)}, off-site{drill}")
+    if volume.saved is not None:
+        texts.append(f"{ago(volume.saved.ts)}, saved to {volume.saved.place}")
     return "; ".join(texts) or "never"
 
 
@@ -264,7 +305,7 @@ main = Command(
     _with_volumes(Volumes.show),
     project=True,
     json="print the list as JSON",
-    interrupted="it is safe to repeat the command",
+    interrupted="a move or load that has begun goes on; see `manor volumes wait` and `manor volumes cancel`",
     subcommands=[
         Command(
             "save",
@@ -285,6 +326,10 @@ main = Command(
             _with_volumes(Volumes.promote),
             _promote_arguments,
         ),
+        Command(
+            "wait", "follow its move, restore or load, and show the result", _with_volumes(Volumes.wait), _name_argument
+        ),
+        Command("cancel", "give up its running move, restore or load", _with_volumes(Volumes.cancel), _name_argument),
         Command("remove", "delete an unused volume, or a stale copy", _with_volumes(Volumes.remove), _remove_arguments),
     ],
 )

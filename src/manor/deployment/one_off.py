@@ -60,6 +60,8 @@ def _volume_node(view: ClusterView, project: str, volumes: Collection[str]) -> s
             raise ManorError(f"the volume `{volume}` has no node yet; deploy a service that mounts it first")
         if pin.lock is not None:
             raise ManorError(f"the volume `{volume}` is locked ({pin.lock.reason}); try again when that has finished")
+        if pin.swap:
+            raise ManorError(f"the volume `{volume}` waits for a move or restore on {pin.host}; see `manor volumes`")
         hosts.add(pin.host)
     if len(hosts) > 1:
         raise ManorError(

@@ -26,6 +26,7 @@ from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel import heap
 from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
+from manor.ports import VERWALTER_PORT
 from manor.trust.requests import RequestVerifier
 from manor.verwalter import service_manager
 from manor.verwalter.api.certificates import CertificateHandlers, PeerTransport
@@ -64,6 +65,7 @@ from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.settings import Options, Secrets, StartupError, read_secrets, read_settings
 from manor.verwalter.storage import Storage, StorageError
+from manor.verwalter.volume_workers import VolumeWorkers
 
 log = logging.getLogger(__name__)
 
@@ -223,6 +225,9 @@ class Daemon:
             incoming=self.delivered.receiver.incoming,
             wake_round=self.rounds.wake_for_report,
         )
+        self.volume_workers = VolumeWorkers(lambda: self.node.transport.stable, self.reporter.look_at_images_soon)
+        if settings.tls.cert is None and peers.cluster_keys is not None and identity.port == VERWALTER_PORT:
+            self.reporter.volume_workers = self.volume_workers  # otherwise they cannot reach this daemon
         self.delivered.reporter = self.reporter
         self.indirect_reports = IndirectReports(self.node, self.rounds.reports, peers, self.rounds.wake_for_report)
         self.indirect_schedules = IndirectSchedules(self.network, peers)
@@ -267,7 +272,7 @@ class Daemon:
             session=session,
             cantal_url=self.options.cantal_url,
         )
-        service.add(self.backups.route())
+        service.add(self.backups.route(), *self.volume_workers.routes())
         service.add(
             *routes(parts, self.health, self._certificate_handlers),
             *self.delivered.routes(Forwarding(self.node, self.peers)),

@@ -29,7 +29,7 @@ from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.kernel.mounts import read_mounts
 from manor.lithos import process_config as lithos
-from manor.volumes.presence import require_disk
+from manor.volumes.presence import remove_label, require_disk
 from manor.volumes.space import available_bytes
 
 _TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
@@ -164,12 +164,17 @@ class Volume:
             sync_file_system(staging)
             write_whole(staging / "complete", id.encode())
 
+    def require_staged(self, id: str) -> None:
+        complete = self.hidden(".incoming") / "complete"
+        if not complete.exists() or complete.read_text() != id:
+            raise ManorError(f"the transfer to {complete.parent} is incomplete, or another command has overwritten it")
+
     def activate(self, id: str) -> Path | None:
         """Make the staged content the volume. Returns where its previous content is now, if it had any."""
         staging, replaced = self.hidden(".incoming"), None
-        with locked_directory(staging), self.locked():
-            if not (staging / "complete").exists() or (staging / "complete").read_text() != id:
-                raise ManorError(f"the transfer to {staging} is incomplete, or another command has overwritten it")
+        with self.locked(), locked_directory(staging):
+            self.require_staged(id)
+            remove_label(self.path)
             if self.path.exists():
                 self.require_unused()
                 replaced = Path(f"{self.hidden('.replaced')}.{time.time_ns()}")
@@ -185,6 +190,7 @@ class Volume:
         state.mkdir(exist_ok=True)
         with locked_directory(state):
             if not self.path.exists():
+                remove_label(self.path)
                 (state / "data").mkdir(exist_ok=True)
                 (state / "data").rename(self.path)
                 sync_directory(self.path.parent)
@@ -207,8 +213,15 @@ class Volume:
     def remove(self) -> None:
         with self.locked():
             self.require_unused()
-            for path in (self.hidden(".incoming"), self.hidden(".moved"), self.path):
-                self._delete(path)
+            self._delete(self.hidden(".incoming"))
+            self._delete(self.hidden(".moved"))
+            self.delete_copy()
+
+    def delete_copy(self) -> None:
+        """Needs `locked`."""
+        self.require_unused()
+        self._delete(self.path)
+        remove_label(self.path)
 
     def _delete(self, path: Path) -> None:
         """Rename first: half a tree must never pass for a volume."""
@@ -246,6 +259,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     operations: dict[str, Callable[[Volume], object]] = {
         "state": Volume.state,
         "size": lambda volume: str(volume.size()),
+        "available": Volume.available,
         "archive": Volume.archive,
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),

@@ -1,4 +1,4 @@
-"""Choose among the pins that the schedules of several leaders have for one volume."""
+"""Choose among the records that the schedules of several leaders have of one volume or operation."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from manor.volumes.operation import Operation, Phase
 from manor.volumes.pin import State, VolumePin
 
 
@@ -24,9 +25,23 @@ def _latest(pins: Sequence[VolumePin]) -> VolumePin:
     pins = [pin for pin in pins if pin.state is not State.CHOSEN] or pins
     last_epoch = max(pin.epoch for pin in pins)
     current = [pin for pin in pins if pin.epoch in (0, last_epoch)]  # an older release records no epoch
-    winner = max(current, key=lambda pin: (pin.generation, pin.has_existed, pin.host))
+    winner = max(current, key=lambda pin: (pin.generation, pin.has_existed, not pin.swap, pin.host))
     outvoted = max((pin.generation for pin in pins if pin.host != winner.host), default=-1)
     return winner if outvoted < winner.generation else replace(winner, ts=outvoted + 1)
+
+
+def merge_operations(tables: Iterable[Mapping[str, Operation]]) -> dict[str, Operation]:
+    """A decision that has taken effect stands. Until then, the later leader's record counts."""
+
+    def rank(operation: Operation) -> tuple[int, ...]:
+        settled = operation.phase if operation.phase >= Phase.FAILED else 0
+        return settled, len(operation.swapped), operation.epoch, operation.phase
+
+    merged: dict[str, Operation] = {}
+    for table in tables:
+        for id, operation in table.items():
+            merged[id] = max(merged.get(id, operation), operation, key=rank)
+    return dict(sorted(merged.items()))
 
 
 def record_epoch(pins: dict[str, VolumePin], before: Mapping[str, VolumePin], epoch: int) -> None:

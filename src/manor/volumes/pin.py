@@ -13,6 +13,7 @@ class State(StrEnum):
     CHOSEN = "chosen"  # it has a node, but no majority has stored that
     RESERVED = "reserved"  # its first user creates it
     AWAITING_DUMP = "awaiting_dump"  # its node creates it from a dump, once its service is deployed
+    SWAPPING = "swapping"  # an operation is committed, and its node has yet to swap the content in
     ARRIVING = "arriving"  # data was put on its node, which has not reported it yet
     PRESENT = "present"  # its node has reported it
 
@@ -44,10 +45,18 @@ class OffSiteBackup(_Record, frozen=True, kw_only=True):
     drill_passed: bool | None = None  # the volume's last drill, which may have used an earlier backup
 
 
+class SavedCopy(_Record, frozen=True, kw_only=True):
+    """The last file that `manor volumes save` has made. The cluster cannot tell whether it still exists."""
+
+    ts: int
+    place: str  # COMPUTER:FILE
+    size: int
+
+
 class VolumePin(_Record, frozen=True, kw_only=True):
     """The identity, node and state of a named volume.
 
-    The state is stored as four flags, which every release reads: an older leader discards all pins if it meets an
+    The state is stored as flags, which every release reads: an older leader discards all pins if it meets an
     unknown enum value. It also drops the fields from `id` on, so their defaults mean "unknown".
     """
 
@@ -63,8 +72,11 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
     id: str = ""  # new at each creation; empty if an older release created it
     epoch: int = 0  # of the leader that began this generation
+    swap: str = ""  # while it is SWAPPING: the id of that operation
+    oldest_copy: int = 0  # a copy whose label has a lower generation is outdated, even on the right node
     restored: bool = False  # an operator has put data into it
     off_site: OffSiteBackup | None = None
+    saved: SavedCopy | None = None
 
     @property
     def generation(self) -> int:
@@ -77,6 +89,8 @@ class VolumePin(_Record, frozen=True, kw_only=True):
 
     @property
     def state(self) -> State:
+        if self.swap:
+            return State.SWAPPING
         if self.exists:
             return State.PRESENT
         if not self.confirmed:
@@ -88,15 +102,19 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     @property
     def has_existed(self) -> bool:
         """If so, no start may create it."""
-        return self.state in (State.ARRIVING, State.PRESENT)
+        return self.state in (State.SWAPPING, State.ARRIVING, State.PRESENT)
 
 
 def read_pins(schedule: object) -> dict[str, VolumePin]:
     """The pins in a schedule, by `SANDBOX/NAME`. Raises msgspec.ValidationError for a custom scheduler's own data."""
+    return msgspec.convert(cluster_state(schedule, "volumes"), dict[str, VolumePin])
+
+
+def cluster_state(schedule: object, table: str) -> object:
     part = schedule
-    for name in ("state", "_cluster", "volumes"):
+    for name in ("state", "_cluster", table):
         part = part.get(name) if isinstance(part, Mapping) else None
-    return msgspec.convert(part or {}, dict[str, VolumePin])
+    return part or {}
 
 
 def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:

@@ -1,7 +1,8 @@
 """What a node knows about its volumes at boot, before it has a leader: which ones exist, and which disks hold them.
 
 Both records are outside the volumes' own disk. Without them, a service would start on a new, empty directory when that
-disk is not mounted, or on an old copy that the mount has been hiding.
+disk is not mounted, or on an old copy that the mount has been hiding. A label beside each copy, `.labels/NAME`,
+tells an outdated one that has come back with its disk.
 """
 
 from __future__ import annotations
@@ -24,11 +25,24 @@ class DiskNotMounted(ManorError):
     """A path is below a mount point that used to have volumes, and nothing is mounted there."""
 
 
+class OutdatedCopy(ManorError):
+    """The directory of a volume has content that was replaced or deleted since."""
+
+
+class Label(msgspec.Struct, frozen=True, kw_only=True):
+    """The identity of a copy, when it was last used."""
+
+    id: str
+    generation: int
+
+
 class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
     """verwalter writes this from the schedule."""
 
     node: str = ""  # this machine's name in the cluster
     existing: list[str] = []  # `SANDBOX/NAME`; no start may create these
+    labels: dict[str, Label] = {}
+    oldest_copies: dict[str, int] = {}  # see `VolumePin.oldest_copy`
 
 
 def read_own_volumes(path: Path) -> OwnVolumes:
@@ -55,3 +69,35 @@ def require_disk(volume: Path, records: Path) -> None:
             raise DiskNotMounted(
                 f"the disk at {directory} is not mounted; mount it, or if it is gone for good, delete {record}"
             )
+
+
+def _label_file(volume: Path) -> Path:
+    return volume.parent / ".labels" / volume.name
+
+
+def read_label(volume: Path) -> Label | None:
+    try:
+        return msgspec.json.decode(_label_file(volume).read_bytes(), type=Label)
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return None
+
+
+def write_label(volume: Path, label: Label) -> None:
+    """A copy without a label is accepted, so a full disk is no error."""
+    with contextlib.suppress(OSError):
+        _label_file(volume).parent.mkdir(mode=0o700, exist_ok=True)
+        write_whole(_label_file(volume), msgspec.json.encode(label), durable=True)
+
+
+def remove_label(volume: Path) -> None:
+    _label_file(volume).unlink(missing_ok=True)
+
+
+def require_current(volume: Path, oldest_copy: int) -> None:
+    """Raises OutdatedCopy, OSError."""
+    label = read_label(volume)
+    if label is not None and label.generation < oldest_copy:
+        raise OutdatedCopy(
+            f"{volume} is from before the volume's last restore, move or deletion; "
+            f"mount the right disk, or to use this copy all the same, delete {_label_file(volume)}"
+        )

@@ -24,6 +24,11 @@ def available_bytes(free: int, total: int) -> int:
     return max(0, free - min(_RESERVE_MAX, int(total * _RESERVE_SHARE)))
 
 
+def is_nearly_full(free: int, total: int) -> bool:
+    """Whether half of the reserve is used."""
+    return available_bytes(2 * free, total) == 0
+
+
 def require_space(node: str, spaces: Sequence[Space]) -> None:
     """Check the volumes of one project, which share a file system. Raises ManorError."""
     needed = sum(space.needed for space in spaces)

@@ -23,23 +23,28 @@ class Event(Enum):
     MOVED = auto()  # with whatever data it had
     FILLED = auto()  # by a restore or a load
     ADOPTED = auto()  # a copy that a node reports becomes the live one
+    COMMITTED = auto()  # an operation, whose content is still beside the volume
+    SWAPPED = auto()
 
 
 # An event changes nothing in the states that its row lacks.
 TRANSITIONS: Final[dict[Event, dict[State, State]]] = {
     Event.STORED: {State.CHOSEN: State.RESERVED},
-    Event.REPORTED: dict.fromkeys(State, State.PRESENT),
+    Event.REPORTED: dict.fromkeys(set(State) - {State.SWAPPING}, State.PRESENT),
     Event.NODE_FAILED: {State.ARRIVING: State.PRESENT},
     Event.DUMP_KEPT: {State.RESERVED: State.AWAITING_DUMP},
     Event.MOVED: {
         State.CHOSEN: State.RESERVED,
         State.RESERVED: State.RESERVED,
         State.AWAITING_DUMP: State.AWAITING_DUMP,
+        State.SWAPPING: State.ARRIVING,
         State.ARRIVING: State.ARRIVING,
         State.PRESENT: State.ARRIVING,
     },
     Event.FILLED: dict.fromkeys(State, State.ARRIVING),
     Event.ADOPTED: dict.fromkeys(State, State.PRESENT),
+    Event.COMMITTED: dict.fromkeys(State, State.SWAPPING),
+    Event.SWAPPED: {State.SWAPPING: State.ARRIVING},
 }
 
 
@@ -47,11 +52,11 @@ def create(key: str, host: str, now: int, deleted_at: int = 0) -> VolumePin:
     """A new volume. `deleted_at` is the generation in which the last one of this name was deleted."""
     generation = max(now, deleted_at + 1)
     id = hashlib.blake2b(f"{key} {host} {generation}".encode(), digest_size=4).hexdigest()
-    return VolumePin(host=host, ts=generation, id=id)
+    return VolumePin(host=host, ts=generation, id=id, oldest_copy=deleted_at)
 
 
-def advance(pin: VolumePin, event: Event) -> VolumePin:
-    """Apply an event within the present generation."""
+def advance(pin: VolumePin, event: Event, operation: str = "") -> VolumePin:
+    """Apply an event within the present generation. COMMITTED needs the id of the operation."""
     state = TRANSITIONS[event].get(pin.state)
     if state is None:
         return pin
@@ -60,7 +65,8 @@ def advance(pin: VolumePin, event: Event) -> VolumePin:
         confirmed=True,
         stored_by=[],
         exists=state is State.PRESENT,
-        arriving=state is State.ARRIVING,
+        arriving=state in (State.SWAPPING, State.ARRIVING),
+        swap=operation if state is State.SWAPPING else "",
         awaits_dump=state is State.AWAITING_DUMP,
         restored=pin.restored or event in (Event.FILLED, Event.DUMP_KEPT),
     )
@@ -68,7 +74,7 @@ def advance(pin: VolumePin, event: Event) -> VolumePin:
 
 def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> VolumePin:
     """Apply MOVED, FILLED or ADOPTED. Every copy but that on `host` is stale from now on."""
-    return replace(advance(pin, event), host=host, ts=next_generation(pin, now), empty_on=[])
+    return replace(advance(pin, event), host=host, ts=next_generation(pin, now), empty_on=[], oldest_copy=0)
 
 
 def next_generation(pin: VolumePin, now: int) -> int:

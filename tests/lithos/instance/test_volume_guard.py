@@ -40,3 +40,14 @@ def test_the_old_copy_below_a_missing_disk_is_not_served(machine, mount_point):
         run(machine, "true", NAMED)
     shutil.rmtree(machine.root / "processes/.disks")
     assert run(machine, "cat /data/rows", NAMED) == ["old"]
+
+
+def test_a_copy_from_before_a_restore_is_not_served_when_its_disk_comes_back(machine):
+    tell(machine, labels={"shop/data": {"id": "a", "generation": 1}})
+    run(machine, "echo old > /data/rows", NAMED)
+    labels = {"shop/data": {"id": "a", "generation": 2}}
+    tell(machine, labels=labels, oldest_copies={"shop/data": 2})
+    with pytest.raises(AssertionError, match="is from before the volume's last restore"):
+        run(machine, "true", NAMED)
+    tell(machine, labels=labels)  # it was promoted
+    assert run(machine, "cat /data/rows", NAMED) == ["old"]

@@ -353,6 +353,7 @@ export type NodeReport = {
   ingress_format?: number
   prepared_images?: Array<string> | null
   backups?: BackupReport | null
+  volume_operations?: Record<string, Progress> | null
 }
 
 export type OffSiteBackup = {
@@ -421,6 +422,13 @@ export type Problem = {
 export type Problems = {
   at: number
   problems: Array<Problem>
+}
+
+export type Progress = {
+  stage?: number
+  error?: string
+  deferred?: Array<string>
+  kept?: Record<string, string>
 }
 
 export type Project = {
@@ -523,6 +531,12 @@ export type Sandbox = {
   incoming?: Record<string, number>
   volumes?: Array<string> | null
   free_gib?: number
+}
+
+export type SavedCopy = {
+  ts: number
+  place: string
+  size: number
 }
 
 export type SchedulerStatus = {
@@ -635,6 +649,7 @@ export type VolumeInfo = {
   generation?: number
   lost?: boolean
   off_site?: OffSiteBackup | null
+  saved?: SavedCopy | null
 }
 
 export type VolumeWait = {

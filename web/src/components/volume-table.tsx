@@ -56,10 +56,10 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
   )
 }
 
-/** The newest backup in the repository, and the newest inside the cluster. */
-function LastBackups({ volume: { off_site: offSite, backups } }: { volume: VolumeInfo }) {
+/** The newest backup of each kind. */
+function LastBackups({ volume: { off_site: offSite, backups, saved } }: { volume: VolumeInfo }) {
   const stored = backups?.[0]
-  if (!offSite && !stored) return <>never</>
+  if (!offSite && !stored && !saved) return <>never</>
   return (
     <>
       {offSite && (
@@ -68,6 +68,12 @@ function LastBackups({ volume: { off_site: offSite, backups } }: { volume: Volum
           <span class="soft">, off-site</span>
           {offSite.drill_passed === true && <span class="soft">, drill passed</span>}
           {offSite.drill_passed === false && <span class="critical">, drill failed</span>}
+        </div>
+      )}
+      {saved && (
+        <div>
+          {time(saved.ts)}
+          <span class="soft">, saved to {saved.place}</span>
         </div>
       )}
       {stored && (

@@ -11,7 +11,7 @@ from manor.verwalter.models import NodeInfo
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.roles.state import Places, Slot
 from manor.verwalter.views import ScheduleData
-from manor.volumes.pin import OffSiteBackup, State, StoredBackup, VolumePin, read_pins
+from manor.volumes.pin import OffSiteBackup, SavedCopy, State, StoredBackup, VolumePin, read_pins
 
 
 @dataclass
@@ -26,6 +26,7 @@ class VolumeInfo:
     generation: int = 0
     lost: bool = False  # its node is dead or forgotten, or no longer has it
     off_site: OffSiteBackup | None = None
+    saved: SavedCopy | None = None
 
 
 @dataclass
@@ -58,8 +59,16 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
 
 def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
     lost = node is None or node.state == "dead" or (pin.state is State.PRESENT and _lacks(node, key))
+    lost |= pin.state is State.SWAPPING and pin.lock is None  # its operation has given up waiting
     return VolumeInfo(
-        key, pin.host, backups=pin.backups, id=pin.id, generation=pin.generation, lost=lost, off_site=pin.off_site
+        key,
+        pin.host,
+        backups=pin.backups,
+        id=pin.id,
+        generation=pin.generation,
+        lost=lost,
+        off_site=pin.off_site,
+        saved=pin.saved,
     )
 
 

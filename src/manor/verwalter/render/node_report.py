@@ -43,6 +43,7 @@ from manor.verwalter.scheduler.reports import (
     machine_problem,
 )
 from manor.verwalter.scheduler.roles.nodes import ARCHITECTURE_FACT
+from manor.verwalter.volume_workers import VolumeWorkers
 
 log = logging.getLogger(__name__)
 
@@ -179,6 +180,7 @@ class Reporter:
             incoming: sandbox -> images on their way, each with the share that is here.
         """
         self.lithos: LocalLithos | None = None
+        self.volume_workers: VolumeWorkers | None = None
         self.woken = asyncio.Event()
         self._node, self._deployer, self._reports, self._peers = node, deployer, reports, peers
         self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
@@ -290,6 +292,7 @@ class Reporter:
             errors=node.errors.document(),
             machine=deployer.machine,
             sandboxes=self._sandboxes,
+            volume_operations=None if self.volume_workers is None else self.volume_workers.progress(),
             backups=_backup_report(self._sandboxes),
             default_sandbox=self.lithos is not None and self.lithos.default is not None,
             routes_generation=0 if status is None else status.routes_generation,

@@ -11,8 +11,8 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.verwalter.errors import Errors
 from manor.verwalter.schedule import Envelope
-from manor.volumes.pin import read_pins
-from manor.volumes.presence import OWN_VOLUMES_FILE, OwnVolumes
+from manor.volumes.pin import State, read_pins
+from manor.volumes.presence import OWN_VOLUMES_FILE, Label, OwnVolumes
 
 _RETRY_S: Final = 1.0
 
@@ -33,8 +33,13 @@ class OwnVolumesWriter:
             pins = read_pins(envelope.data)
         except msgspec.ValidationError:  # a custom scheduler's state
             pins = {}
-        existing = [key for key, pin in pins.items() if pin.host == self._hostname and pin.has_existed]
-        wanted = OwnVolumes(node=self._hostname, existing=sorted(existing))
+        pins = {key: pin for key, pin in pins.items() if pin.host == self._hostname}
+        wanted = OwnVolumes(
+            node=self._hostname,
+            existing=sorted(key for key, pin in pins.items() if pin.has_existed or pin.state is State.AWAITING_DUMP),
+            labels={key: Label(id=pin.id, generation=pin.generation) for key, pin in pins.items()},
+            oldest_copies={key: pin.oldest_copy for key, pin in pins.items()},
+        )
         if wanted != self._wanted:
             self._wanted = wanted
             self._changed.set()

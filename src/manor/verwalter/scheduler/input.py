@@ -78,7 +78,10 @@ def scheduler_input(
 def _volume_state(in_force: Envelope | None) -> dict[str, Any]:
     """Where the volumes are now. Restoring an earlier schedule does not move their data back."""
     data = None if in_force is None else in_force.data
-    return {key: found_at(data, "state", "_cluster", key) or {} for key in ("volumes", "deleted_volumes")}
+    return {
+        key: found_at(data, "state", "_cluster", key) or {}
+        for key in ("volumes", "deleted_volumes", "volume_operations")
+    }
 
 
 def partition(node: Node) -> dict[str, Any]:

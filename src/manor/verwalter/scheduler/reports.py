@@ -9,6 +9,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import BackupReport
+from manor.volumes.operation import Progress
 
 REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 3  # 2 has the options that give Compose services Docker's behaviour, and 3 layered images
@@ -90,6 +91,7 @@ class NodeReport(msgspec.Struct, kw_only=True):
     ingress_format: int = 1  # the newest INGRESS_FORMAT that it serves
     prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
     backups: BackupReport | None = None  # None: the node is too old
+    volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

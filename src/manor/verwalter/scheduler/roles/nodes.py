@@ -40,6 +40,7 @@ class Node:
     architecture: str = ""  # empty if it reports none
     prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
     off_site_backups: Mapping[str, Any] = field(default_factory=dict)  # volume -> its newest `OffSiteBackup`
+    volume_operations: Mapping[str, Any] = field(default_factory=dict)  # id -> its `Progress`
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -104,6 +105,7 @@ def read_nodes(
             architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
             prepared_images=report.get("prepared_images"),
             off_site_backups=(report.get("backups") or {}).get("newest", {}),
+            volume_operations=report.get("volume_operations") or {},
         )
     return result
 

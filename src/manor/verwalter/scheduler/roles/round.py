@@ -30,6 +30,7 @@ from manor.verwalter.scheduler.roles import (
     rollout,
     slots,
     volume_actions,
+    volume_operations,
     volumes,
 )
 from manor.verwalter.scheduler.roles.allocation import Allocator
@@ -58,6 +59,7 @@ from manor.verwalter.scheduler.roles.state import (
 )
 from manor.verwalter.scheduler.roles.volume_copies import follow_copies
 from manor.verwalter.scheduler.versions import read_versions
+from manor.volumes.coordinator import Coordinator
 from manor.volumes.merge import record_epoch
 
 CLUSTER: Final = "_cluster"
@@ -271,10 +273,10 @@ class _Round:
         if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):
             raise ActionRefused('an action is an object such as {"role": "site", "action": "restart"}')
         name, by = action["role"], f" (by {action['by']})" if action.get("by") else ""
-        if name == CLUSTER and action.get("action") in volume_actions.ACTIONS:
+        if name == CLUSTER and action.get("action") in (*volume_actions.ACTIONS, *volume_operations.ACTIONS):
             if not self.majority:
                 raise ActionRefused("this side of the partition has no majority; nothing is decided here")
-            text = self._volume_actions().apply(action)
+            text = self._apply_to_volume(action)
             if action["action"] in ("check_volume_move", "renew_volume_lock"):
                 return text  # not worth a line in the change log
         elif name == CLUSTER:
@@ -294,6 +296,19 @@ class _Round:
         self.changes.append(f"{name}: {text}{by}")
         return text
 
+    def _apply_to_volume(self, action: Mapping[str, Any]) -> str:
+        if action["action"] in volume_operations.ACTIONS:
+            return volume_operations.apply(self._coordinator(), action)
+        if action["action"] not in ("renew_volume_lock", "unlock_volume"):  # an operation waits for an earlier lock
+            volume_operations.require_idle([str(action.get("volume"))], self.cluster.volume_operations)
+        return self._volume_actions().apply(action)
+
+    def _coordinator(self) -> Coordinator:
+        epoch = self.document.get("epoch", 0)
+        return volume_operations.make_coordinator(
+            self.cluster, self.nodes, self.up_to_date, members=self.members, now=self.now, epoch=epoch
+        )
+
     def _volume_actions(self) -> volume_actions.VolumeActions:
         return volume_actions.VolumeActions(
             self.cluster.volumes, self.rounds, self.nodes, self.now, self.cluster.deleted_volumes
@@ -307,7 +322,11 @@ class _Round:
             if not self.majority and this.role.in_minority == "keep":
                 self.parts[name] = self._as_before(name, None)
         volumes.confirm_pins(self.cluster.volumes, self.nodes, self.only_parent, self.members)
+        coordinator = self._coordinator()
+        coordinator.renew_leases()
         self._volume_actions().update_locks(self.wake)
+        if self.majority:
+            volume_operations.advance(coordinator, self.wake, self._say)
         follow_copies(self.cluster.volumes, self.nodes, self.now, self._say)
         graph = {name: this.role.with_ for name, this in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())

@@ -16,7 +16,8 @@ import msgspec
 from manor.verwalter.ingress.maintenance import Maintenance
 from manor.verwalter.schedule import found_at
 from manor.verwalter.scheduler.versions import version_key
-from manor.volumes.merge import merge_pins
+from manor.volumes.merge import merge_operations, merge_pins
+from manor.volumes.operation import Operation
 from manor.volumes.pin import State
 from manor.volumes.pin import StoredBackup as StoredBackup
 from manor.volumes.pin import VolumeLock as VolumeLock
@@ -190,6 +191,7 @@ class ClusterState(_State, kw_only=True):
     returning: list[str] = []  # nodes that are no longer dead, but cannot be given their instances back yet
     admitted: dict[str, int] = {}  # when a name left `forgotten`, so that merging an older schedule does not undo it
     deleted_volumes: dict[str, int] = {}  # until one is created again: a copy that is left of it is stale
+    volume_operations: dict[str, Operation] = {}  # by id
 
     def volumes_on(self, host: str) -> list[str]:
         return sorted(key for key, pin in self.volumes.items() if pin.host == host)
@@ -376,5 +378,6 @@ def merge_cluster(parents: Sequence[Parent]) -> ClusterState:
         moved_ts=max((state.moved_ts for state in states), default=0),
         released=released,
         volumes=pins,
+        volume_operations=merge_operations(state.volume_operations for state in states),
         returning=sorted({host for state in states for host in state.returning}),
     )

@@ -1,7 +1,7 @@
 """The scheduler's side of `manor volumes`: locks that stop a volume's users, and changing or dropping its pin.
 
-Data is moved by the command, not here. A lock is a lease: renewing one that has expired is refused, which tells the
-command that the users may have written again.
+A command takes a lock to save a volume, or if some node is too old for `volume_operations.py`. A lock is a lease:
+renewing one that has expired is refused, which tells the command that the users may have written again.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from manor.verwalter.scheduler.roles.role import RoleRound
 from manor.verwalter.scheduler.roles.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.volume_copies import holders_of, is_gone
 from manor.verwalter.scheduler.roles.volumes import setups_of, volume_groups
-from manor.volumes.pin import State, VolumeLock, VolumePin
+from manor.volumes.coordinator import LEASE_MS as LEASE_MS
+from manor.volumes.pin import SavedCopy, State, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, advance, begin_generation, create, next_generation
 
-LEASE_MS: Final = 90_000
 ACTIONS: Final = (
     "check_volume_move",
     "lock_volume",
@@ -29,6 +29,7 @@ ACTIONS: Final = (
     "unlock_volume",
     "forget_volume",
     "promote_volume",
+    "note_volume_save",
     "pin_volume",
     "pin_volume_for_dump",
 )
@@ -56,6 +57,8 @@ class VolumeActions:
         match name:
             case "check_volume_move":
                 return " ".join(self._check_move(key, host))
+            case "note_volume_save":
+                return self._note_save(key, str(action.get("place"))[:200], str(action.get("size")))
             case "forget_volume":
                 return self._forget(key)
             case "unlock_volume":
@@ -90,6 +93,12 @@ class VolumeActions:
             pin = begin_generation(pin, Event.FILLED if is_filled else Event.MOVED, host, self.now)
         self.pins[key] = replace(pin, lock=None)
         return f"volume {key} is unlocked on {host}"
+
+    def _note_save(self, key: str, place: str, size: str) -> str:
+        if not (size.isdecimal() and len(size) < 19 and place.isprintable()):
+            raise ActionRefused("a saved copy needs a `place` and a `size` in bytes")
+        self.pins[key] = replace(self.pins[key], saved=SavedCopy(ts=self.now, place=place, size=int(size)))
+        return f"volume {key} was saved to {place}"
 
     def _forget(self, key: str) -> str:
         if users := [f"{role.name}/{user}" for role in self._roles(key) for user in _users(role, key)]:

@@ -67,6 +67,8 @@ def _unavailable(this: RoleRound, name: str) -> Location | None:
     if is_gone(key, pin, this.nodes):
         remedy = "mount its disk, repeat an interrupted `manor volumes move`, or restore a backup"
         return waiting("gone", f"was on {pin.host} and is gone; {remedy}")
+    if pin.state is State.SWAPPING:
+        return waiting("gone", f"waits for {pin.host} to finish a move or restore; see `manor volumes`")
     if pin.state is State.AWAITING_DUMP:
         return waiting("locked", f"is being restored from a dump on {pin.host}")
     return None

@@ -1,0 +1,19 @@
+"""Whether this node's schedule can be trusted to say which volumes are still its own."""
+
+from __future__ import annotations
+
+from manor.http.client import Client, ClientError
+from manor.trust.requests import sign_as_this_machine
+from manor.verwalter.schedule import found_at
+
+
+def is_cut_off() -> bool:
+    """True if verwalter is not running, or has no leader. False if it cannot be asked, as with TLS."""
+    signer = sign_as_this_machine()
+    if signer is None:
+        return False
+    try:
+        status = Client("127.0.0.1", signer=signer).get("/v1/status")
+    except ClientError as error:
+        return isinstance(error.__cause__, ConnectionRefusedError | TimeoutError)
+    return not found_at(status, "leader") or found_at(status, "partition", "majority") is False

@@ -1,0 +1,60 @@
+"""Run workers as systemd services: `python -m manor.transfer.launcher start|resume|run ID`.
+
+`start` reads an order on standard input. `resume` runs at boot, for the orders that may have been committed.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from manor.kernel.files import write_whole
+from manor.transfer.order import Order
+from manor.volumes.operation import WORKERS_DIRECTORY
+
+_JOURNALS: Final = Path("/var/lib/manor-transfer")
+
+
+def _start_service(id: str) -> None:
+    subprocess.run(["systemctl", "start", "--no-block", f"manor-transfer@{id}.service"], check=True)
+
+
+def _run(id: str) -> None:
+    from manor.backup.node import Node  # `start` need not wait for these imports
+    from manor.transfer.agents import Agents
+    from manor.transfer.worker import Journal, Worker
+
+    file = WORKERS_DIRECTORY / f"{id}.json"
+    journal_file = _JOURNALS / file.name
+    if journal_file.exists():
+        journal = msgspec.json.decode(journal_file.read_bytes(), type=Journal)
+    else:
+        journal = Journal(order=msgspec.json.decode(file.read_bytes(), type=Order))
+    node = Node(name=journal.order.node)
+    Worker(journal, journal_file, file.with_suffix(".sock"), node, Agents(journal.order)).run()
+    file.unlink(missing_ok=True)
+
+
+def main() -> None:
+    os.umask(0o022)
+    match sys.argv[1:]:
+        case ["start"]:
+            order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
+            write_whole(WORKERS_DIRECTORY / f"{order.id}.json", msgspec.json.encode(order), mode=0o600)
+            _start_service(order.id)
+        case ["resume"]:
+            for journal in _JOURNALS.glob("[0-9a-f]*.json"):
+                _start_service(journal.stem)
+        case ["run", id]:
+            _run(id)
+        case _:
+            sys.exit(__doc__)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,76 @@
+"""Staged content that an operation has promised to swap in. Each step can be repeated after a power loss.
+
+It is in `.incoming/NAME/sealed.ID`, where no other command overwrites it. The swap exchanges two directories, so
+the inode in the worker's journal tells whether that has happened.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from manor.config.errors import ManorError
+from manor.kernel.file_systems import exchange
+from manor.kernel.files import locked_directory, remove_tree, sync_directory
+from manor.verwalter.volume_files import Volume
+from manor.volumes.presence import Label, remove_label, write_label
+
+
+@dataclass(frozen=True, slots=True)
+class SealedCopy:
+    """Methods raise ManorError and OSError."""
+
+    volume: Volume
+    operation: str
+
+    @property
+    def _staging(self) -> Path:
+        return self.volume.hidden(".incoming")
+
+    @property
+    def _path(self) -> Path:
+        return self._staging / f"sealed.{self.operation}"
+
+    def seal(self, transfer: str) -> int:
+        """Take over what a transfer has staged, and return its inode."""
+        self.volume.require_unused()
+        with locked_directory(self._staging):
+            self.volume.require_staged(transfer)
+            remove_tree(self._path)
+            (self._staging / "complete").unlink()
+            (self._staging / "data").rename(self._path)
+            sync_directory(self._staging)
+        return self._path.stat().st_ino
+
+    def swap(self, inode: int, label: Label) -> Path | None:
+        """Make it the volume. Returns where the previous content is now, if there was any."""
+        live = self.volume.path
+        if _inode(self._path) == inode:
+            self.volume.require_unused()
+            remove_label(live)
+            (exchange if live.exists() else os.rename)(self._path, live)
+            sync_directory(live.parent)
+        elif _inode(live) != inode:
+            raise ManorError(f"the new content of {live} is gone; mount its disk, or restore it again")
+        write_label(live, label)
+        return self._keep_previous()
+
+    def discard(self, inode: int | None) -> None:
+        """Delete what was not swapped in. Without `inode`, no swap can have begun."""
+        if inode in (None, _inode(self._path)):
+            remove_tree(self._path)
+        else:
+            self._keep_previous()
+
+    def _keep_previous(self) -> Path | None:
+        if not self._path.exists():
+            return None
+        replaced = self._path.rename(f"{self.volume.hidden('.replaced')}.{time.time_ns()}")
+        sync_directory(replaced.parent)
+        return replaced
+
+
+def _inode(path: Path) -> int | None:
+    return path.stat().st_ino if path.exists() else None

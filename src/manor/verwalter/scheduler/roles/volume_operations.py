@@ -1,0 +1,90 @@
+"""Connect `manor.volumes.coordinator` to a scheduling round, and take the actions that start and cancel operations.
+
+An action changes no data: a node works only on the order that root has given it over SSH.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from manor.verwalter.scheduler.roles.nodes import Node
+from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
+from manor.verwalter.scheduler.roles.state import ClusterState
+from manor.verwalter.scheduler.roles.volume_copies import has_copy
+from manor.volumes.coordinator import Coordinator
+from manor.volumes.operation import Operation, OperationId, Phase, Progress, running_on
+from manor.volumes.pin import State
+
+ACTIONS: Final = ("start_volume_operation", "cancel_volume_operation")
+_WHILE_COPYING_MS: Final = 10_000  # a node's report starts a round earlier
+_WHILE_SWITCHING_MS: Final = 250
+
+
+def make_coordinator(
+    cluster: ClusterState, nodes: Mapping[str, Node], up_to_date: Collection[str], *, members: int, now: int, epoch: int
+) -> Coordinator:
+    def is_lost(key: str) -> bool:
+        pin = cluster.volumes[key]
+        node = nodes.get(pin.host)
+        return node is None or node.state == "dead" or not has_copy(node, key) or pin.state is State.SWAPPING
+
+    progress = {
+        host: {id: msgspec.convert(reported, Progress) for id, reported in node.volume_operations.items()}
+        for host, node in nodes.items()
+        if node.state != "dead"
+    }
+    return Coordinator(
+        operations=cluster.volume_operations,
+        pins=cluster.volumes,
+        deleted=cluster.deleted_volumes,
+        now=now,
+        epoch=epoch,
+        progress=progress,
+        up_to_date=up_to_date,
+        members=members,
+        is_lost=is_lost,
+    )
+
+
+def require_idle(volumes: Collection[str], operations: Mapping[str, Operation]) -> None:
+    if (id := running_on(volumes, operations)) is not None:
+        raise ActionRefused(operations[id].busy_message)
+
+
+def apply(coordinator: Coordinator, action: Action) -> str:
+    """Either action may arrive twice. Raises ActionRefused."""
+    try:
+        id: str = msgspec.convert(action.get("id"), OperationId)
+        if action["action"] == "start_volume_operation":
+            return _start(coordinator, id, msgspec.convert(action.get("operation"), Operation))
+    except msgspec.ValidationError as error:
+        raise ActionRefused(f"invalid volume operation: {error}") from error
+    if id not in coordinator.operations:
+        raise ActionRefused(f"unknown volume operation `{id}`")
+    if not coordinator.cancel(id):
+        raise ActionRefused("it is too late to cancel: the volumes are being swapped")
+    return f"{coordinator.operations[id].reason} is cancelled"
+
+
+def _start(coordinator: Coordinator, id: str, operation: Operation) -> str:
+    if not operation.steps or not all(step.target and (step.generation or not step.lost) for step in operation.steps):
+        raise ActionRefused("invalid volume operation: it needs steps, each with a target")
+    if id not in coordinator.operations:
+        require_idle(operation.volumes, coordinator.operations)
+        coordinator.submit(id, operation)
+    return f"{', '.join(operation.volumes)}: {operation.reason} has begun"
+
+
+def advance(coordinator: Coordinator, wake: Callable[[int], None], say: Callable[[str], None]) -> None:
+    running = [id for id, operation in coordinator.operations.items() if not operation.has_ended]
+    coordinator.advance()
+    for operation in filter(None, map(coordinator.operations.get, running)):
+        if operation.has_ended:
+            outcome = f"has failed: {operation.error}" if operation.error else "is complete"
+            say(f"{', '.join(operation.volumes)}: {operation.reason} {outcome}")
+        else:
+            is_copying = operation.phase in (Phase.PREPARING, Phase.SEALING)
+            wake(coordinator.now + (_WHILE_COPYING_MS if is_copying else _WHILE_SWITCHING_MS))

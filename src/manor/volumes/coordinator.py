@@ -1,0 +1,202 @@
+"""The leader's side of moves and restores: a two-phase commit over the nodes' reports. No I/O.
+
+- Until every node has sealed its part, any failure aborts, and no volume changes.
+- A decision takes effect only once a majority has stored it, so a later leader cannot take the other one.
+- After a commit, no service starts on old content. A volume whose node fails then waits for that node's swap.
+- The source of a move is deleted only after its target has reported the swap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.volumes.operation import Operation, Phase, Progress, Stage, Step
+from manor.volumes.pin import VolumeLock, VolumePin
+from manor.volumes.transitions import Event, advance, begin_generation, create
+
+LEASE_MS: Final = 90_000
+SILENCE_MAX_MS: Final = 90_000
+STOP_WITHIN_MS: Final = 300_000
+SWAP_WITHIN_MS: Final = 120_000  # then the other volumes' services no longer wait
+REMEMBERED_MS: Final = 86_400_000
+REMEMBERED_MAX: Final = 20
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Coordinator:
+    """One round. It changes `operations` and `pins`."""
+
+    operations: dict[str, Operation]
+    pins: dict[str, VolumePin]
+    deleted: Mapping[str, int]
+    now: int
+    epoch: int
+    progress: Mapping[str, Mapping[str, Progress]]  # by node and operation, of the nodes that are not dead
+    up_to_date: Collection[str]  # the nodes that have stored the previous schedule
+    members: int
+    is_lost: Callable[[str], bool]
+
+    def submit(self, id: str, operation: Operation) -> None:
+        fresh = Operation(reason=operation.reason[:100], steps=operation.steps, request=operation.request)
+        self.operations[id] = self._enter(fresh, Phase.PREPARING)
+
+    def cancel(self, id: str) -> bool:
+        """False if it is too late."""
+        if self.operations[id].phase < Phase.COMMITTING:
+            self.operations[id] = replace(self.operations[id], error="it was cancelled")
+            return True
+        return self.operations[id].phase in (Phase.ABORTING, Phase.FAILED)
+
+    def renew_leases(self) -> None:
+        """A lease expires only under an older leader, which drops the operation."""
+        for key, pin in self.pins.items():
+            if pin.lock is None or pin.lock.id not in self.operations:
+                continue
+            if pin.lock.until_ts < self.now + LEASE_MS // 2:
+                self.pins[key] = replace(pin, lock=replace(pin.lock, until_ts=self.now + LEASE_MS))
+
+    def advance(self) -> None:
+        self._note_swaps()
+        for id, operation in self.operations.items():
+            self.operations[id] = self._advance(id, operation)
+            if self.operations[id].phase in (Phase.FAILED, Phase.CLEANING, Phase.DONE):
+                self._unlock(id, operation)
+        ended = [(operation.phase_ts, id) for id, operation in self.operations.items() if operation.has_ended]
+        for place, (ended_at, id) in enumerate(sorted(ended, reverse=True)):
+            if place >= REMEMBERED_MAX or self.now - ended_at > REMEMBERED_MS:
+                del self.operations[id]
+
+    def _advance(self, id: str, operation: Operation) -> Operation:
+        if operation.phase < Phase.COMMITTING:
+            is_silent = any(id not in self.progress.get(node, ()) for node in operation.nodes)
+            operation = replace(operation, silent_ts=(operation.silent_ts or self.now) if is_silent else None)
+            if obstacle := operation.error or self._failed_node(id, operation) or self._changed_volume(id, operation):
+                return self._abort(operation, obstacle)
+        match operation.phase:
+            case Phase.PREPARING if self._all_reached(id, operation.nodes, Stage.PREPARED):
+                return self._lock(id, operation)
+            case Phase.STOPPING:
+                return self._await_stop(operation)
+            case Phase.SEALING if self._all_reached(id, operation.nodes, Stage.SEALED):
+                deferred = [key for node in operation.nodes for key in self.progress[node][id].deferred]
+                return self._enter(replace(operation, deferred=deferred), Phase.COMMITTING)
+            case Phase.COMMITTING | Phase.ABORTING:
+                return self._await_majority(id, operation)
+            case Phase.SWAPPING:
+                return self._await_swaps(id, operation)
+            case Phase.CLEANING:
+                sources = [step.source for step in operation.steps if id in self.progress.get(step.source, ())]
+                if self._all_reached(id, sources, Stage.CLEANED) or self._is_older(operation, STOP_WITHIN_MS):
+                    return self._enter(operation, Phase.DONE)
+        return operation
+
+    def _enter(self, operation: Operation, phase: Phase) -> Operation:
+        return replace(operation, phase=phase.value, phase_ts=self.now, epoch=self.epoch, stored_by=[])
+
+    def _abort(self, operation: Operation, error: str) -> Operation:
+        return self._enter(replace(operation, error=error), Phase.ABORTING)
+
+    def _is_older(self, operation: Operation, age_ms: int) -> bool:
+        return self.now - operation.phase_ts > age_ms
+
+    def _progress_of(self, node: str, id: str) -> Progress:
+        return self.progress.get(node, {}).get(id, Progress())
+
+    def _all_reached(self, id: str, nodes: Collection[str], stage: Stage) -> bool:
+        return all(self._progress_of(node, id).stage >= stage for node in nodes)
+
+    def _pins_of(self, operation: Operation) -> dict[str, VolumePin]:
+        return {key: self.pins[key] for key in operation.volumes if key in self.pins}
+
+    # Before the decision.
+
+    def _failed_node(self, id: str, operation: Operation) -> str | None:
+        for node in operation.nodes:
+            if node not in self.progress:
+                return f"{node} is dead"
+            if error := self._progress_of(node, id).error:
+                return f"{node}: {error}"
+            if id not in self.progress[node] and self.now - (operation.silent_ts or self.now) > SILENCE_MAX_MS:
+                return f"{node} has stopped working on it, or has restarted"
+        return None
+
+    def _changed_volume(self, id: str, operation: Operation) -> str | None:
+        """The operator has agreed to a plan, and to nothing else."""
+        for step in operation.steps:
+            pin = self.pins.get(step.volume)
+            if not self._is_as_planned(step):
+                return f"{step.volume} was created, moved or deleted meanwhile"
+            if step.lost and operation.phase < Phase.COMMITTING and not self.is_lost(step.volume):
+                return f"{step.volume} is no longer lost"
+            if pin is not None and operation.phase > Phase.PREPARING and (pin.lock is None or pin.lock.id != id):
+                return f"the lock on {step.volume} was lost"
+        return None
+
+    def _is_as_planned(self, step: Step) -> bool:
+        return step.generation == (self.pins[step.volume].generation if step.volume in self.pins else 0)
+
+    def _lock(self, id: str, operation: Operation) -> Operation:
+        pins = self._pins_of(operation)
+        if any(pin.lock is not None and pin.lock.id != id for pin in pins.values()):
+            return operation  # a backup goes first
+        lock = VolumeLock(id=id, reason=operation.reason, until_ts=self.now + LEASE_MS)
+        self.pins.update({key: replace(pin, lock=lock) for key, pin in pins.items()})
+        return self._enter(operation, Phase.STOPPING)
+
+    def _await_stop(self, operation: Operation) -> Operation:
+        if all(pin.lock is not None and pin.lock.stopped for pin in self._pins_of(operation).values()):
+            return self._enter(operation, Phase.SEALING)
+        if self._is_older(operation, STOP_WITHIN_MS):
+            return self._abort(operation, "its users did not stop; is a job running, or the node in maintenance?")
+        return operation
+
+    # The decision.
+
+    def _await_majority(self, id: str, operation: Operation) -> Operation:
+        if operation.epoch < self.epoch:  # as in Paxos, a new leader proposes what it has found again
+            return self._enter(operation, Phase(operation.phase))
+        stored_by = sorted({*operation.stored_by, *self.up_to_date})
+        if 2 * len(stored_by) <= self.members:
+            return replace(operation, stored_by=stored_by)
+        if operation.phase == Phase.ABORTING:
+            return self._enter(operation, Phase.FAILED)
+        if obstacle := self._changed_volume(id, operation):  # a first deployment, or a record that a merge revived
+            return self._abort(operation, obstacle)
+        for step in operation.steps:
+            self.pins[step.volume] = self._committed(id, step, is_deferred=step.volume in operation.deferred)
+        return self._enter(operation, Phase.SWAPPING)
+
+    def _committed(self, id: str, step: Step, *, is_deferred: bool) -> VolumePin:
+        key = step.volume
+        pin = self.pins.get(key) or advance(create(key, step.target, self.now, self.deleted.get(key, 0)), Event.STORED)
+        if is_deferred:
+            return advance(pin, Event.DUMP_KEPT)
+        pin = begin_generation(pin, Event.MOVED if step.source else Event.FILLED, step.target, self.now)
+        return replace(advance(pin, Event.COMMITTED, operation=id), oldest_copy=pin.generation)
+
+    # After it.
+
+    def _note_swaps(self) -> None:
+        for key, pin in self.pins.items():
+            if not pin.swap or (progress := self._progress_of(pin.host, pin.swap)).stage < Stage.SWAPPED:
+                continue
+            self.pins[key] = advance(pin, Event.SWAPPED)
+            if (operation := self.operations.get(pin.swap)) is not None:
+                swapped = [*operation.swapped, key]
+                self.operations[pin.swap] = replace(operation, swapped=swapped, kept=operation.kept | progress.kept)
+
+    def _await_swaps(self, id: str, operation: Operation) -> Operation:
+        waiting = sorted({pin.host for pin in self._pins_of(operation).values() if pin.swap == id})
+        if any(node in self.progress for node in waiting) and not self._is_older(operation, SWAP_WITHIN_MS):
+            return operation
+        errors = [f"{node}: {self._progress_of(node, id).error or 'it does not respond'}" for node in waiting]
+        return self._enter(replace(operation, error="; ".join(errors)), Phase.CLEANING)
+
+    def _unlock(self, id: str, operation: Operation) -> None:
+        for key, pin in self._pins_of(operation).items():
+            if pin.lock is not None and pin.lock.id == id:
+                self.pins[key] = replace(pin, lock=None)

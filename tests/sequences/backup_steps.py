@@ -1,0 +1,161 @@
+"""Steps with off-site backups, and the failures that they are for. `plan.py` says when each is possible."""
+
+import json
+import re
+import shutil
+
+from manor.demo.wait import wait_until
+from tests.backup.test_cluster import sftp_repository
+from tests.sequences.model import STORE, Invariant, Violation
+from tests.sequences.run import COMMAND_WITHIN_S, SETTLE_WITHIN_S
+from tests.sequences.testbed import VOLUMES
+
+POLICY = ("--schedule", "every 3m", "--keep", "last=1", "--drill-schedule", "never")
+NOTES = """\
+name: notes
+services:
+  app: { build: ., command: [sleep, "9999"], init: true, volumes: [./notes:/notes] }
+"""
+
+
+def enable(run, step):
+    """The repository is on a machine of its own."""
+    bed = run.bed
+    bed.boot(STORE)
+    repository = sftp_repository(bed.cluster, STORE, bed.directory)
+    output = run.once("backup", "enable", *repository, *POLICY).stdout
+    (key := bed.directory / "recovery.key").write_text(re.search(r"recovery key: (\w+)", output)[1])
+    run.model.repository = [*repository, f"--key-file={key}"]
+
+
+def _remove_abandoned_locks(run):
+    """That of a killed node would last for 30 minutes."""
+    run.bed.cluster.run(STORE, "find", "/home/store/backups/locks", "-type", "f", "-mmin", "+0.5", "-delete")
+
+
+def back_up(run, step):
+    _remove_abandoned_locks(run)
+    volume = run.model.volumes[step.subject]
+    rows = set(volume.rows)
+    with run.writing():
+        run.once("backup", "now", step.subject)
+    volume.saved_rows, volume.earlier_contents = rows, []
+    list_backups(run, step)
+
+
+def list_backups(run, step):
+    snapshots = json.loads(run.once("backup", "list", "--json").stdout)
+    ids = {(snapshot["cluster"], snapshot["volume_id"]) for snapshot in snapshots if not snapshot["stale"]}
+    if missing := run.model.backed_up_ids - ids:
+        raise Violation((Invariant.LAST_COPY, f"{missing} has no backup any more"))
+    run.model.backed_up_ids = ids
+
+
+def second_cluster(run, step):
+    """Another cluster deploys a project of the same name, and backs up its empty volume to the same repository."""
+    bed, project = run.bed, run.model.projects[step.subject]
+    _remove_abandoned_locks(run)
+    bed.write_compose(project.name, project.volume, project.version)
+    setup = ("setup", "--package", str(bed.package), STORE)
+    for words in (setup, ("backup", "enable", *run.model.repository, *POLICY), ("deploy",), ("backup", "now")):
+        done = bed.manor("second", words, kill_after_s=COMMAND_WITHIN_S, variables={})
+        run.require(done.returncode == 0, done.stdout)
+    run.model.has_second_cluster = True
+
+
+def restore(run, step):
+    """If it refuses to choose, the operator names the present volume of this cluster."""
+    key, volume = step.subject, run.model.volumes[step.subject]
+    words = ["backup", "restore", key, *(["--node", step.node] if step.node else [])]
+    plan = run.once(*words, "--dry-run", statuses=(0, 1)).stdout
+    if "--from-cluster" in plan or "--at now" in plan:
+        words += ["--from-cluster", "this", "--at", "now"]
+    run.manor(*words)
+    home = step.node or volume.home
+    rows = run.bed.stored_rows(home, key)
+    if not volume.may_be_newest_backup(rows):
+        raise Violation((Invariant.FRESHNESS, f"{key} was restored with the rows {sorted(rows)}"))
+    volume.replace_content(home, rows)
+    run.may_stop |= run.model.database_of(key)
+
+
+def _wait_until_lost(run, key):
+    def is_lost():
+        done = run.once("volumes", "--json", statuses=(0, 1))
+        listed = next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("[")), [])
+        return any(volume["name"] == key and volume["lost"] for volume in listed)
+
+    wait_until(f"the loss of {key}", is_lost, within_s=SETTLE_WITHIN_S)
+
+
+def partition(run, step):
+    """The volume's node reaches only the repository. It goes on writing and backing up after a restore elsewhere."""
+    bed, model, key = run.bed, run.model, step.subject
+    home = model.volumes[key].home
+    others = [bed.cluster.address(node) for node in model.members - {home}]
+    for address in others:
+        bed.cluster.run(home, "ip", "route", "add", "blackhole", address)
+    model.current = model.current - {home}
+    _wait_until_lost(run, key)
+    restore(run, step)
+    with bed.file(home, f"{VOLUMES}/{key}/rows").open("a") as rows:
+        rows.write("stale\n")
+    _remove_abandoned_locks(run)
+    request = json.dumps({"operation": "back-up", "volume": key})
+    script = 'echo "$0" | /usr/lib/manor/bin/python3 -Im manor.backup.on_node'
+    response = json.loads(bed.cluster.run(home, "sh", "-c", script, request))
+    run.require(response["snapshots"], f"{home} took no backup: {response}")
+    for address in others:
+        bed.cluster.run(home, "ip", "route", "delete", "blackhole", address)
+    database = model.database_of(key)
+    wait_until(
+        f"{home} to stop its database",
+        lambda: database.isdisjoint(instance.service for instance in bed.instances([home])),
+        within_s=SETTLE_WITHIN_S,
+    )
+    run.may_stop |= {home, *(f"{name}/web" for name in model.projects)}
+
+
+def boot_without_disk(run, step):
+    bed, key = run.bed, step.subject
+    home = run.model.volumes[key].home
+    volumes = bed.file(home, VOLUMES)
+    bed.kill(home)
+    disk = volumes.rename(volumes.with_name("disk"))
+    bed.boot(home)
+
+    def has_reacted():
+        return (volumes / key).exists() or "and is gone" in run.once("status", statuses=(0, 1)).stdout
+
+    wait_until(f"a problem about {key}", has_reacted, within_s=SETTLE_WITHIN_S)
+    if (volumes / key).exists():
+        raise Violation((Invariant.FRESHNESS, f"{key} was created again on {home}"))
+    shutil.rmtree(volumes, ignore_errors=True)
+    disk.rename(volumes)
+    run.may_stop |= {home, *(f"{name}/web" for name in run.model.projects)}
+
+
+def down_with_volumes(run, step):
+    model, project = run.model, run.model.projects[step.subject]
+    run.once("down", "-p", project.name, "-v", "--yes")
+    project.is_deployed = False
+    run.may_stop |= {f"{project.name}/db", f"{project.name}/web"}
+    for key in model.volumes_of(project.name):
+        del model.volumes[key]
+        run.require(not run.bed.copies(key), f"{key} still exists")
+
+
+def ship_directory(run, step):
+    """A database in a shipped directory has its rows in its log, and is then changed on the developer's computer."""
+    checkout, file = run.bed.checkout, ("-f", "notes.yaml")
+    (checkout / "notes.yaml").write_text(NOTES)
+    (checkout / "notes").mkdir(exist_ok=True)
+    for version in ("first", "second"):
+        (checkout / "notes/app.db").write_text(f"SQLite format 3\0{version}")
+        run.once("deploy", *file)
+        script = "echo row >> /notes/app.db-wal; tail -c +17 /notes/app.db; cat /notes/app.db-wal"
+        found = run.once("exec", *file, "app", "sh", "-c", script).stdout
+    if found.split() != ["firstrow", "row"]:
+        raise Violation((Invariant.DURABILITY, f"the shipped database has {found!r}"))
+    wait_until("its volume", lambda: "notes/" in run.once("volumes").stdout, within_s=SETTLE_WITHIN_S)
+    run.once("down", *file, "-v", "--yes")

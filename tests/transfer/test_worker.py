@@ -1,0 +1,249 @@
+"""Operations with the real scheduler, workers, rsync and tar. Nodes are directories, and no command is running."""
+
+import os
+import random
+import subprocess
+import tarfile
+import tempfile
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from manor.backup import stored
+from manor.config.errors import ManorError
+from manor.http.client import NoConnection
+from manor.http.errors import HttpProblem
+from manor.transfer import channel, sealed_copy, worker
+from manor.transfer.order import Content, Order
+from manor.transfer.sealed_copy import SealedCopy
+from manor.transfer.worker import Journal, Worker
+from manor.verwalter import volume_files
+from manor.verwalter.volume_files import Volume
+from manor.verwalter.volume_workers import VolumeWorkers
+from manor.volumes.operation import Operation, OperationView, Phase, Stage, Step, read_operations
+from manor.volumes.pin import read_pins
+from manor.volumes.presence import Label, read_label
+from tests.backup.places import node_at
+from tests.cli.test_volumes import add_odd_files, assert_odd_files
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
+
+pytestmark = pytest.mark.system
+ID, KEY = "0123456789abcdef", bytes(32)
+
+
+class Cluster:
+    """In each round, the daemon adds a row to each of its volumes, wherever it runs."""
+
+    def __init__(self, directory, names):
+        self.directory, self.names = directory, names
+        self.play = simulate(site(1, f"volumes: [{', '.join(names)}]"))
+        self.rows, self.workers, self.daemons = 0, {}, {}
+        for host in self.play.machines:
+            (directory / host / "sandboxes").mkdir(parents=True)
+            (directory / host / "master.yaml").write_text("{}")
+            (directory / host / "sandboxes/site.yaml").write_text(f"volumes-dir: {directory / host}/volumes\n")
+            self.daemons[host] = VolumeWorkers(lambda: SimpleNamespace(data=self.play.schedule), int, directory / host)
+        for name in names:
+            self.path("n1", name).mkdir(parents=True)
+        edit_input(self.play, self.write_and_report)
+        settle(self.play)
+
+    def path(self, host, name="data"):
+        return self.directory / host / "volumes" / name
+
+    def write_and_report(self, document):
+        for host, _ in running(self.play):
+            self.rows += 1
+            for name in self.names:
+                with (self.path(host, name) / "rows").open("a") as file:
+                    file.write("x")
+        for host, node in document["nodes"].items():
+            present = [name for name in self.names if self.path(host, name).exists()]
+            node["report"]["sandboxes"]["site"]["volumes"] = present
+            node["report"]["volume_operations"] = msgspec.to_builtins(self.daemons[host].progress())
+
+    def start_worker(self, journal):
+        host = journal.order.node
+
+        def report(progress):
+            request = SimpleNamespace(parameters={"id": ID}, json=lambda: msgspec.to_builtins(progress))
+            return msgspec.convert(self.daemons[host]._take_progress(request), OperationView)
+
+        def exchange(node, message):
+            try:
+                return self.daemons[node]._relay(SimpleNamespace(parameters={"id": ID}, body=message)).body
+            except HttpProblem as error:
+                raise NoConnection(str(error)) from error
+
+        own, agents = self.directory / host, SimpleNamespace(report=report, exchange=exchange)
+        self.workers[host] = Worker(journal, own / "journal", own / f"{ID}.sock", node_at(own, host), agents)
+
+    def submit(self, target, source="", contents=None):
+        pins = read_pins(self.play.schedule)
+        steps = [Step(volume=key, source=source, target=target, generation=pin.generation) for key, pin in pins.items()]
+        operation = Operation(reason="a test", steps=steps)
+        for host in operation.nodes if source or contents else ():
+            self.start_worker(Journal(order=Order(id=ID, node=host, steps=steps, contents=contents or {}, key=KEY)))
+        assert self.act("start_volume_operation", operation=msgspec.to_builtins(operation))["ok"]
+
+    def archives(self):
+        """Stored backups on n1 with the single file `saved`."""
+        node = node_at(self.directory / "n1", "n1")
+        for name in self.names:
+            (node.stored / "site" / name).mkdir(parents=True)
+            with tarfile.open(node.stored / "site" / name / "20261224T180000Z.tar.gz", "w:gz") as archive:
+                archive.addfile(tarfile.TarInfo("saved"))
+        return {snapshot.volume: Content(snapshot=snapshot) for snapshot in stored.list_stored(node)}
+
+    def act(self, action, **fields):
+        return answer_to(self.play, role="_cluster", action=action, id=ID, **fields)
+
+    @property
+    def operation(self):
+        return read_operations(self.play.schedule)[ID]
+
+    def run(self, until=None):
+        deadline = time.monotonic() + 240
+        while not (until() if until else not self.workers):
+            assert time.monotonic() < deadline, self.operation
+            self.workers = {host: one for host, one in self.workers.items() if one.tick()}
+            self.play.now += 10
+            self.play.round()
+            time.sleep(0.05)
+
+    def power_off(self, host):
+        killed = self.workers.pop(host)
+        for held in filter(None, (killed._task, killed._sender, killed._locks)):
+            held.close()
+        self.play.machines[host].off_since = self.play.now
+
+    def assert_serves_all_rows_on(self, host):
+        settle(self.play)
+        assert [where for where, _ in running(self.play)] == [host]
+        assert {len((self.path(host, name) / "rows").read_text()) for name in self.names} == {self.rows}
+
+
+@pytest.fixture
+def make_cluster(monkeypatch):
+    monkeypatch.setattr(volume_files, "sync_file_system", lambda _: None)  # other tests keep the disk busy
+    clusters = []
+    with tempfile.TemporaryDirectory() as directory:  # short enough for sockets
+        yield lambda *names: clusters.append(Cluster(Path(directory), names)) or clusters[0]
+        for host in list(clusters[0].workers):
+            clusters[0].power_off(host)
+
+
+def test_a_move_keeps_every_write_and_deletes_its_source(make_cluster):
+    cluster = make_cluster("data")
+    add_odd_files(cluster.path("n1"))
+    (cluster.path("n1") / "large").write_bytes(large := random.Random(1).randbytes(8 << 20))
+    before = read_pins(cluster.play.schedule)["site/data"]
+    cluster.submit("n2", source="n1")
+    assert "is busy with a test" in cluster.act("lock_volume", volume="site/data")["error"]
+    cluster.run()
+    cluster.assert_serves_all_rows_on("n2")
+    assert_odd_files(cluster.path("n2"))
+    assert (cluster.path("n2") / "large").read_bytes() == large and not cluster.path("n1").exists()
+    assert read_label(cluster.path("n2")).generation == read_pins(cluster.play.schedule)["site/data"].ts > before.ts
+
+
+def test_a_target_that_loses_power_after_the_decision_swaps_at_boot_and_the_source_stays(make_cluster):
+    cluster = make_cluster("data")
+    cluster.submit("n2", source="n1")
+    cluster.run(until=lambda: cluster.operation.phase == Phase.COMMITTING)
+    cluster.power_off("n2")
+    assert "too late" in cluster.act("cancel_volume_operation")["error"]
+    after(cluster.play, 0.5)
+    cluster.run()
+    cluster.play.machines["n2"].off_since = None
+    after(cluster.play, 3)
+    assert not running(cluster.play) and cluster.path("n1").exists() and not cluster.operation.swapped
+    cluster.start_worker(msgspec.json.decode((cluster.directory / "n2/journal").read_bytes(), type=Journal))
+    cluster.run()
+    cluster.assert_serves_all_rows_on("n2")
+
+
+def test_a_restore_waits_for_a_backup_while_the_service_runs_and_then_swaps_all_volumes(make_cluster):
+    cluster = make_cluster("data", "files")
+    (lock := Volume(cluster.path("n1")).hidden(".locks")).mkdir()
+    words = ["flock", lock, "sh", "-c", "echo; read line"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as backup:
+        backup.stdout.readline()
+        cluster.submit("n1", contents=cluster.archives())
+        cluster.run(until=lambda: cluster.workers["n1"]._progress.stage == Stage.PREPARED)
+        assert cluster.operation.phase == Phase.PREPARING and running(cluster.play)
+    cluster.run()
+    for name in cluster.names:
+        assert (cluster.path("n1", name) / "saved").exists()
+        assert os.listdir(cluster.operation.kept[f"site/{name}"]) == ["rows"]
+
+
+@pytest.mark.parametrize("cause", ["gzip", "in use", "cancelled", "nearly full"])
+def test_a_restore_that_fails_for_one_volume_changes_none(make_cluster, monkeypatch, cause):
+    def require_unused(volume):
+        if volume.path.name == "files":
+            raise ManorError("in use")
+
+    cluster = make_cluster("data", "files")
+    contents = cluster.archives()
+    if cause == "gzip":
+        next(cluster.directory.glob("n1/stored/site/files/*")).write_text("damaged")
+    elif cause == "in use":
+        monkeypatch.setattr(Volume, "require_unused", require_unused)
+    elif cause == "nearly full":
+        monkeypatch.setattr(stored, "unpack", lambda *_, **__: time.sleep(300))
+        monkeypatch.setattr(worker, "is_nearly_full", lambda *_: True)
+    cluster.submit("n1", contents=contents)
+    if cause == "cancelled":
+        cluster.run(until=lambda: cluster.operation.phase == Phase.SEALING)
+        assert cluster.act("cancel_volume_operation")["ok"]
+    cluster.run()
+    assert cluster.operation.phase == Phase.FAILED and cause in cluster.operation.error
+    cluster.assert_serves_all_rows_on("n1")
+    assert not list(cluster.directory.rglob("saved"))
+
+
+def test_an_operation_without_an_order_from_root_stops_nothing(make_cluster):
+    cluster = make_cluster("data")
+    before = running(cluster.play)
+    cluster.submit("n2")
+    after(cluster.play, 3)
+    assert cluster.operation.phase == Phase.FAILED
+    assert [instance.since for instance in running(cluster.play).values()] == [one.since for one in before.values()]
+
+
+def test_a_swap_that_is_interrupted_after_the_exchange_is_not_undone_by_its_repetition(tmp_path, monkeypatch):
+    volume = Volume(tmp_path / "data")
+    (volume.path / "old").mkdir(parents=True)
+    with volume.staging(ID) as data:
+        (data / "new").touch()
+    copy, label = SealedCopy(volume, ID), Label(id="a", generation=2)
+    inode = copy.seal(ID)
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(sealed_copy, "write_label", lambda *_: 1 / 0)
+        copy.swap(inode, label)
+    assert os.listdir(copy.swap(inode, label)) == ["old"]
+    assert copy.swap(inode, label) is None and os.listdir(volume.path) == ["new"]
+
+
+def test_the_channel_is_encrypted_survives_lost_responses_and_reports_a_failed_sender(tmp_path):
+    (tmp_path / "sent").write_bytes(content := b"private " * 800_000)
+    sender = channel.Sender(KEY, lambda volume, _: ["cat", tmp_path / volume])
+    responses = []
+
+    def send(message):
+        responses.append(sender.respond(message))
+        if len(responses[-1]) > 1000 and sum(len(response) > 1000 for response in responses) == 1:
+            raise NoConnection("reset")
+        return responses[-1]
+
+    receiver = ["sh", "-c", 'sleep 0.3; cat > "$0"', tmp_path / "received"]
+    channel.pull(send, KEY, "sent", "send-final", receiver)
+    assert (tmp_path / "received").read_bytes() == content and b"private" not in b"".join(responses)
+    with pytest.raises(ManorError, match="No such file"):
+        channel.pull(send, KEY, "missing", "send-final", receiver)
+    with pytest.raises(ManorError, match="does not open"):
+        channel.pull(send, b"x" * 32, "sent", "send-final", receiver)
