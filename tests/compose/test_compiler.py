@@ -1,5 +1,6 @@
 """Compose projects compile to native files that the tools accept, and nothing is dropped silently."""
 
+import re
 import subprocess
 
 import msgspec
@@ -14,13 +15,15 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.compose.spec import Build, ServiceSpec
-from manor.config.dialect import LITHOS, VAGGA
+from manor.compose.yaml_output import dump
+from manor.config.dialect import LITHOS, VAGGA, VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
 from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEntry, SandboxConfig, is_process_name
 from manor.lithos.validation.resolve import resolve_instance
 from manor.vagga.project.loader import Config
 from manor.verwalter.ingress.routes import declared_routes, grant
+from manor.verwalter.scheduler.roles.declaration import Role
 from tests.docs.test_build import ROOT
 
 
@@ -291,3 +294,32 @@ services:
 def test_the_reference_lists_every_extension():
     page = (ROOT / "docs/reference/compose.md").read_text()
     assert [key for key in support.EXTENSIONS if f"`{key}`" not in page] == []
+
+
+def test_booleans_and_numbers_of_the_extension_can_come_from_variables(directory):
+    text = """
+services:
+  web:
+    build: .
+    x-manor:
+      keep-image-volumes: <false>
+      autoscale: {min: <2>, max: <10>, target: <0.5>, tolerance: <0.2>, decline-delay: <60>}
+      routes:
+        - {domain: a.example.com, path: /api, port: <80>, strip-path: <true>, timeout: <30>, max-body-size: <1000>}
+        - {domain: b.example.com, redirect: a.example.com, redirect-status: <302>, strip-path: <false>}
+  db: {build: ., volumes: [cache:/cache, files:/files, rows:/rows]}
+volumes:
+  cache: {x-manor: {backup: <false>}}
+  files: {x-manor: {backup: <true>}}
+  rows: {x-manor: {backup: {schedule: every 1h, keep: <3>}}}
+"""
+
+    def meaning(replacement):
+        compiled = Compiled(directory, re.sub("<(.*?)>", replacement, text))
+        return load(dump(compiled.role).encode(), "role", Role, VERWALTER).value, compiled.config("web")
+
+    role, config = meaning(r'"${UNSET:-\1}"')
+    assert (role, config) == meaning(r"\1")
+    assert (role.no_backup, role.backups["rows"].keep) == (("cache",), 3)
+    with pytest.raises(ConfigError, match=r"compose.yaml:13:\d+: `` is not a boolean"):
+        meaning('"${UNSET}"')

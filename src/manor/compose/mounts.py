@@ -14,7 +14,7 @@ from manor.compose.binds import Binds
 from manor.compose.network_mode import anchor_volume
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
-from manor.compose.parser.short_syntax import parse_bytes
+from manor.compose.parser.short_syntax import parse_boolean, parse_bytes
 from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.compose.spec import FileSpec, FileUse, Mount
@@ -47,10 +47,11 @@ def external_volumes(project: Project) -> list[str]:
 
 
 def keeps_image_volumes(service: Service) -> bool:
-    value = str(service.extension.get(KEEP_IMAGE_VOLUMES, True)).lower()
-    if value not in ("true", "false"):
-        service.error(("x-manor", KEEP_IMAGE_VOLUMES), "not a boolean; write `true` or `false`")
-    return value != "false"
+    try:
+        return parse_boolean(str(service.extension.get(KEEP_IMAGE_VOLUMES, True)))
+    except ValueError as error:
+        service.error(("x-manor", KEEP_IMAGE_VOLUMES), str(error))
+        return True
 
 
 def file_uses(service: Service) -> Iterator[tuple[KeyPath, str, FileUse, FileSpec]]:

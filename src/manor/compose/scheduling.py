@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -12,6 +13,7 @@ from manor.compose.mounts import volume_name
 from manor.compose.network_mode import is_on_host_network, network_owner, shares_network
 from manor.compose.networks import network_names
 from manor.compose.parser.model import Data, Diagnostics, Project
+from manor.compose.parser.short_syntax import parse_boolean
 from manor.compose.routes import as_written
 from manor.compose.service import Service, Target
 from manor.compose.yaml_output import given
@@ -104,8 +106,8 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
             match volume.extension:
                 case None:
                     pass
-                case {"backup": False, **others} if not others:
-                    pass
+                case {"backup": bool() | str() as switch, **others} if not others:
+                    parse_boolean(str(switch))
                 case {"backup": dict(backup), **others} if not others:
                     backups[name] = {"daemon" if option == "service" else option: backup[option] for option in backup}
                     for option in backup.keys() & {"command", "restore"}:
@@ -119,7 +121,16 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
 
 def volumes_without_backup(project: Project) -> list[str]:
     volumes = project.spec.volumes
-    return sorted(volume_name(project, key) for key in volumes if volumes[key].extension == {"backup": False})
+    return sorted(volume_name(project, key) for key in volumes if _turns_backup_off(volumes[key].extension))
+
+
+def _turns_backup_off(extension: Any) -> bool:
+    """A variable makes the switch a string."""
+    match extension:
+        case {"backup": bool() | str() as switch}:
+            with contextlib.suppress(ValueError):  # `declare_backups` reports it
+                return not parse_boolean(str(switch))
+    return False
 
 
 def _instances(service: Service) -> Any:
