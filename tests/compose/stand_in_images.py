@@ -42,7 +42,7 @@ def files_layer(tree, *patterns, into=""):
         search = ":".join(map(str, [*tree.glob("lib/*-linux-gnu"), *tree.glob("usr/lib/*-linux-gnu")]))
         listed = subprocess.run(["ldd", *programs], env=os.environ | {"LD_LIBRARY_PATH": search}, capture_output=True)
         for library in re.findall(r"(/\S+) \(0x", listed.stdout.decode()):
-            files[library.removeprefix(str(tree)).lstrip("/")] = Path(library)
+            files[os.path.normpath(library).removeprefix(str(tree)).lstrip("/")] = Path(library)
 
     buffer, added = io.BytesIO(), set()
 

@@ -1,0 +1,95 @@
+"""The guide to a major upgrade of PostgreSQL, followed on a real node while a client writes."""
+
+import re
+from pathlib import Path
+
+import pytest
+import yaml
+
+from manor.demo.wait import wait_until
+from tests.backup.test_methods import SERVERS, on_demand
+from tests.compose.stand_in_images import files_layer, write_postgres
+from tests.demo.machines import machines
+from tests.docs.pages import DOCS
+from tests.docs.procedures import Computer, parse_procedures
+from tests.lithos.stand_ins.images import unpacked_packages
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200), on_demand]
+
+# Like many applications, it exits without its database.
+WRITER = (
+    "while psql -U shop -qAtc 'insert into t default values returning n' >> /acks/rows; do sleep 0.05; done; exit 1"
+)
+NEW_FILES = (
+    "bin/postgres", "bin/initdb", "bin/psql", "lib/plpgsql.so", "lib/dict_snowball.so", "share/*.sql", "share/*.sample",
+    "share/*.txt", "share/postgres.bki", "share/extension/plpgsql*", "share/timezonesets", "share/tsearch_data",
+    "share/zoneinfo/UTC",
+)  # fmt: skip
+
+
+def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
+    guide = (DOCS / "howto/postgres-upgrade.md").read_text()
+    project = tmp_path / "shop"
+    prefix = Path(SERVERS, "postgres").resolve()
+    write_postgres(project / "old", files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_dump*"))
+    write_postgres(
+        project / "new", files_layer(Path("/"), *(f"{prefix}/{name}"[1:] for name in (*NEW_FILES, "bin/pg_isready")))
+    )
+    (project / ".env").write_text("DB_PASSWORD=secret\nKEEP=3\n")
+    documented = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", guide)[1])["services"]["db16"]
+    old = documented | {"image": "oci:old", "volumes": ["data:/var/lib/postgresql/data"]}
+    path = {"PATH": f"{prefix}/bin:/usr/local/bin:/usr/sbin:/usr/bin:/bin"}
+    new = documented | {"image": "oci:new", "environment": documented["environment"] | path}
+
+    def write_project(host, **services):
+        volumes = {"data": {}, "data16": {}, "acks": {}}
+        if host:
+            services["app"] = {
+                "image": "oci:old",
+                "entrypoint": ["sh", "-c", WRITER],
+                "init": True,
+                "restart": "always",
+                "environment": {"PGHOST": host, "PGPASSWORD": "${DB_PASSWORD}"},
+                "depends_on": [host],
+                "volumes": ["acks:/acks"],
+            }
+        if host == "db16":
+            volumes["data16"] = {"x-manor": {"backup": {"schedule": "0 0 1 1 *", "keep": "${KEEP}"}}}
+        (project / "compose.yaml").write_text(yaml.safe_dump({"services": services, "volumes": volumes}))
+
+    with machines(1) as cluster:
+        user = Computer(cluster, tmp_path / "config", project)
+
+        def follow(heading):
+            for line in parse_procedures(guide)[heading]:
+                user.run(line)
+
+        def query(host, statement):
+            return user.manor("exec", "app", "psql", "-h", host, "-U", "shop", "-Atc", statement).stdout.split()
+
+        def acknowledged():
+            return cluster.file(cluster.names[0], "/var/lib/manor/volumes/shop/acks/rows").read_text().split()
+
+        user.manor("setup", *cluster.names)
+        write_project(None, db=old)
+        user.manor("deploy")
+        user.manor("exec", "db", "psql", "-U", "shop", "-c", "create table t (n serial primary key)")
+        write_project("db", db=old, db16=new)
+        user.manor("deploy")
+        wait_until("writes", lambda: len(acknowledged()) > 10, within_s=120)
+
+        follow("Lock the clients out")
+        follow("Copy the data")
+        before = acknowledged()
+        write_project("db16", db16=new)
+        follow("Switch")
+        wait_until("new writes", lambda: len(acknowledged()) > len(before), within_s=120)
+        rows = acknowledged()
+        assert len(set(rows)) == len(rows)  # the number of a lost row would be used again
+        assert set(rows) <= set(query("db16", "select n from t"))
+
+        write_project("db16", db=old, db16=new)
+        user.manor("deploy")
+        follow("Return to the old version")
+        assert set(before) <= set(query("db", "select n from t"))
+        assert [query(host, "show server_version_num")[0][:2] for host in ("db", "db16")] == ["15", "16"]
