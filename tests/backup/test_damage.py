@@ -12,7 +12,8 @@ from manor.backup.restic import RepositoryDamaged, classify
 from manor.config.errors import ManorError
 from manor.verwalter.backup_status import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
-from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, on_demand
+from tests.backup.test_dumps import MARIADB, MONGO, MYSQL, POSTGRES, PSQL, Database, on_demand
+from tests.backup.test_loads import refusal
 from tests.backup.test_methods import drill_result, node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
@@ -117,3 +118,27 @@ def test_a_corrupt_mariadb_fails_its_drill(machine, node, request):  # noqa: F81
     database.query("create table gone (n int); create view outdated as select n from gone; drop table gone")
     database.query("create table `odd ``name` (n int)")
     assert_drill_finds_corruption(database, "CHECK TABLE", "shop/t.ibd", 3 * 16384 + 100)
+
+
+MONGODB = """
+if [ ! -e WiredTiger ]; then
+    mongod --dbpath /data --port 27018 --fork --logpath /tmp/log
+    mongo --port 27018 admin --eval 'db.createUser({user: "root", pwd: "s3cret", roles: ["root"]})'
+    mongo --port 27018 shop --eval 'db.t.insertOne({_id: 0})'
+    mongod --dbpath /data --shutdown
+fi
+exec mongod --dbpath /data --auth --bind_ip_all
+"""
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@on_demand
+def test_mongodb_fails_a_load_with_errors_and_a_drill_if_corrupt(machine, node, request):  # noqa: F811
+    variables = "MONGO_INITDB_ROOT_USERNAME: root, MONGO_INITDB_ROOT_PASSWORD: s3cret"
+    database = Database(machine, node, request, MONGODB, MONGO, variables, servers="mongo5")
+    dump = database.dump("mongodump -u root -p s3cret --archive")
+    assert "1 document(s) failed" in refusal(node, dump, "mongorestore -u root -p s3cret --archive")
+    [table] = database.query("db.t.stats({indexDetails: true}).indexDetails._id_.uri")
+    assert_drill_finds_corruption(database, "validate", f"{table.rpartition(':')[2]}.wt", 4096)

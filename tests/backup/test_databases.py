@@ -93,6 +93,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
         drills = manor("backup", "drill")
         assert [bool(re.search(rf"{name} became healthy", drills)) for name in CLIENTS] == [True, True, False]
         assert drills.count("stayed up") == 2
+        assert "SQLite's integrity check passed" in drills and "CHECK TABLE passed" in drills
         assert "none of" not in doctor()
         cluster.kill_node(old)
 

@@ -153,6 +153,7 @@ fi
 exec gosu app mariadbd $options
 """
 PSQL, MYSQL = "psql -h 127.0.0.1 -U shop -Atc", "mariadb -ps3cret shop -Ne"
+MONGO = "mongo --quiet -u root -p s3cret --authenticationDatabase admin shop --eval"
 VARIABLES = "POSTGRES_USER: shop, MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: s3cret"
 
 
@@ -163,7 +164,7 @@ class Database:
         unpacked_packages()
         images = tempfile.TemporaryDirectory(dir=CACHE)
         request.addfinalizer(images.cleanup)
-        ready = "pg_isready" if "psql" in client else "mariadb-admin ping"
+        ready = "pg_isready" if "psql" in client else "mariadb-admin ping" if client == MYSQL else f"{client} 1"
         text = config(start, ready).replace("SECRET:", f"{variables}, SECRET:")
         text = text.replace("volumes: {", "volumes: { /wal: !Volume { name: wal },")
         programs = next(unpacked_packages().glob("usr/lib/postgresql/*/bin")).relative_to(unpacked_packages())
@@ -194,7 +195,8 @@ class Database:
 
     def start(self):
         start_service(self.machine)
-        is_up = f"{self.client} 'select 1' && grep -q '00000000:.... 00000000:0000 0A' /proc/net/tcp*"
+        statement = "1" if self.client == MONGO else "select 1"
+        is_up = f"{self.client} '{statement}' && grep -q '00000000:.... 00000000:0000 0A' /proc/net/tcp*"
         wait_until(lambda: self.run(is_up).returncode == 0, "the server")
 
     def restore(self, snapshot):

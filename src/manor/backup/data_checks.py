@@ -17,7 +17,7 @@ from typing import Final
 from manor.backup import databases, inside, isolated
 from manor.backup.databases import Server, shell
 from manor.backup.dumps import listening_addresses
-from manor.backup.model import Target
+from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
 from manor.backup.script_prelude import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
@@ -32,12 +32,16 @@ def check_server(target: Target, container: Record, server: Server) -> str:
     while server.check is not None and databases.processes(container, server):
         was_serving = _is_serving(target, container, server)  # a health check may pass during crash recovery
         output = inside.OutputHead()
-        ended = inside.run(target, container, shell(server.check), write=output.write, within_s=_CHECK_WITHIN_S)
+        try:
+            ended = inside.run(target, container, shell(server.check), write=output.write, within_s=_CHECK_WITHIN_S)
+        except BackupFailed as error:  # MongoDB and MySQL exit when they read a corrupt page
+            ended = inside.Ended(1, str(error))
         name, _, findings = output.content.decode(errors="replace").partition("\n")
         if ended.status == 0:
             return f"{name} passed"
         if ended.status not in (UNAVAILABLE, NO_SHELL):
-            raise ManorError(f"{name} failed on the restored data: {_one_line(findings or ended.errors)}")
+            cause = _one_line(findings or ended.errors)
+            raise ManorError(f"{name or 'the check'} failed on the restored data: {cause}")
         if was_serving or time.monotonic() > deadline:
             return f"{server.name} was not checked, for lack of a client or a login"
         time.sleep(_RETRY_AFTER_S)
