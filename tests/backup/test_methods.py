@@ -131,7 +131,8 @@ DATABASES = [
     pytest.param(*key_value_store("redis", "/tmp/a.conf --appendonly yes", "paused"), id="redis-aof", marks=on_demand),
     pytest.param(*key_value_store("valkey", "/tmp/a.conf", "bgsave"), id="valkey", marks=on_demand),
     pytest.param(
-        "rm /usr/bin/mariadb; o='--user=root --datadir=/data/db --mysqlx=0';[ -d db ] || mysqld $o --initialize-insecure; exec mysqld $o",
+        "rm /usr/bin/mariadb; o='--user=root --datadir=/data/db --mysqlx=0';"
+        "[ -d db ] || mysqld $o --initialize-insecure; exec mysqld $o",
         f"{MYSQL} 'create database if not exists d; create table if not exists d.t (n int)'",
         f"{MYSQL} 'insert into d.t values (1)'",
         f"{MYSQL} 'select count(*) from d.t'",
