@@ -200,3 +200,22 @@ def test_the_last_stored_backup_of_a_deleted_volume_stays(tmp_path):
         record_volume_id(file, volume_id)
         expire_files(file, keep=2)
     assert sorted(file.stem for file in directory.iterdir()) == ["1", "3", "5", "6"]
+
+
+def test_older_nodes_and_leaders_neither_split_one_volume_nor_join_two():
+    moved = replace(pin("b", 3), created_ts=HOUR)
+    by_older_node = taken(2, generation=0, volume_id="")
+    assert steps(facts([by_older_node, taken(4, moved)], {DATA: moved})) == {DATA: ("b4", "b")}
+    dropped = pin("b", 3, id="")
+    assert kept([by_older_node, taken(4, moved), taken(9000, dropped)], dropped) == ["a2", "b4", "b9000"]
+
+
+def test_the_source_of_an_unfinished_move_is_offered_before_a_backup():
+    with pytest.raises(UnclearChoice, match="`manor volumes promote shop/data a`"):
+        plan(facts([taken(2)], {DATA: pin("dead", 3)}, move_sources={DATA: "a"}), scope="lost")
+
+
+def test_a_shipped_directory_is_restored_where_its_service_runs():
+    cluster = facts([taken(2)], {})
+    cluster.inventory.unwritten[DATA] = {"b"}
+    assert steps(cluster) == {DATA: ("a2", "b")}

@@ -130,6 +130,12 @@ def boot_without_disk(run, step):
     wait_until(f"a problem about {key}", has_reacted, within_s=SETTLE_WITHIN_S)
     if (volumes / key).exists():
         raise Violation((Invariant.FRESHNESS, f"{key} was created again on {home}"))
+    status = bed.cluster.file(home, "/run/lithos/status.json")  # or a retry may start it just before that schedule
+    wait_until(
+        "the end of its retries",
+        lambda: f"{key.partition('/')[0]}/db-" not in status.read_text(),
+        within_s=SETTLE_WITHIN_S,
+    )
     shutil.rmtree(volumes, ignore_errors=True)
     disk.rename(volumes)
     run.may_stop |= {home, *(f"{name}/web" for name in run.model.projects)}

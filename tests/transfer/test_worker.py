@@ -3,6 +3,7 @@
 import os
 import random
 import subprocess
+import sys
 import tarfile
 import tempfile
 import time
@@ -32,6 +33,13 @@ from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_i
 
 pytestmark = pytest.mark.system
 ID, KEY = "0123456789abcdef", bytes(32)
+BACKUP = """
+import pathlib, sys
+from manor.verwalter.volume_files import Volume
+with Volume(pathlib.Path(sys.argv[1])).locked():
+    print()
+    sys.stdin.read()
+"""
 
 
 class Cluster:
@@ -161,6 +169,7 @@ def test_a_target_that_loses_power_after_the_decision_swaps_at_boot_and_the_sour
     cluster.play.machines["n2"].off_since = None
     after(cluster.play, 3)
     assert not running(cluster.play) and cluster.path("n1").exists() and not cluster.operation.swapped
+    assert read_pins(cluster.play.schedule)["site/data"].move_source == "n1"
     cluster.start_worker(msgspec.json.decode((cluster.directory / "n2/journal").read_bytes(), type=Journal))
     cluster.run()
     cluster.assert_serves_all_rows_on("n2")
@@ -168,8 +177,7 @@ def test_a_target_that_loses_power_after_the_decision_swaps_at_boot_and_the_sour
 
 def test_a_restore_waits_for_a_backup_while_the_service_runs_and_then_swaps_all_volumes(make_cluster):
     cluster = make_cluster("data", "files")
-    (lock := Volume(cluster.path("n1")).hidden(".locks")).mkdir()
-    words = ["flock", lock, "sh", "-c", "echo; read line"]
+    words = [sys.executable, "-uc", BACKUP, cluster.path("n1")]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as backup:
         backup.stdout.readline()
         cluster.submit("n1", contents=cluster.archives())
@@ -181,7 +189,7 @@ def test_a_restore_waits_for_a_backup_while_the_service_runs_and_then_swaps_all_
         assert os.listdir(cluster.operation.kept[f"site/{name}"]) == ["rows"]
 
 
-@pytest.mark.parametrize("cause", ["gzip", "in use", "cancelled", "nearly full"])
+@pytest.mark.parametrize("cause", ["gzip", "in use", "cancelled", "nearly full", "No such file"])
 def test_a_restore_that_fails_for_one_volume_changes_none(make_cluster, monkeypatch, cause):
     def require_unused(volume):
         if volume.path.name == "files":
@@ -189,10 +197,14 @@ def test_a_restore_that_fails_for_one_volume_changes_none(make_cluster, monkeypa
 
     cluster = make_cluster("data", "files")
     contents = cluster.archives()
+    (waiting := Volume(cluster.path("n1")).hidden(".incoming") / "deferred").mkdir(parents=True)
+    (waiting / "dump").write_text("of an earlier restore")
     if cause == "gzip":
         next(cluster.directory.glob("n1/stored/site/files/*")).write_text("damaged")
     elif cause == "in use":
         monkeypatch.setattr(Volume, "require_unused", require_unused)
+    elif cause == "No such file":  # the file system cannot exchange directories
+        monkeypatch.setattr(sealed_copy, "exchange", lambda *_: os.stat(""))
     elif cause == "nearly full":
         monkeypatch.setattr(stored, "unpack", lambda *_, **__: time.sleep(300))
         monkeypatch.setattr(worker, "is_nearly_full", lambda *_: True)
@@ -204,6 +216,7 @@ def test_a_restore_that_fails_for_one_volume_changes_none(make_cluster, monkeypa
     assert cluster.operation.phase == Phase.FAILED and cause in cluster.operation.error
     cluster.assert_serves_all_rows_on("n1")
     assert not list(cluster.directory.rglob("saved"))
+    assert (waiting / "dump").read_text() == "of an earlier restore"
 
 
 def test_an_operation_without_an_order_from_root_stops_nothing(make_cluster):

@@ -51,6 +51,7 @@ class Node:
     is_mounted: bool = True
     schedule: Schedule = field(default_factory=Schedule)
     disk: dict = field(default_factory=dict)
+    labels: dict = field(default_factory=dict)  # volume -> the generation in which it was swapped in
     progress: dict = field(default_factory=dict)
     sealed: dict = field(default_factory=dict)  # by operation and volume
 
@@ -134,6 +135,7 @@ class World:
         for id, progress in list(node.progress.items()):
             operation = node.schedule.operations.get(id)
             if waiting := [key for key, pin in node.schedule.pins.items() if (pin.swap, pin.host) == (id, node.name)]:
+                node.labels |= {key: node.schedule.pins[key].generation for key in waiting if (id, key) in node.sealed}
                 node.disk |= {key: node.sealed.pop((id, key)) for key in waiting if (id, key) in node.sealed}
                 node.progress[id] = Progress(stage=Stage.SWAPPED)
             elif operation is None or operation.has_ended:
@@ -147,7 +149,8 @@ class World:
                 for step in operation.steps:
                     if step.source == node.name and step.volume in operation.swapped:
                         del node.disk[step.volume]
-                        node.progress[id] = Progress(stage=Stage.CLEANED)
+                if any(step.source == node.name for step in operation.steps):
+                    node.progress[id] = Progress(stage=Stage.CLEANED)
 
     def serve(self, node):
         for key, pin in node.schedule.pins.items():
@@ -173,7 +176,9 @@ class World:
             self.nodes[name].progress[id] = Progress(stage=Stage.PREPARED)
         self.coordinator().submit(id, operation)
         self.round()
+        deadline = self.now + 2 * HOUR
         while not self.schedule.operations[id].has_ended:
+            assert self.now < deadline, f"it does not end: {self.schedule.operations[id]}"
             chance = self.rng.random()
             if chance < 0.15:
                 self.elect()
@@ -217,6 +222,7 @@ class World:
                 self.deleted[key] = next_generation(self.pins[key], self.clock)
             for node in self.nodes.values():
                 node.disk.pop(key, None)
+                node.labels.pop(key, None)
             self.pins[key] = advance(
                 create(key, self.rng.choice("abc"), self.clock, self.deleted.get(key, 0)), Event.STORED
             )
@@ -318,7 +324,8 @@ class World:
             home = self.nodes[pin.host]
             if home.sealed.get((pin.swap, key), home.disk.get(key)) != self.expected[key]:
                 raise Violation(LOST_WRITE, f"{key} on {pin.host}")
-            if home in self.usable and (pin.lock or pin.state is State.SWAPPING):
+            is_refused = home.labels.get(key, pin.oldest_copy) < pin.oldest_copy
+            if home in self.usable and (is_refused or pin.lock or pin.state is State.SWAPPING):
                 raise Violation(LOST_WRITE, f"{key} stays out of use: {pin}")
         if missing := set(self.last_good.values()) - self.repository.keys():
             raise Violation(LAST_COPY, str(missing))

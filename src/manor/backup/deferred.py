@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 from pathlib import Path
 from typing import Final
 
@@ -39,6 +40,23 @@ def keep(target: Target, snapshot: Snapshot, fetched: Path) -> None:
 
 def discard(target: Target) -> None:
     remove_tree(_directory(target))
+
+
+def save_point(target: Target, transfer: str) -> None:
+    """Remember the waiting dump, which staging another backup replaces or deletes."""
+    kept = _directory(target)
+    saved = kept.with_suffix(f".{transfer}")
+    if kept.exists() and not saved.exists():
+        shutil.copytree(kept, saved, copy_function=os.link)
+
+
+def end_transfer(target: Target, transfer: str, *, is_committed: bool) -> None:
+    """Return to the `save_point`, unless the transfer was committed."""
+    saved = _directory(target).with_suffix(f".{transfer}")
+    if saved.exists() and not is_committed:
+        discard(target)
+        saved.rename(_directory(target))
+    remove_tree(saved)
 
 
 def load_if_deployed(node: Node, key: str) -> None:

@@ -64,11 +64,13 @@ def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None)
     in_force = max((generation for generation in owners if generation <= snapshot.time), default=0)
     if snapshot.generation:
         return replace(snapshot, stale=in_force > snapshot.generation and owners[in_force] != snapshot.node)
+    if pin is not None and not snapshot.volume_id and snapshot.time >= pin.created_ts:
+        snapshot = replace(snapshot, volume_id=pin.id)
     if pin is None or snapshot.time < pin.generation:
         return replace(snapshot, generation=in_force)
     if snapshot.method != STORED and snapshot.node != pin.host:
         return replace(snapshot, stale=True)
-    return replace(snapshot, generation=pin.generation, volume_id=snapshot.volume_id or pin.id)
+    return replace(snapshot, generation=pin.generation)
 
 
 def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:
@@ -148,6 +150,9 @@ def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
 def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> list[Snapshot]:
     """Those of the volume as a node knows it, newest first."""
     own = [snapshot for snapshot in trace(snapshots, cluster, pin) if snapshot.cluster == cluster]
+    if pin is None or not pin.id:  # if an older leader has dropped an id, what came before that id is another volume
+        latest = max((_age_order(snapshot) for snapshot in own if snapshot.volume_id), default=(0, 0))
+        own = [snapshot for snapshot in own if _age_order(snapshot) > latest]
     own = [snapshot for snapshot in own if snapshot.volume_id == ("" if pin is None else pin.id)]
     own = [snapshot for snapshot in own if pin is None or snapshot.generation <= pin.generation]
     return sorted(own, key=_age_order, reverse=True)

@@ -48,6 +48,7 @@ class ClusterFacts:
     inventory: Inventory
     excluded: Collection[str] = ()
     draining: Collection[str] = ()  # or in maintenance
+    move_sources: Mapping[str, str] = field(default_factory=dict)  # volume -> the source of its unfinished move
 
     def condition(self, key: str) -> _Condition:
         if key not in self.pins:
@@ -150,6 +151,13 @@ def _choose(
 ) -> Snapshot | None:
     if request.snapshot is not None:
         return snapshots[0]
+    key = request.target_of(source)
+    if key in facts.move_sources and request.at is None:
+        node = facts.move_sources[key]
+        raise UnclearChoice(
+            f"the move of {key} was not finished, and {node} still has all of its data; "
+            f"use `manor volumes promote {key} {node}`, or restore a backup all the same with `--at now`"
+        )
     if source in facts.excluded and source != request.name:
         snapshots = [snapshot for snapshot in snapshots if snapshot.method == STORED]
     choice = history.choose(snapshots, facts.id, facts.pins.get(source), request.at, facts.now)
@@ -183,6 +191,9 @@ def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts
     live_nodes = facts.inventory.live_nodes
     usable = live_nodes - set(facts.draining) or live_nodes
     nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
+    for key in chosen:  # a shipped directory goes where its service runs
+        if hosts := facts.inventory.unwritten.get(key, set()) & live_nodes:
+            nodes[key] = min(hosts)
     origins = {key: snapshot.node for key, snapshot in chosen.items() if snapshot is not None}
     successors = {origins[key]: node for key, node in nodes.items() if key in origins}
     for key in chosen:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import hashlib
 import re
 import tarfile
 import tempfile
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -91,6 +92,7 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
         return
     if not getattr(options, "yes", True):
         confirm(refusal=None)
+    facts = _pin_shipped_directories(nodes, plan, facts)
     steps = [_operation_step(step, facts) for step in plan.steps]
     operation = Operation(reason=_REASON, steps=steps, request=digest)
     if operations.are_available():
@@ -100,15 +102,31 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
         operation = operations.run(operation, contents)
     else:
         operation = replace(operation, deferred=_carry_out_from_here(nodes, plan, facts))
-    _report(nodes, operation, empty=[step.volume for step in plan.steps if step.snapshot is None])
+    _report(nodes, operation)
+
+
+def _pin_shipped_directories(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> ClusterFacts:
+    """One that nothing has written to has no pin, so no lock would stop its service."""
+    pins = dict(facts.pins)
+    for step in plan.steps:
+        if step.volume in facts.inventory.unwritten:
+            nodes.transfer.pin_shipped(step.volume, step.node)
+            pins[step.volume] = nodes.transfer.pins()[step.volume]
+    return dataclasses.replace(facts, pins=pins)
 
 
 def _operation_step(step: RestoreStep, facts: ClusterFacts) -> Step:
     generation = facts.pins[step.volume].generation if step.volume in facts.pins else 0
-    return Step(volume=step.volume, target=step.node, generation=generation, lost=step.replaces == "lost")
+    return Step(
+        volume=step.volume,
+        target=step.node,
+        generation=generation,
+        lost=step.replaces == "lost",
+        empty=step.snapshot is None,
+    )
 
 
-def _report(nodes: BackupNodes, operation: Operation, empty: Collection[str] = ()) -> None:
+def _report(nodes: BackupNodes, operation: Operation) -> None:
     volumes = nodes.inventory().volumes
     users = {user for key in operation.volumes if key in volumes for user in volumes[key].users}
     wait_until_ready(nodes.transfer.agent, sorted(users))
@@ -116,19 +134,25 @@ def _report(nodes: BackupNodes, operation: Operation, empty: Collection[str] = (
         if step.volume in operation.deferred:
             print(f"{step.volume} is a dump; {step.target} loads it when you deploy, before its service starts")
         else:
-            print(f"{step.volume} is {'empty' if step.volume in empty else 'restored'} on {step.target}")
+            print(f"{step.volume} is {'empty' if step.empty else 'restored'} on {step.target}")
 
 
 def _gather_facts(nodes: BackupNodes, name: str, *, stored_only: bool) -> ClusterFacts:
     listing = nodes.list_all(name, stored_only=stored_only)
     members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
     schedule = nodes.transfer.schedule()
+    pins = read_pins(schedule)
+    inventory = take_inventory(schedule, members)
+    move_sources = {
+        key: pin.move_source for key, pin in pins.items() if pin.move_source in inventory.volumes[key].copies
+    }
     return ClusterFacts(
         id=listing.id,
         now=int(time.time() * 1000),
         snapshots=listing.snapshots,
-        pins=read_pins(schedule),
-        inventory=take_inventory(schedule, members),
+        pins=pins,
+        inventory=inventory,
+        move_sources=move_sources,
         excluded=excluded_volumes(schedule),
         draining={host for host, member in members.items() if member.mode.mode != "active"},
     )

@@ -27,6 +27,7 @@ from manor.cli.volume_operations import describe, has_succeeded
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import POLL_S, Transfer, run_on
 from manor.config.errors import ManorError
+from manor.deployment.services import ClusterView
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.ctl.tables import ago
 from manor.verwalter.models import NodeInfo
@@ -176,8 +177,10 @@ class Volumes:
     def move(self, options: argparse.Namespace) -> None:
         volume = self._find(options.name)
         self._live_node(volume)
+        view = ClusterView.fetch(self._transfer.agent)
+        working = [user for user in volume.users if not _is_failing(view, user)]
         self._transfer.move(volume.name, options.node)
-        wait_until_ready(self._transfer.agent, volume.users)
+        wait_until_ready(self._transfer.agent, working)
         print(f"{volume.name} is on {options.node}")
 
     def promote(self, options: argparse.Namespace) -> None:
@@ -223,6 +226,12 @@ class Volumes:
             if time.monotonic() > deadline:
                 return
             time.sleep(POLL_S)
+
+
+def _is_failing(view: ClusterView, user: str) -> bool:
+    project, _, name = user.partition("/")
+    service = view.services(project).get(name) if project in view.projects else None
+    return service is not None and any(instance.state != "ready" for instance in service.instances)
 
 
 def _last_backups(volume: VolumeInfo) -> str:

@@ -39,10 +39,22 @@ class SealedCopy:
         with locked_directory(self._staging):
             self.volume.require_staged(transfer)
             remove_tree(self._path)
+            if self.volume.path.exists():
+                self._rehearse()
             (self._staging / "complete").unlink()
             (self._staging / "data").rename(self._path)
             sync_directory(self._staging)
         return self._path.stat().st_ino
+
+    def _rehearse(self) -> None:
+        """Fail now if the swap would, as on NFS, which cannot exchange directories."""
+        first, second = self._staging / "first", self._staging / "second"
+        first.mkdir(exist_ok=True)
+        second.mkdir(exist_ok=True)
+        self.volume.hidden(".replaced")
+        exchange(first, second)
+        first.rmdir()
+        second.rmdir()
 
     def swap(self, inode: int, label: Label) -> Path | None:
         """Make it the volume. Returns where the previous content is now, if there was any."""

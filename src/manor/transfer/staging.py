@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from manor.backup import isolated, restore
+from manor.backup.deferred import end_transfer, save_point
 from manor.backup.model import STORED, DumpDeferred, Snapshot
 from manor.backup.node import Node
 from manor.config.errors import ManorError
@@ -67,8 +68,9 @@ class Stager:
             raise ManorError(f"{key} is not part of this move")
         return self._command(kind, key)
 
-    def discard(self, step: Step) -> None:
+    def discard(self, step: Step, *, is_committed: bool) -> None:
         """Free the space of an attempt that has failed, unless another command has staged something since."""
+        end_transfer(self.node.target(step.volume), self.order.id, is_committed=is_committed)
         staging = self.volume(step.volume).hidden(".incoming")
         complete = staging / "complete"
         with (
@@ -96,6 +98,7 @@ class Stager:
             if content.snapshot.method == STORED and content.snapshot.node != self.node.name:
                 self._download(content.snapshot)
             may_defer = content.may_defer and self.node.config_file.exists()  # or no daemon runs that would load it
+            save_point(self.node.target(key), self.order.id)
             restore.stage(self.node, content.snapshot, key, self.order.id, may_defer=may_defer)
         elif not content.upload:
             with self.volume(key).staging(self.order.id) as data:

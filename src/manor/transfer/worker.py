@@ -54,6 +54,7 @@ class Worker:
         self._sender: Task | None = None
         self._locks: contextlib.ExitStack | None = None
         self._retry_at = 0.0
+        self._is_committed = False
         self._is_known = journal_file.exists()  # the leader has had the operation
         self._started_at = self._heard_at = time.monotonic()
 
@@ -85,6 +86,7 @@ class Worker:
         if operation is None:
             return not self._is_known and time.monotonic() - self._started_at < _SUBMITTED_WITHIN_S
         self._is_known = True
+        self._is_committed = operation.phase >= Phase.SWAPPING
         if operation.steps != self._order.steps:
             self._fail("the operation differs from this node's order")
         elif operation.phase == Phase.CLEANING and stage < Stage.CLEANED and self._order.outgoing and self._lock():
@@ -160,7 +162,7 @@ class Worker:
             with contextlib.suppress(ManorError, OSError):  # such as a missing disk
                 self._sealed(step.volume).discard(inodes.get(step.volume))
                 if self._is_known:
-                    self._stager.discard(step)
+                    self._stager.discard(step, is_committed=self._is_committed)
         self._journal_file.unlink(missing_ok=True)
 
     def _sealed(self, key: str) -> SealedCopy:

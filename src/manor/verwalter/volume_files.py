@@ -5,7 +5,6 @@ made visible by one rename, so a kill at any moment leaves a whole volume. Besid
 
     .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
     .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
-    .locks/NAME              locked by a backup, and by whatever replaces or deletes the volume
     .replaced/NAME.TIME      what `load` has replaced; never deleted automatically
 """
 
@@ -14,6 +13,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import fcntl
+import hashlib
 import os
 import shutil
 import subprocess
@@ -29,13 +29,14 @@ from manor.kernel.file_systems import exchange, sync_file_system
 from manor.kernel.files import locked_directory, remove_tree, sync_directory, write_whole
 from manor.kernel.mounts import read_mounts
 from manor.lithos import process_config as lithos
-from manor.volumes.presence import remove_label, require_disk
+from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, remove_label, require_current, require_disk
 from manor.volumes.space import available_bytes
 
 _TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids", "--delete")
 _RSYNC_FILES_CHANGED: Final = (23, 24)  # exit statuses that are normal while the volume is in use
 _RELAY: Final = "sh -c 'exec 5<&0 2>&-; cat <&5 >&4 & exec cat <&3'"  # in place of ssh; it exits with the peer
+_LOCKS: Final = Path("/run/manor-volume-locks")  # a full or read-only data disk must not prevent a backup
 _RSYNC_DAEMON: Final = """log file = /dev/null
 reverse lookup = no
 [volume]
@@ -77,8 +78,9 @@ class Volume:
 
     @contextlib.contextmanager
     def locked(self, *, wait: bool = True) -> Iterator[None]:
-        """Raises BlockingIOError unless `wait`. Services lock their own directories, so this uses another one."""
-        lock = self.hidden(".locks")
+        """Exclude backups, and whatever replaces or deletes the volume. Raises BlockingIOError unless `wait`."""
+        lock = _LOCKS / hashlib.blake2b(os.fsencode(self.path), digest_size=12).hexdigest()
+        _LOCKS.mkdir(mode=0o700, exist_ok=True)
         lock.mkdir(exist_ok=True)
         with locked_directory(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB)):
             yield
@@ -255,12 +257,18 @@ def find_volume(master: Path, key: str) -> Volume:
     return Volume(path)
 
 
+def _archive_if_current(volume: Volume, master: Path, key: str) -> None:
+    own = read_own_volumes(Path(lithos.read_master(master).value.services_file).with_name(OWN_VOLUMES_FILE))
+    require_current(volume.path, own.oldest_copies.get(key, 0))
+    volume.archive()
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     operations: dict[str, Callable[[Volume], object]] = {
         "state": Volume.state,
         "size": lambda volume: str(volume.size()),
         "available": Volume.available,
-        "archive": Volume.archive,
+        "archive": lambda volume: _archive_if_current(volume, options.master, options.volume),
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),

@@ -82,16 +82,13 @@ class Coordinator:
             case Phase.STOPPING:
                 return self._await_stop(operation)
             case Phase.SEALING if self._all_reached(id, operation.nodes, Stage.SEALED):
-                deferred = [key for node in operation.nodes for key in self.progress[node][id].deferred]
-                return self._enter(replace(operation, deferred=deferred), Phase.COMMITTING)
+                return self._decide(id, operation)
             case Phase.COMMITTING | Phase.ABORTING:
                 return self._await_majority(id, operation)
             case Phase.SWAPPING:
                 return self._await_swaps(id, operation)
             case Phase.CLEANING:
-                sources = [step.source for step in operation.steps if id in self.progress.get(step.source, ())]
-                if self._all_reached(id, sources, Stage.CLEANED) or self._is_older(operation, STOP_WITHIN_MS):
-                    return self._enter(operation, Phase.DONE)
+                return self._await_cleanup(id, operation)
         return operation
 
     def _enter(self, operation: Operation, phase: Phase) -> Operation:
@@ -156,27 +153,43 @@ class Coordinator:
 
     # The decision.
 
-    def _await_majority(self, id: str, operation: Operation) -> Operation:
+    def _decide(self, id: str, operation: Operation) -> Operation:
+        deferred = [key for node in operation.nodes for key in self.progress[node][id].deferred]
+        earlier = [max(step.generation, self.deleted.get(step.volume, 0)) for step in operation.steps]
+        generation = max(self.now, max(earlier) + 2)  # a new volume is created in the one before
+        return self._enter(replace(operation, deferred=deferred, generation=generation), Phase.COMMITTING)
+
+    def _count_stores(self, operation: Operation) -> Operation:
         if operation.epoch < self.epoch:  # as in Paxos, a new leader proposes what it has found again
-            return self._enter(operation, Phase(operation.phase))
-        stored_by = sorted({*operation.stored_by, *self.up_to_date})
-        if 2 * len(stored_by) <= self.members:
-            return replace(operation, stored_by=stored_by)
+            return replace(operation, epoch=self.epoch, stored_by=[])
+        if self._is_stored(operation):
+            return operation
+        return replace(operation, stored_by=sorted({*operation.stored_by, *self.up_to_date}))
+
+    def _is_stored(self, operation: Operation) -> bool:
+        return 2 * len(operation.stored_by) > self.members
+
+    def _await_majority(self, id: str, operation: Operation) -> Operation:
+        operation = self._count_stores(operation)
+        if not self._is_stored(operation):
+            return operation
         if operation.phase == Phase.ABORTING:
             return self._enter(operation, Phase.FAILED)
         if obstacle := self._changed_volume(id, operation):  # a first deployment, or a record that a merge revived
             return self._abort(operation, obstacle)
         for step in operation.steps:
-            self.pins[step.volume] = self._committed(id, step, is_deferred=step.volume in operation.deferred)
+            self.pins[step.volume] = self._committed(id, operation, step)
         return self._enter(operation, Phase.SWAPPING)
 
-    def _committed(self, id: str, step: Step, *, is_deferred: bool) -> VolumePin:
+    def _committed(self, id: str, operation: Operation, step: Step) -> VolumePin:
         key = step.volume
-        pin = self.pins.get(key) or advance(create(key, step.target, self.now, self.deleted.get(key, 0)), Event.STORED)
-        if is_deferred:
+        pin = self.pins.get(key)
+        if pin is None:
+            pin = advance(create(key, step.target, operation.generation - 1, self.deleted.get(key, 0)), Event.STORED)
+        if key in operation.deferred:
             return advance(pin, Event.DUMP_KEPT)
-        pin = begin_generation(pin, Event.MOVED if step.source else Event.FILLED, step.target, self.now)
-        return replace(advance(pin, Event.COMMITTED, operation=id), oldest_copy=pin.generation)
+        pin = begin_generation(pin, Event.MOVED if step.source else Event.FILLED, step.target, operation.generation)
+        return replace(advance(pin, Event.COMMITTED, operation=id), oldest_copy=pin.generation, move_source=step.source)
 
     # After it.
 
@@ -186,7 +199,7 @@ class Coordinator:
                 continue
             self.pins[key] = advance(pin, Event.SWAPPED)
             if (operation := self.operations.get(pin.swap)) is not None:
-                swapped = [*operation.swapped, key]
+                swapped = sorted({*operation.swapped, key})
                 self.operations[pin.swap] = replace(operation, swapped=swapped, kept=operation.kept | progress.kept)
 
     def _await_swaps(self, id: str, operation: Operation) -> Operation:
@@ -195,6 +208,13 @@ class Coordinator:
             return operation
         errors = [f"{node}: {self._progress_of(node, id).error or 'it does not respond'}" for node in waiting]
         return self._enter(replace(operation, error="; ".join(errors)), Phase.CLEANING)
+
+    def _await_cleanup(self, id: str, operation: Operation) -> Operation:
+        """The workers exit at DONE. By then no later leader may need their reports again."""
+        operation = self._count_stores(operation)
+        sources = [step.source for step in operation.steps if id in self.progress.get(step.source, ())]
+        is_clean = self._all_reached(id, sources, Stage.CLEANED) or self._is_older(operation, STOP_WITHIN_MS)
+        return self._enter(operation, Phase.DONE) if is_clean and self._is_stored(operation) else operation
 
     def _unlock(self, id: str, operation: Operation) -> None:
         for key, pin in self._pins_of(operation).items():

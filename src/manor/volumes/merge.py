@@ -26,6 +26,9 @@ def _latest(pins: Sequence[VolumePin]) -> VolumePin:
     last_epoch = max(pin.epoch for pin in pins)
     current = [pin for pin in pins if pin.epoch in (0, last_epoch)]  # an older release records no epoch
     winner = max(current, key=lambda pin: (pin.generation, pin.has_existed, not pin.swap, pin.host))
+    if winner.swap:  # an earlier leader may have seen more of the same operation
+        swapped = (pin for pin in pins if pin.epoch and pin.generation == winner.generation and not pin.swap)
+        winner = replace(next(swapped, winner), epoch=winner.epoch)
     outvoted = max((pin.generation for pin in pins if pin.host != winner.host), default=-1)
     return winner if outvoted < winner.generation else replace(winner, ts=outvoted + 1)
 

@@ -51,6 +51,7 @@ class Step(_Record, frozen=True, kw_only=True):
     source: str = ""  # of a move
     generation: int = 0  # that the plan replaces; 0 if there was no such volume
     lost: bool = False  # the plan assumed so
+    empty: bool = False  # it has no backup
 
 
 class Progress(_Record, frozen=True, kw_only=True):
@@ -68,6 +69,7 @@ class Operation(_Record, frozen=True, kw_only=True):
     phase_ts: int = 0
     epoch: int = 0  # of the leader that began the phase
     stored_by: list[str] = []  # the nodes that have stored a decision
+    generation: int = 0  # that its volumes get; part of the decision, so that every leader commits alike
     silent_ts: int | None = None  # since when a node has reported nothing about it
     error: str = ""
     deferred: list[str] = []

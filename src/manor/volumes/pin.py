@@ -71,8 +71,10 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     lock: VolumeLock | None = None
     backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
     id: str = ""  # new at each creation; empty if an older release created it
+    created_ts: int = 0  # its first generation
     epoch: int = 0  # of the leader that began this generation
     swap: str = ""  # while it is SWAPPING: the id of that operation
+    move_source: str = ""  # meanwhile: the node whose copy still has every write
     oldest_copy: int = 0  # a copy whose label has a lower generation is outdated, even on the right node
     restored: bool = False  # an operator has put data into it
     off_site: OffSiteBackup | None = None

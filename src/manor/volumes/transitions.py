@@ -52,7 +52,7 @@ def create(key: str, host: str, now: int, deleted_at: int = 0) -> VolumePin:
     """A new volume. `deleted_at` is the generation in which the last one of this name was deleted."""
     generation = max(now, deleted_at + 1)
     id = hashlib.blake2b(f"{key} {host} {generation}".encode(), digest_size=4).hexdigest()
-    return VolumePin(host=host, ts=generation, id=id, oldest_copy=deleted_at)
+    return VolumePin(host=host, ts=generation, id=id, created_ts=generation, oldest_copy=deleted_at)
 
 
 def advance(pin: VolumePin, event: Event, operation: str = "") -> VolumePin:
@@ -67,6 +67,7 @@ def advance(pin: VolumePin, event: Event, operation: str = "") -> VolumePin:
         exists=state is State.PRESENT,
         arriving=state in (State.SWAPPING, State.ARRIVING),
         swap=operation if state is State.SWAPPING else "",
+        move_source="",
         awaits_dump=state is State.AWAITING_DUMP,
         restored=pin.restored or event in (Event.FILLED, Event.DUMP_KEPT),
     )
