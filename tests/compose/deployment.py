@@ -39,8 +39,8 @@ def set_version(project, number):
 
 
 @contextlib.contextmanager
-def bare_nodes(directory, count):
-    with machines(count) as cluster, _pebble(cluster, directory) as root:
+def bare_nodes(directory, count, base=None):
+    with machines(count, base=base) as cluster, _pebble(cluster, directory) as root:
         yield Deployer(cluster, directory, ssl.create_default_context(cadata=root))
 
 

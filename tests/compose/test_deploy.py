@@ -10,9 +10,10 @@ import pytest
 
 from manor.demo.wait import wait_until
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
+from tests.demo.snapshot import installed_tree
 from tests.vagga.oci_images import busybox_layer, write_layout
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 PASSWORD = "p@{x} $y\n"
 FILES = {
@@ -107,7 +108,7 @@ def upgrade_nginx(cluster, node):
 
 @pytest.fixture(scope="module")
 def user(tmp_path_factory):
-    with bare_nodes(tmp_path_factory.mktemp("home"), 3) as deployer:
+    with bare_nodes(tmp_path_factory.mktemp("home"), 3, base=installed_tree()) as deployer:
         deployer.set_up()
         yield deployer
 

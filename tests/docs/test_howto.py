@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 
 from manor.demo.cluster import Cluster
-from manor.demo.example_site import build_package
 from manor.demo.wait import wait_until
 from manor.provision.packages import fetch_dependencies
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 from tests.docs.pages import write_files
 
 ROOT = Path(__file__).parents[2]
@@ -55,11 +54,9 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.longest
 @pytest.mark.timeout(900)
-@pytest.mark.alone("cluster")
 def test_podman_instead_of_lithos(tmp_path: Path) -> None:
-    build_package()
     write_files((ROOT / "docs/howto/podman.md").read_text(), tmp_path / "nodes")
-    with machines(3) as cluster:
+    with installed_machines(3) as cluster:
         install_podman(cluster, tmp_path)
 
         def setup(*hosts: str) -> None:

@@ -15,7 +15,7 @@ from manor.provision.clusters import ClusterFile
 from manor.provision.key_files import parse_identities
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_cluster
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
 
 ROOT = Path(__file__).parents[2]
@@ -27,7 +27,7 @@ CAROLS_ACCOUNT = "useradd -m -p '*' carol; cp -r /root/.ssh ~carol; chown -R car
 @pytest.mark.system
 @pytest.mark.timeout(1200)
 def test_two_computers_share_a_cluster(tmp_path):
-    with machines(3) as cluster:
+    with installed_machines(3) as cluster:
         ann, bob = Computer(cluster, tmp_path / "ann"), Computer(cluster, tmp_path / "bob")
 
         def statuses(token, *nodes):

@@ -22,9 +22,9 @@ from manor.kernel.files import write_whole
 from manor.kernel.namespaces import in_network_namespace
 from manor.ports import VERWALTER_PORT
 from manor.trust.tokens import make_token
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
 MANOR = Path(sys.executable).with_name("manor")
 ACCOUNT = """
@@ -146,7 +146,7 @@ class Project:
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
-    with machines(3) as cluster:
+    with installed_machines(3) as cluster:
         config_home = tmp_path_factory.mktemp("admin")
         (admin_token, admin_entry), (token, entry) = make_token("admin", "admin"), make_token("ci", "deployer")
         stored = config_home / "manor/clusters/default"

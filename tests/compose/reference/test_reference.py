@@ -16,7 +16,7 @@ from manor.compose.parser.resolve import lookup
 from tests.compose.deployment import Deployer
 from tests.compose.reference.scenario import RECORDING, TIMEOUT_S, copy_project, observe
 from tests.compose.test_local import command
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 from tests.docs.test_build import ROOT
 from tests.vagga.conftest import own_network, users_project  # noqa: F401
 
@@ -98,7 +98,7 @@ def compare(observed, *headings):
 @pytest.mark.timeout(1500)
 def test_two_nodes_behave_like_docker(tmp_path):
     project = copy_project(tmp_path / "project")
-    with machines(2) as cluster:
+    with installed_machines(2) as cluster:
         deployer = Deployer(cluster, tmp_path, None)
         deployer.manor(tmp_path, "setup", *cluster.names)
         observed = observe(Nodes(deployer, project), project)
