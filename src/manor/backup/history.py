@@ -54,6 +54,7 @@ def trace(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) ->
             owners[snapshot.cluster][snapshot.generation] = snapshot.node
     if pin is not None:
         owners.setdefault(cluster, {})[pin.generation] = pin.host
+        owners[cluster] |= {arrival.generation: arrival.host for arrival in pin.arrivals}
     return [
         _trace(snapshot, owners[snapshot.cluster], pin if snapshot.cluster == cluster else None)
         for snapshot in snapshots
@@ -66,11 +67,11 @@ def _trace(snapshot: Snapshot, owners: Mapping[int, str], pin: VolumePin | None)
         return replace(snapshot, stale=in_force > snapshot.generation and owners[in_force] != snapshot.node)
     if pin is not None and not snapshot.volume_id and snapshot.time >= pin.created_ts:
         snapshot = replace(snapshot, volume_id=pin.id)
-    if pin is None or snapshot.time < pin.generation:
-        return replace(snapshot, generation=in_force)
-    if snapshot.method != STORED and snapshot.node != pin.host:
-        return replace(snapshot, stale=True)
-    return replace(snapshot, generation=pin.generation)
+    if pin is not None and snapshot.method != STORED and snapshot.node != pin.host:
+        arrived_at = pin.arrivals[-1].generation if pin.arrivals else pin.generation
+        if snapshot.time >= arrived_at:
+            return replace(snapshot, stale=True)
+    return replace(snapshot, generation=in_force)
 
 
 def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:

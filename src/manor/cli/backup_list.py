@@ -105,6 +105,8 @@ def _failures(key: str, status: VolumeBackupStatus) -> Iterator[str]:
         yield f"the last backup of {key} failed: {status.failure.text}"
     if status.drill and status.drill.failed:
         yield f"the last drill of {key} failed: {status.drill.text}"
+    if status.damage:
+        yield f"{key}: {status.damage.text}"
     if status.retention_failure:
         yield f"old backups of {key} cannot be deleted: {status.retention_failure.text}"
     if status.load_failure:

@@ -53,6 +53,13 @@ class SavedCopy(_Record, frozen=True, kw_only=True):
     size: int
 
 
+class Arrival(_Record, frozen=True, kw_only=True):
+    """A change of node. What the previous one backs up after it is stale."""
+
+    host: str
+    generation: int
+
+
 class VolumePin(_Record, frozen=True, kw_only=True):
     """The identity, node and state of a named volume.
 
@@ -72,6 +79,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
     id: str = ""  # new at each creation; empty if an older release created it
     created_ts: int = 0  # its first generation
+    arrivals: list[Arrival] = []  # the latest ones
     epoch: int = 0  # of the leader that began this generation
     swap: str = ""  # while it is SWAPPING: the id of that operation
     move_source: str = ""  # meanwhile: the node whose copy still has every write

@@ -12,7 +12,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.volumes.pin import State, VolumePin
+from manor.volumes.pin import Arrival, State, VolumePin
+
+_ARRIVALS_MAX: Final = 10
 
 
 class Event(Enum):
@@ -75,7 +77,11 @@ def advance(pin: VolumePin, event: Event, operation: str = "") -> VolumePin:
 
 def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> VolumePin:
     """Apply MOVED, FILLED or ADOPTED. Every copy but that on `host` is stale from now on."""
-    return replace(advance(pin, event), host=host, ts=next_generation(pin, now), empty_on=[], oldest_copy=0)
+    generation = next_generation(pin, now)
+    arrivals = pin.arrivals
+    if host != pin.host:
+        arrivals = [*arrivals, Arrival(host=host, generation=generation)][-_ARRIVALS_MAX:]
+    return replace(advance(pin, event), host=host, ts=generation, arrivals=arrivals, empty_on=[], oldest_copy=0)
 
 
 def next_generation(pin: VolumePin, now: int) -> int:
