@@ -74,6 +74,8 @@ def run(nodes, monkeypatch, capsys):
     def get(path, into=None):
         if path == "/v1/nodes":
             return nodes
+        if path == "/v1/schedule":
+            return {"data": {"nodes": {"a": {"roles": {"shop": {"daemons": {"web-a": {"daemon": "web"}}}}}}}}
         query = dict(parse_qsl(urlsplit(path).query))
         node = nodes[query.pop("node")]
         page = node.access(**query) if path.startswith("/v1/logs/access/") else node.page(**query)
@@ -169,6 +171,9 @@ def test_a_misspelt_name_gets_one_line(nodes, run, tmp_path, monkeypatch, capsys
     assert logs.logs(["wbe"]) == 3
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith("`wbe` is neither a deployed project nor a service of `shop`, which has web")
+    (tmp_path / "compose.yaml").rename(tmp_path / "production.yml")
+    assert logs.logs(["web"]) == 3
+    assert capsys.readouterr().err.endswith("name its project too: `manor logs shop/web`\n")
 
 
 def test_a_daemon_an_instance_or_a_job_is_selected(node, run):

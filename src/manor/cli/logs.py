@@ -27,6 +27,7 @@ from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.last_lines import NODES_AT_ONCE, read_output
+from manor.deployment.services import schedule_of
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.verwalter.api.output_page import (
@@ -38,6 +39,7 @@ from manor.verwalter.api.output_page import (
     OutputQuery,
     printable,
 )
+from manor.verwalter.schedule import entries
 
 POLL_INTERVAL_S: Final = 0.5
 DEFAULT_LINES: Final = 100
@@ -66,7 +68,7 @@ def _run(context: Context) -> None:
             if not nodes:
                 raise ManorError(f"unknown node `{options.node}`; the nodes are {', '.join(known)}")
             _print_available(agent, nodes, options)
-            _report_failures(context, nodes)
+            _report_failures(context, agent, nodes)
             for role, query in sources:
                 _report_omissions([node for node in nodes if node.source == (role, query)], query)
             if options.follow:
@@ -299,13 +301,13 @@ def _format_time(moment_ms: int) -> str:
     return datetime.fromtimestamp(moment_ms // 1000).astimezone().isoformat()
 
 
-def _report_failures(context: Context, nodes: Sequence[_NodeLog]) -> None:
+def _report_failures(context: Context, agent: Client, nodes: Sequence[_NodeLog]) -> None:
     """A name that no node knows gets one line in all. Raises NoConnection if there is nothing to read."""
     problems = []
     for name in dict.fromkeys(node.source[0] for node in nodes):
         own = [node for node in nodes if node.source[0] == name]
         if all(node.is_unknown for node in own):
-            problems.append(_describe_unknown(context.project, name))
+            problems.append(_describe_unknown(context.project, agent, name))
         else:
             problems += [f"{node.name}: its output is missing: {node.error}" for node in own if node.is_unknown]
     is_fatal = not context.options.follow and all(node.error for node in nodes)
@@ -317,10 +319,15 @@ def _report_failures(context: Context, nodes: Sequence[_NodeLog]) -> None:
         raise NoConnection(problems[-1])
 
 
-def _describe_unknown(selection: ProjectSelection, name: str) -> str:
+def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> str:
     project, services = selection.local_services() or (name, [])
     if project != name and services:
         return f"`{name}` is neither a deployed project nor a service of `{project}`, which has {', '.join(services)}"
+    with contextlib.suppress(ManorError):  # it is only a hint
+        placed = entries(schedule_of(agent.get("/v1/schedule")))
+        if owners := sorted({role for role, _, key, entry in placed if (entry.get("daemon") or key) == name}):
+            commands = " or ".join(f"`manor logs {owner}/{name}`" for owner in owners)
+            return f"`{name}` is a service, so name its project too: {commands}"
     return f"the project `{name}` is not deployed; `manor status` lists those that are"
 
 
