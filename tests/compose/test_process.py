@@ -217,3 +217,9 @@ def test_processes_under_manor_up(project, prepare):
     assert sorted(result.stdout.splitlines()) == [
         "flaky  | tried", "flaky  | tried", "my_two | 2 my-two my-two my-two 77", "one    | 1 steady steady steady 77",
     ], result.stderr  # fmt: skip
+
+
+def test_a_ulimit_that_the_nodes_would_cap_is_reported(directory):
+    warnings = compiled(directory, "ulimits: {memlock: {soft: -1, hard: -1}, rtprio: 5}").warnings
+    assert "LimitMEMLOCK=infinity" in warnings and "LimitRTPRIO=5" in warnings
+    assert compiled(directory, "ulimits: {memlock: 8388608, core: -1}").warnings == ""

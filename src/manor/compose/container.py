@@ -24,6 +24,7 @@ from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 from manor.verwalter.allowances import Allowances
 
 NO_HEALTH_CHECK: Final = {"test": ["NONE"]}
+_USUAL_HARD_LIMITS: Final = {"memlock": 8 * 2**20, "msgqueue": 819_200, "nice": 0, "rtprio": 0}  # of a systemd service
 
 
 def image_overrides(service: Service) -> Data:
@@ -88,7 +89,18 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
         },
     }
     _check_sandbox(service)
+    _warn_of_capped_ulimits(service)
     return given(options)
+
+
+def _warn_of_capped_ulimits(service: Service) -> None:
+    for name, limit in service.spec.ulimits.items():
+        hard = limit if isinstance(limit, int) else limit.hard
+        if name in _USUAL_HARD_LIMITS and not 0 <= hard <= _USUAL_HARD_LIMITS[name]:
+            setting = f"Limit{name.upper()}={'infinity' if hard < 0 else hard}"
+            problem = f"`{name}` is capped at the limit of lithos, which is {_USUAL_HARD_LIMITS[name]} by default"
+            remedy = f"set `{setting}` with `systemctl edit lithos` on the nodes, and restart lithos and this service"
+            service.warn(("ulimits", name), f"{problem}; to raise it, {remedy}")
 
 
 def _check_sandbox(service: Service) -> None:
