@@ -208,6 +208,18 @@ def test_a_daemon_that_switches_user_and_environment_is_checked_entered_and_stop
     assert machine.stop() == 0 and "killed by signal SIGTERM" in machine.output()
 
 
+def test_checks_exec_and_commands_can_open_their_pipes_by_name(machine, image):
+    script = "cat /dev/stdin > /dev/stdout && echo error > /dev/stderr"
+    web = shell("sleep 1000", user_id=9, readiness={"exec": ["/bin/sh", "-c", script], "timeout": 60})
+    machine.image("shop/first", {"web": web, "job": config(script, "interactive: true")})
+    machine.processes(WEB | {"job": {"kind": "Command", "image": "first", "config": "/config/job.yaml"}})
+    machine.start()
+    machine.wait_states(web_0="ready")
+    for words in (["--in", "shop/web.0", "sh", "-c", script], ["shop", "job"]):
+        done = machine.run("lithos_cmd", "--master", machine.config, *words, input="text")
+        assert (done.stdout, done.stderr) == ("text", "error\n")
+
+
 def test_a_role_cannot_use_another_roles_secrets(machine):
     secret = encrypt_secret(machine.default_sandbox(), "shop", b"hunter2")
     for role in ("shop", "sho"):

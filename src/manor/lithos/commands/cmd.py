@@ -25,7 +25,7 @@ from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import entry_of_instance
 from manor.lithos.formats.state import Ending, Life, Record, RecordStore, read_life
-from manor.lithos.instance.container_exec import MAIN_ENVIRON, run_inside
+from manor.lithos.instance.container_exec import MAIN_ENVIRON, allow_reopening, run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
@@ -128,6 +128,8 @@ def run(options: argparse.Namespace) -> int:
     hold_signals()
     interactive = instance.container.interactive and not options.batch
     shared = terminal.SharedTerminal() if interactive and terminal.is_ours() else None
+    if interactive:
+        allow_reopening((0, 1, 2))
     record = msgspec.structs.replace(_record(instance, host, interactive=interactive), job=options.job)
     request = Request(
         instance=instance,

@@ -27,12 +27,21 @@ _TIOCSPTLCK: Final = 0x4004_5431  # asm-generic/ioctls.h
 _TIOCGPTPEER: Final = 0x5441
 
 
+def allow_reopening(stdio: Sequence[int]) -> None:
+    """Let any user in a container open these streams again, as /dev/stdout for example, if they are unnamed pipes."""
+    for fd in stdio:
+        with contextlib.suppress(OSError):  # it is closed, or another user's
+            if os.readlink(f"/proc/self/fd/{fd}").startswith("pipe:"):
+                os.fchmod(fd, 0o666)
+
+
 def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], stdio: Sequence[int]) -> socket.socket:
     """Send an exec request. The returned connection receives the exit status; closing it kills the program.
 
     `files` is the container's runtime directory. Raises OSError, or BlockingIOError if the backlog is full.
     """
     command = reveal_arguments(files, command)
+    allow_reopening(stdio)
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
     directory = os.open(files, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
