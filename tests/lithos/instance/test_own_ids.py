@@ -72,6 +72,17 @@ supplementary-groups: [7]\nvolumes: {/scratch: !Tmpfs {}}"""
     ]  # fmt: skip
 
 
+def test_root_can_add_a_log_socket_to_dev_but_change_nothing_there(machine, image):
+    script = """syslogd -n -O /messages & until test -S /dev/log; do kill -0 $! || exit; sleep 0.1; done
+    logger arrived; until grep -so arrived /messages; do sleep 0.1; done; cd /dev
+    for change in 'rm null' 'chmod 0 null' 'mv pts x' 'rm ptmx' 'chmod 777 .' 'mknod x c 1 3' 'touch .manor-init'; do
+        $change 2> /dev/null && echo $change
+    done; true"""
+    options = "writable-root: true\nnetworks: [default]"
+    assert run(machine, script, options) == ["arrived"]
+    assert run(machine, "test -e /dev/log || echo private", options) == ["private"]
+
+
 def test_a_tmpfs_belongs_to_root_or_to_the_user_that_it_names(machine, image):
     options = """user-id: 1000\ngroup-id: 50
 volumes: {/a: !Tmpfs {}, /b: !Tmpfs {user: 7, group: 8}, /c: !Tmpfs {mode: 0o700, user: null, group: null}}"""

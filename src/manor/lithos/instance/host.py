@@ -155,6 +155,18 @@ def host_lock(places: Places) -> Iterator[None]:
         yield
 
 
+def fill_devices(directory: Path) -> None:
+    """Create the nodes, links and mount points of a /dev. Raises OSError."""
+    for name, numbers in DEVICES.items():
+        os.mknod(directory / name, 0o666 | stat.S_IFCHR, os.makedev(*numbers))
+        (directory / name).chmod(0o666)  # whatever the umask is
+    for name in ("pts", "shm", Path(NOTIFY_DIRECTORY).name):
+        (directory / name).mkdir(mode=0o755)
+    for name, target in LINKS.items():
+        (directory / name).symlink_to(target)
+    (directory / Path(CONSOLE).name).touch()  # to mount on
+
+
 def _make_devices(places: Places) -> None:
     """Create the /dev of all containers: a read-only tmpfs with its own nodes and a copy of manor-init.
 
@@ -166,14 +178,7 @@ def _make_devices(places: Places) -> None:
         if init.exists() and init.read_bytes() == Path(INIT).read_bytes():
             return
         mounts.mount("dev", places.devices, "tmpfs", mounts.MS_NOSUID, "mode=0755,size=8m")
-        for name, numbers in DEVICES.items():
-            os.mknod(places.devices / name, 0o666 | stat.S_IFCHR, os.makedev(*numbers))
-            (places.devices / name).chmod(0o666)  # whatever the umask is
-        for name in ("pts", "shm", Path(NOTIFY_DIRECTORY).name):
-            (places.devices / name).mkdir(mode=0o755)
-        for name, target in LINKS.items():
-            (places.devices / name).symlink_to(target)
-        (places.devices / Path(CONSOLE).name).touch()  # to mount on
+        fill_devices(places.devices)
         shutil.copyfile(INIT, init)
         init.chmod(0o755)
         mounts.mount("none", places.devices, "none", mounts.MS_REMOUNT | mounts.MS_RDONLY | mounts.MS_NOSUID)

@@ -13,9 +13,11 @@ import os
 import posixpath
 import stat
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from manor.container.launch import INIT_INSIDE
 from manor.container.plan import Mount, Source
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.delivery.hard_links import LINKS_FILE
@@ -35,7 +37,7 @@ from manor.lithos.formats.container import (
 )
 from manor.lithos.instance.data_volumes import prepare_volume
 from manor.lithos.instance.disk_layer import mount_disk_layer
-from manor.lithos.instance.host import CONTROLLERS
+from manor.lithos.instance.host import CONTROLLERS, fill_devices
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
 from manor.lithos.instance.plan import HOSTS, Prepared, device_mounts, volume_mount
@@ -100,12 +102,29 @@ def assemble_rootfs(
             os.close(root.open_directory(instance.container.workdir))
     if not instance.container.writable_root:
         mounts.mount("none", ROOT, "none", mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_RDONLY | MOUNT_FLAGS)
+    if instance.container.networks:
+        prepared = replace(prepared, devices=_mount_own_devices(stage, prepared.devices, first_id))
     return [
         ("writable", (str(stage), ROOT), "/", 0, 0),
         *device_mounts(prepared),
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
+
+
+def _mount_own_devices(stage: Path, shared: Path, first_id: int) -> Path:
+    """Return a /dev to which the container's root can add files, as a syslog daemon does under Docker.
+
+    The directory is sticky and belongs to the host's root, like all that it starts with, so none of that can change.
+    """
+    devices = stage / "dev"
+    devices.mkdir()
+    mounts.mount("dev", devices, "tmpfs", mounts.MS_NOSUID, f"mode=1775,gid={first_id},size=1m,nr_inodes=256")
+    fill_devices(devices)
+    init = posixpath.basename(INIT_INSIDE)
+    with closing_fd(os.open(devices / init, os.O_CREAT, 0o755)) as target:
+        bind_source((str(shared), init), target, read_only=True)
+    return devices
 
 
 def _mount_etc_file(instance: Instance, file: Path, stage: Path, target: int) -> None:
