@@ -37,7 +37,8 @@ def image_yaml(directory, options, more="", **image):
     steps = compiled(directory, options, more).containers["shop-app"].setup
     step = next(step for step in steps if isinstance(step, ImageConfig))
     config = step.applied_to(RuntimeConfig(cmd=["/bin/x"], **image), {})
-    return lithos_config(directory, config, ready_port=step.ready_port, start_rules=step.start_rules)
+    port, rules = step.readiness(config)
+    return lithos_config(directory, config, ready_port=port, start_rules=rules)
 
 
 def readiness(*arguments, **image):
@@ -223,3 +224,9 @@ def test_a_ulimit_that_the_nodes_would_cap_is_reported(directory):
     warnings = compiled(directory, "ulimits: {memlock: {soft: -1, hard: -1}, rtprio: 5}").warnings
     assert "LimitMEMLOCK=infinity" in warnings and "LimitRTPRIO=5" in warnings
     assert compiled(directory, "ulimits: {memlock: 8388608, core: -1}").warnings == ""
+
+
+def test_a_dependency_is_awaited_on_the_lowest_port_that_its_image_exposes(directory):
+    exposed = {"33060/tcp": {}, "3306/tcp": {}, "53/udp": {}}
+    probe = readiness(directory, "", "other: {image: x, depends_on: [app]}", exposed_ports=exposed)
+    assert (int(probe.tcp), probe.other_ports, probe.on_deadline) == (3306, (33060,), "ready")

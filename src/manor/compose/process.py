@@ -14,11 +14,11 @@ from manor.kernel.sysctls import sysctl_problem
 from manor.lithos.formats.services import HOST_NAME
 from manor.lithos.process_config import OWN_IDS_COUNT
 from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal
+from manor.vagga.steps.image_probes import OTHER_PORTS_MAX
 
 HOSTNAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 SERVER_PORT_WAIT_S: Final = 90  # below an update's `up-timeout`
 WORKER_PORT_WAIT_S: Final = 30
-OTHER_PORTS_MAX: Final = 8
 UNAWAITED_INTERVAL_MAX_S: Final = 10  # Docker sends traffic before the first check; manor must not wait long for it
 
 _CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}

@@ -12,7 +12,7 @@ from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.path_rules import InsidePath
 from manor.vagga.steps.image_config import IMAGE_CONFIG, VolumePolicy, lithos_config
-from manor.vagga.steps.image_probes import StartRules
+from manor.vagga.steps.image_probes import OTHER_PORTS_MAX, StartRules
 from manor.vagga.steps.step import CacheInputs, Step
 
 if TYPE_CHECKING:
@@ -66,6 +66,8 @@ class ImageConfig(Step, frozen=True, kw_only=True):
         inputs = super().counts(files)
         if not self.health_check.start_interval:
             del inputs["health_check"]["start_interval"]
+        if self.ready_port == "exposed" and self.start_rules is not None:
+            inputs["ready_port"] = "any exposed"  # earlier releases ignored an image with several
         later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules", "mounted")
         return {name: value for name, value in inputs.items() if value or name not in later}
 
@@ -74,12 +76,13 @@ class ImageConfig(Step, frozen=True, kw_only=True):
         if not config.command():
             raise PreparationError("the image has no default command; set `command`")
         policy = VolumePolicy(self.volume_prefix, self.temporary_volumes)
+        ready_port, start_rules = self.readiness(config)
         text = lithos_config(
             guest.root,
             config,
             groups=self.groups,
-            ready_port=self._ready_port(config),
-            start_rules=self.start_rules,
+            ready_port=ready_port,
+            start_rules=start_rules,
             volume_policy=policy,
             mounted=self.mounted,
         )
@@ -101,10 +104,17 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             healthcheck=self.health_check.applied_to(base.healthcheck or Healthcheck()),
         )
 
-    def _ready_port(self, config: RuntimeConfig) -> int | None:
+    def readiness(self, config: RuntimeConfig) -> tuple[int | None, StartRules | None]:
+        """Return the port that signals readiness, and the rules with the ports that can stand in for it."""
+        rules = self.start_rules
         if self.health_check.test == ("NONE",):
-            return None
+            return None, rules
         if self.ready_port != "exposed":
-            return self.ready_port
-        ports = {number for port in config.exposed_ports or () if (number := port.removesuffix("/tcp")).isdecimal()}
-        return int(ports.pop()) if len(ports) == 1 else None
+            return self.ready_port, rules
+        numbers = (port.removesuffix("/tcp") for port in config.exposed_ports or ())
+        ports = sorted({int(number) for number in numbers if number.isdecimal()})
+        if len(ports) == 1:
+            return ports[0], rules
+        if not ports or rules is None or rules.port_wait is None:  # a wrong guess must not fail the start
+            return None, rules
+        return ports[0], replace(rules, other_ports=tuple(ports[1 : 1 + OTHER_PORTS_MAX]))

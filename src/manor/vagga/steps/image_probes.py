@@ -10,6 +10,7 @@ import msgspec
 from manor.config.units import Duration, Range
 from manor.vagga.image_store.runtime_config import Healthcheck
 
+OTHER_PORTS_MAX: Final = 8
 STARTS_WITHIN_S: Final = 600  # a first start may initialise a database
 PROBE_SECONDS_MAX: Final = 86400.0
 
