@@ -172,9 +172,15 @@ def test_flows_leave_a_dead_node_and_udp_leaves_a_removed_instance(lan):
         lan.enter_context(one.socket(socket.SOCK_DGRAM))
         for one in (web, b.container("shop/db.0"), a.container("shop/spare.0"))
     )
+    proxy = lan.enter_context(a.socket(socket.SOCK_DGRAM))
+    for sender in (proxy, client):
+        sender.connect((db, 53))
+        sender.send(b"too early")
+    with pytest.raises(ConnectionRefusedError):
+        client.recv(10)
+    assert proxy.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0  # the ingress would stop reading this socket
     for server in (remote, local):
         server.bind(("", 53))
-    client.connect((db, 53))
 
     def echoes(server):
         client.send(b"ping")

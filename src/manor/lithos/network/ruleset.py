@@ -143,6 +143,8 @@ table {table} {{
     chain filter_input {{
         type filter hook input priority -5
         udp dport @tunnel_port goto to_tunnel
+        # After a "port unreachable", nginx reads no more replies for a UDP client that keeps sending.
+        icmp type destination-unreachable icmp code 3 ct protocol udp ct original ip daddr {services} drop
         ct state established,related accept
         ct status dnat accept
         iifname {links} goto to_host
