@@ -1,9 +1,14 @@
 """`!Dockerfile`: parsing, `.dockerignore`, and builds by the real buildah on a local base image."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from manor.lithos.process_config import read_container
 from manor.vagga.errors import ConfigurationError
+from manor.vagga.inputs.context_reads import ContextReads
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.file_digests import ProjectFiles
@@ -130,3 +135,38 @@ def test_a_multi_stage_build_is_cached_by_layer_and_runs_its_entrypoint(request,
     assert project.out("_run", "--step", "1", "c", "cat", "/srv/text") == "two"
     failed = project.run("-q", "_build", "broken")
     assert failed.returncode == 121 and b'"RUN exit 7"' in failed.stderr and failed.stderr.count(b"\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("instruction", "is_read"),
+    [
+        ("COPY src logs/*.txt /", False),
+        ("COPY --from=other logs /", False),
+        ("COPY . /", True),
+        ('ADD ["./l*/", "/"]', True),
+        ("COPY $SOURCE /", True),
+        ("COPY link/out.log /", True),
+        ("RUN --mount=target=/context true", True),
+    ],
+)
+def test_whether_a_build_reads_a_file(tmp_path, instruction, is_read):
+    (tmp_path / "link").symlink_to("logs")
+    parsed = ParsedDockerfile(f"FROM a\nCOPY app /\n{instruction}", "Dockerfile", None, {})
+    assert ("logs/out.log" in ContextReads(parsed, ProjectFiles(tmp_path).select(".", DockerIgnore("")))) == is_read
+
+
+@pytest.mark.system
+def test_the_builds_own_log_fails_it_only_if_it_is_copied(project):
+    project.write("text", "one")
+    project.config("containers: { c: { setup: [!Dockerfile Dockerfile] } }")
+
+    def build(source):
+        project.write("Dockerfile", f"FROM scratch\nCOPY {source} /\n")
+        command = [Path(sys.executable).with_name("vagga"), "_build", "c"]
+        with open(project.root / "build.log", "w") as log:
+            return subprocess.call(command, cwd=project.root, env=project.environment(), stderr=log)
+
+    assert build("text") == 0
+    assert (project.image("c") / "text").read_text() == "one"
+    assert build(".") != 0
+    assert "`build.log` keeps changing" in (project.root / "build.log").read_text()

@@ -203,6 +203,18 @@ class ParsedDockerfile:
         """Whether this file of the context is copied into the image. What a RUN does with it is not known."""
         return bool(self._trace(f"/{name}", "/"))
 
+    def context_sources(self) -> list[str] | None:
+        """Return the patterns of the context's paths that the needed stages read. None if that is uncertain."""
+        sources: list[str] = []
+        for instruction in (instruction for number in self._needed for instruction in self._stages[number].body):
+            sources += filter(None, _bind_sources(instruction.flags))
+            if instruction.keyword in ("COPY", "ADD") and not _SOURCE.search(instruction.flags):
+                if self.escape in instruction.rest or not (words := _words(instruction.rest)):
+                    return None
+                sources += words[:-1]
+        is_plain = not any(re.search(r"[$'\[]|\*\*", source) for source in sources)
+        return sources if sources and is_plain else None  # without any, a base image's ONBUILD may do the copying
+
     def volumes(self) -> tuple[BaseImage | None, set[str]]:
         """Return the image that the result starts from, and the VOLUMEs added to it. Its variables are not known."""
         chain = [max(self._needed)]

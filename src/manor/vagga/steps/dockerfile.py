@@ -32,6 +32,7 @@ from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import host_architecture, link_for_buildah, read_layout
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
+from manor.vagga.inputs.context_reads import ContextReads
 from manor.vagga.inputs.dockerfile_syntax import BaseImage, ParsedDockerfile
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.dockerignore import DockerIgnore
@@ -47,7 +48,7 @@ from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
 from manor.vagga.steps.buildah_cache import locked_cache
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
-from manor.vagga.steps.files import InputChanged, check_unchanged, copy_inputs
+from manor.vagga.steps.files import InputChanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, import_image, note_pull, split_import
 from manor.vagga.steps.step import Action, CacheInputs, Step, content_fields
 
@@ -134,8 +135,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         if isinstance(fetched, list):
             with self._with_secrets(guest.settings) as guest.settings:
                 return self._run_buildah(guest, fetched)
-        if fetched["inputs"] != _inputs_digest(guest.counted):
-            raise InputChanged("the build context keeps changing during the build; run it again when it is stable")
+        self._check_unchanged(guest, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
         guest.tell("vagga: built with docker")
         guest.pulled += self._docker_pins(self._parse(guest.files)).values()
         return Path(fetched["image"])
@@ -146,10 +146,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
         if not is_quiet():
             print("vagga: building with docker", file=sys.stderr, flush=True)
-        job, inputs = fetcher.own_directory(), _inputs_digest(self.counts(files))
+        job, inputs = fetcher.own_directory(), self.counts(files)
+        (job / "inputs.json").write_bytes(msgspec.json.encode(inputs))
         context = self._select_context(files)
-        (job / "project").mkdir()
-        copy_inputs(files, context, job / "project")
+        _copy_context(files, context, parsed, job / "project")
         (job / "Dockerfile").write_text(self.text or files.text(self.file))
         (job / "Dockerfile.dockerignore").write_text("# The copy is already filtered.\n")
         options = [f"--platform=linux/{self.architecture or host_architecture()}", f"--file={job}/Dockerfile"]
@@ -170,7 +170,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                     build_into_layout(options, read_secrets(paths.values()), layout, self.architecture, job / "image")
             else:
                 build_image(options, read_secrets(paths.values()), job / "image")
-        return {"image": str(job / "image"), "inputs": inputs}
+        return {"image": str(job / "image"), "inputs": str(job / "inputs.json")}
 
     @contextlib.contextmanager
     def _with_secrets(self, settings: Settings) -> Iterator[Settings]:
@@ -203,10 +203,9 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             raise InputChanged(f"`{self.file}` keeps changing during the build; run it again when it is stable")
         job = guest.own_directory(guest.cache("buildah"))
         context = self._select_context(guest.files)
-        (job / "project").mkdir()
-        copy_inputs(guest.files, context, job / "project")
+        _copy_context(guest.files, context, parsed, job / "project")
         others = self._copy_others(guest.files, job)
-        check_unchanged(self, guest)
+        self._check_unchanged(guest, self.counts(ProjectFiles(guest.files.root)))
 
         commands, names, linked = [], {}, guest.own_directory(job.parent)
         for number, (image, place) in enumerate(bases.items()):
@@ -252,6 +251,18 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
             record_build(cache, f"{self.target} {self.architecture}", steps)
         return result
+
+    def _check_unchanged(self, guest: BuildRoot, inputs: Mapping[str, Any]) -> None:
+        """Raise InputChanged unless the build's `inputs` match its cache key, as far as it reads them."""
+        if inputs == guest.counted:
+            return
+        reads = ContextReads(self._parse(guest.files), self._select_context(guest.files))
+        before, after = _only_read(guest.counted, reads), _only_read(inputs, reads)
+        if changed := set(map(tuple, before["files"])) ^ set(map(tuple, after["files"])):
+            path = min(entry[0] for entry in changed)
+            raise InputChanged(f"`{path}` keeps changing during the build; add it to .dockerignore, or wait for it")
+        if before != after:
+            raise InputChanged("the step's inputs keep changing during the build; run it again when they are stable")
 
     def _parse(self, files: ProjectFiles) -> ParsedDockerfile:
         args: dict[str, str] = {}
@@ -303,8 +314,19 @@ def _select(files: ProjectFiles, directory: str, *ignore_files: str) -> list[Sel
     return [one for one in found if one.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
 
 
-def _inputs_digest(inputs: Mapping[str, Any]) -> str:
-    return hashlib.sha256(msgspec.msgpack.encode(inputs, order="deterministic")).hexdigest()
+def _copy_context(files: ProjectFiles, context: list[SelectedFile], parsed: ParsedDockerfile, into: Path) -> None:
+    """Files that the Dockerfile does not read are copied too, for a base image's ONBUILD, but they may change."""
+    into.mkdir()
+    for file in context:
+        try:
+            copy_inputs(files, [file], into)
+        except (InputChanged, FileNotFoundError):
+            if file.kind != stat.S_IFREG or file.path in ContextReads(parsed, context):
+                raise
+
+
+def _only_read(inputs: Mapping[str, Any], reads: ContextReads) -> dict[str, Any]:
+    return {**inputs, "files": [entry for entry in inputs["files"] if entry[0] in reads]}
 
 
 def _completed(config: bytes, start_interval_s: float | None, volumes: set[str]) -> bytes:
