@@ -89,12 +89,12 @@ def _wait_until_lost(run, key):
 
 
 def partition(run, step):
-    """The volume's node reaches only the repository. It goes on writing and backing up after a restore elsewhere."""
+    """The volume's node hears the others, but reaches only the repository. It backs up after a restore elsewhere."""
     bed, model, key = run.bed, run.model, step.subject
     home = model.volumes[key].home
     others = [bed.cluster.address(node) for node in model.members - {home}]
     for address in others:
-        bed.cluster.run(home, "ip", "route", "add", "blackhole", address)
+        bed.cluster.run(home, "ip", "route", "replace", "blackhole", address)
     model.current = model.current - {home}
     _wait_until_lost(run, key)
     restore(run, step)

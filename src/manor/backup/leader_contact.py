@@ -8,7 +8,7 @@ from manor.verwalter.schedule import found_at
 
 
 def is_cut_off() -> bool:
-    """True if verwalter is not running, or has no leader. False if it cannot be asked, as with TLS."""
+    """True if verwalter is not running, or lacks a leader or its schedule. False if it cannot be asked, as with TLS."""
     signer = sign_as_this_machine()
     if signer is None:
         return False
@@ -16,4 +16,5 @@ def is_cut_off() -> bool:
         status = Client("127.0.0.1", signer=signer).get("/v1/status")
     except ClientError as error:
         return isinstance(error.__cause__, ConnectionRefusedError | TimeoutError)
-    return not found_at(status, "leader") or found_at(status, "partition", "majority") is False
+    is_following = found_at(status, "leader") and found_at(status, "schedule_id")
+    return not is_following or found_at(status, "partition", "majority") is False

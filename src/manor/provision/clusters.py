@@ -144,7 +144,7 @@ class Cluster:
     def any_agent(self, port: int = VERWALTER_PORT) -> Client:
         """Return a client for the first node that responds, trying all with a short timeout first.
 
-        A verwalter without a leader may be in the minority of a network partition, so a few others are tried too.
+        A verwalter without a leader, or without its schedule, may be cut off, so a few others are tried too.
         """
         failures: list[str] = []
         leaderless: list[Client] = []
@@ -155,7 +155,7 @@ class Cluster:
                 try:
                     path = "/v1/status" if is_quick and port == VERWALTER_PORT else "/v1/health"
                     status = (replace(client, answer_within_s=QUICK_S) if is_quick else client).get(path)
-                    if isinstance(status, dict) and status.get("leader", "") is None:
+                    if isinstance(status, dict) and None in (status.get("leader", ""), status.get("schedule_id", "")):
                         leaderless.append(client)
                         if len(leaderless) < LEADERLESS_MAX:
                             continue

@@ -1,0 +1,96 @@
+"""A node's backups follow the identity of its volumes, and its own name in the cluster."""
+
+import json
+import os
+import socket
+from functools import partial
+
+import msgspec
+import pytest
+
+from manor.backup import daemon, leader_contact, on_node, take
+from manor.backup import node as node_module
+from manor.backup.protocol import Request
+from manor.http.client import Client
+from manor.provision.clusters import Cluster, Host
+from manor.verwalter.backup_status import LATE_AFTER_MS, read_backup_status, report_backups
+from manor.volumes.presence import Label, OutdatedCopy, write_label
+from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
+
+FOLLOWER = {"leader": {"hostname": "b"}, "schedule_id": "80cd", "partition": {"majority": True}}
+
+
+def schedule_pin(on, **fields):
+    pins = {KEY: {"host": on.name, "ts": 1, "exists": True, **fields}}
+    on.schedule_file.write_bytes(msgspec.json.encode({"data": {"state": {"_cluster": {"volumes": pins}}}}))
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_the_backup_of_a_deleted_volume_stays_until_it_is_removed(node):  # noqa: F811
+    schedule_pin(node, id="first")
+    (file := node.target(KEY).path / "rows").write_bytes(os.urandom(1 << 20))
+    take.back_up(node, KEY)
+    file.unlink()
+    schedule_pin(node, id="second", ts=2, oldest_copy=2)
+    daemon.publish_due_times(node)
+    assert report_backups(read_backup_status(node.status_file), [KEY]).newest == {}
+    take.back_up(node, KEY)
+    assert not take.apply_retention(node, KEY)
+
+    full, empty = node.restic().snapshots(KEY)
+    assert [(snapshot.volume_id, snapshot.generation, snapshot.size >> 20) for snapshot in (full, empty)] == [
+        ("first", 1, 1),
+        ("second", 2, 0),
+    ]
+    assert on_node.perform(node, Request(operation="measure", volume=KEY, snapshot=full)).space.needed >> 20 == 1
+    on_node.perform(node, Request(operation="remove", snapshot=full))
+    assert node.restic().snapshots(KEY) == [empty]
+
+    write_label(file.parent, Label(id="first", generation=1))
+    with pytest.raises(OutdatedCopy):
+        take.back_up(node, KEY)
+
+
+@pytest.mark.parametrize("lack", [{}, {"leader": None}, {"schedule_id": None}, "stopped"])
+def test_a_node_that_is_cut_off_deletes_no_backup(tmp_path, monkeypatch, lack):
+    own, expired = make_node(tmp_path), []
+    configure(own, "old")
+    schedule_pin(own)
+    own.update_status(KEY, last_attempt=2**62, retention_retry=1)
+    monkeypatch.setattr(daemon, "expire_backups", lambda _, keys: expired.extend(keys))
+    monkeypatch.setattr(leader_contact, "sign_as_this_machine", lambda: lambda *_: "signature")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(leader_contact, "Client", partial(Client, default_port=closed.getsockname()[1]))
+        if lack != "stopped":
+            monkeypatch.setattr(Client, "get", lambda *_: FOLLOWER | lack)
+        daemon.take_due_backups(own)
+    assert expired == ([] if lack else [KEY])
+
+
+def test_commands_pass_over_a_node_that_hears_the_leader_but_lacks_its_schedule(monkeypatch):
+    statuses = {"a": FOLLOWER | {"schedule_id": None}, "b": FOLLOWER}
+    monkeypatch.setattr(Cluster, "agent", lambda _, host, port: Client(host.name))
+    monkeypatch.setattr(Client, "get", lambda client, _: statuses[client.url])
+    hosts = tuple(Host(login=name, name=name, address=name) for name in statuses)
+    cluster = Cluster.of_host("a")
+    cluster.file.hosts = hosts
+    assert cluster.any_agent().url == "b"
+
+
+def test_a_renamed_machine_keeps_its_name_in_the_cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_module, "_STORAGE", tmp_path)
+    (tmp_path / "volumes.json").write_text(json.dumps({"node": "its-first-name"}))
+    assert node_module.Node().name == "its-first-name"
+
+
+def test_no_backup_is_expected_from_before_they_were_enabled(tmp_path):
+    own = make_node(tmp_path)
+    configure(own, "old")
+    daemon.publish_due_times(own)
+    assert read_backup_status(own.status_file).expected_since == 0
+    os.utime(own.config_file, (1, 1))
+    daemon.publish_due_times(own)
+    age = node_module.now_ms() - read_backup_status(own.status_file).expected_since
+    assert LATE_AFTER_MS <= age < LATE_AFTER_MS + 26 * 3_600_000
