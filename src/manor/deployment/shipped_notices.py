@@ -10,7 +10,6 @@ import math
 import os
 import time
 from collections.abc import Collection, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -82,6 +81,8 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
         nodes = (agent.get("/v1/roles").get(name) or {}).get("nodes") or ()
     except ClientError as error:  # the deployment itself has succeeded
         return [f"{name}: warning: cannot tell whether shipped files were skipped ({error}); see `manor logs`"]
+    from concurrent.futures import ThreadPoolExecutor  # an unchanged deployment does without it
+
     preload_msgspec_types()
     with ThreadPoolExecutor(_NODES_AT_ONCE) as pool:
         notices = [f"{name}: {visible(line)}" for lines in pool.map(fetch, nodes) for line in lines]

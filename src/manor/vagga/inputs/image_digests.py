@@ -15,7 +15,6 @@ import msgspec
 
 from manor.config.units import Pattern
 from manor.kernel.files import write_whole
-from manor.vagga.image_store.oci_layout import host_architecture
 
 PULLED_FILE: Final = "pulled.json"
 DIGEST_FILE: Final = "registry-digest"  # in an image that Docker exported, whose manifest is not the registry's
@@ -40,8 +39,14 @@ class PulledImage(msgspec.Struct, frozen=True, order=True, kw_only=True):
         return self.reference.removeprefix("docker://")
 
 
+def _or_this_machine(architecture: str | None) -> str:
+    from manor.vagga.image_store.oci_layout import host_architecture  # an unchanged deployment does without the store
+
+    return architecture or host_architecture()
+
+
 def find_pin(pins: Iterable[PulledImage], reference: str, architecture: str | None) -> PulledImage | None:
-    return next((pin for pin in pins if pin.key == (reference, architecture or host_architecture())), None)
+    return next((pin for pin in pins if pin.key == (reference, _or_this_machine(architecture))), None)
 
 
 def image_id(directory: Path) -> str | None:
@@ -62,7 +67,7 @@ def describe_pull(directory: Path, reference: str, architecture: str | None) -> 
         digest = (directory / DIGEST_FILE).read_text()
     else:
         return None
-    return PulledImage(reference=reference, architecture=architecture or host_architecture(), id=id, digest=digest)
+    return PulledImage(reference=reference, architecture=_or_this_machine(architecture), id=id, digest=digest)
 
 
 def read_pulled(directory: Path) -> list[PulledImage]:
