@@ -13,7 +13,7 @@ from manor.demo.wait import wait_until
 from manor.http.client import NotAuthorised
 from manor.ports import VERWALTER_PORT
 from tests.compose.deployment import Deployer
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -78,7 +78,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
     shutil.copy(shutil.which("busybox"), project)
     (project / "Dockerfile").write_text(DOCKERFILE)
     (project / "compose.yaml").write_text(COMPOSE)
-    with machines(2) as cluster:
+    with installed_machines(2) as cluster:
         old, new = cluster.names
         user = Deployer(cluster, tmp_path / "old", None)
 

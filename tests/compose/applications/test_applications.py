@@ -12,7 +12,7 @@ import pytest
 from manor.demo.wait import wait_until
 from tests.compose.applications.images import docker_hub, publish_images
 from tests.compose.deployment import Deployer
-from tests.demo.machines import machines
+from tests.demo.snapshot import installed_machines
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1500)]
 
@@ -24,7 +24,7 @@ def user(tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
     with docker_hub(home) as registry, ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
         published = pool.submit(publish_images, home, registry)
-        with machines(3) as cluster:
+        with installed_machines(3) as cluster:
             deployer = Deployer(cluster, home, trust=None)
             deployer.manor(home, "setup", *cluster.names)
             published.result()
