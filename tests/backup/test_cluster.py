@@ -126,6 +126,10 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch):
         assert note == "first"
         assert int(restored_rows) >= rows
 
+        manor("volumes", "save", "shop/data", str(tmp_path / "saved.tar.gz"))
+        assert in_db("cat /data/note") == "first"  # it runs again when the command returns
+        assert "saved.tar.gz" in manor("backup", "list", "shop")
+
         # An archive without a top directory leaves the volume's owner alone, and `load` waits for the service.
         subprocess.run(["tar", "-czf", tmp_path / "empty.tar.gz", "-T", "/dev/null"], check=True)
         manor("volumes", "load", "shop/data", str(tmp_path / "empty.tar.gz"))

@@ -1,5 +1,7 @@
 """Moves and loads as a command carries them out for older nodes, with the real scheduler, rsync and tar."""
 
+import contextlib
+import gzip
 import itertools
 import os
 import random
@@ -211,3 +213,15 @@ def test_load_takes_a_directory_here_or_on_a_node_and_a_missing_one_changes_noth
     nodes.activate(KEY, "n1")
     assert_odd_files(nodes.data("n1"))
     assert_odd_files(source)
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"select 1;", b"select 1;" * 999, bytes(2048) + b"disk", bytes(10240)], ids=len
+)
+def test_a_compressed_file_is_loaded_only_if_it_is_an_archive(tmp_path, content):
+    (file := tmp_path / "dump.gz").write_bytes(gzip.compress(content))
+    uploads = []
+    transfer = SimpleNamespace(say=print, on_node=lambda *words, **_: uploads.append(words))
+    with contextlib.suppress(ManorError):
+        stage(transfer, KEY, "n1", file)
+    assert bool(uploads) == (content == bytes(10240))  # an archive without files

@@ -6,7 +6,9 @@ import os
 import re
 import shlex
 import subprocess
+import tarfile
 import tempfile
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -40,11 +42,23 @@ def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
 
 def _upload_archive(transfer: Transfer, key: str, node: str, file: Path) -> None:
     with file.open("rb") as archive:
-        head = os.pread(archive.fileno(), 512, 0)
-        gzip = head.startswith(b"\x1f\x8b")
-        if not gzip and head[257:262] != b"ustar":
+        gzip = os.pread(archive.fileno(), 2, 0) == b"\x1f\x8b"
+        if not _is_tar(file, gzip=gzip):
             raise ManorError(f"{file} is not a tar or tar.gz; restore a dump with the database's own client")
         transfer.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+
+
+def _is_tar(file: Path, *, gzip: bool) -> bool:
+    """tar itself takes a file that is shorter than a header, or begins with zeros, for an empty archive."""
+    try:
+        with tarfile.open(file, "r:gz" if gzip else "r:") as archive:
+            if next(iter(archive), None) is not None:
+                return True
+            assert archive.fileobj is not None
+            rest = archive.fileobj.read(tarfile.RECORDSIZE)
+    except (tarfile.TarError, EOFError, zlib.error):
+        return False
+    return gzip and len(rest) < tarfile.RECORDSIZE and not any(rest)
 
 
 def _pipe(transfer: Transfer, key: str, node: str, pack: Sequence[str], shown: str) -> None:

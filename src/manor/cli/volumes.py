@@ -68,6 +68,17 @@ class Volumes:
             )
         return volume.node
 
+    def _working_users(self, volume: VolumeInfo) -> list[str]:
+        view = ClusterView.fetch(self._transfer.agent)
+        return [user for user in volume.users if not _is_failing(view, user)]
+
+    def _await_users(self, users: list[str]) -> None:
+        """Only warns: a service may be waiting for another volume that is yet to be loaded."""
+        try:
+            wait_until_ready(self._transfer.agent, users)
+        except ManorError as error:
+            self._transfer.say(f"warning: {error}")
+
     def show(self, options: argparse.Namespace) -> None:
         def measure(volume: VolumeInfo) -> VolumeInfo:
             with contextlib.suppress(ManorError, IndexError):  # its node is down, or the login is not root's
@@ -125,6 +136,7 @@ class Volumes:
             self._last_backup(volume) if options.last_backup else self._source(volume, archive=options.archive)
         )
         path = options.file or Path(f"{volume.name}/{name}".replace("/", "-"))
+        stopped = [] if words else self._working_users(volume)
         with _new_file(path) as output:
             if words:
                 run_on(node, transfer.remote(node).command(shlex.join(words)), stdout=output)
@@ -134,6 +146,7 @@ class Volumes:
             place = f"{socket.gethostname()}:{path.name}"
             with contextlib.suppress(ManorError):  # an older leader keeps no such record
                 transfer.act("note_volume_save", volume.name, place=place, size=str(path.stat().st_size))
+        self._await_users(stopped)
         print(path)
 
     def _last_backup(self, volume: VolumeInfo) -> tuple[str, list[str], str]:
@@ -168,17 +181,13 @@ class Volumes:
             transfer.act("check_volume_move", volume.name, node=node)
         stage(transfer, volume.name, node, options.file)
         transfer.activate(volume.name, node)
-        try:
-            wait_until_ready(transfer.agent, volume.users)
-        except ManorError as error:
-            transfer.say(f"warning: {error}")
+        self._await_users(volume.users)
         print(f"{volume.name} is loaded on {node}")
 
     def move(self, options: argparse.Namespace) -> None:
         volume = self._find(options.name)
         self._live_node(volume)
-        view = ClusterView.fetch(self._transfer.agent)
-        working = [user for user in volume.users if not _is_failing(view, user)]
+        working = self._working_users(volume)
         self._transfer.move(volume.name, options.node)
         wait_until_ready(self._transfer.agent, working)
         print(f"{volume.name} is on {options.node}")
@@ -194,6 +203,7 @@ class Volumes:
         if not options.yes:
             confirm(refusal="nothing was changed; accept this with --yes")
         print(self._transfer.act("promote_volume", volume.name, node=options.node))
+        self._await_users(volume.users)
 
     def remove(self, options: argparse.Namespace) -> None:
         volume = self._find(options.name)
