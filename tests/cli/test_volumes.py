@@ -17,6 +17,7 @@ import pytest
 from manor.backup.volume_mount import mount_privately
 from manor.cli.volume_sources import stage
 from manor.cli.volume_transfer import ON_NODE, Transfer
+from manor.cli.volumes import Volumes
 from manor.config.errors import ManorError
 from manor.verwalter.volume_files import Volume
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
@@ -225,3 +226,17 @@ def test_a_compressed_file_is_loaded_only_if_it_is_an_archive(tmp_path, content)
     with contextlib.suppress(ManorError):
         stage(transfer, KEY, "n1", file)
     assert bool(uploads) == (content == bytes(10240))  # an archive without files
+
+
+@pytest.mark.parametrize(("command", "cause"), [("false", "failed"), ("true", "gave no data")])
+def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, command, cause):
+    pins = {KEY: {"host": "n1", "ts": 1}}
+    role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": []}}}
+    transfer = SimpleNamespace(
+        schedule=lambda: {"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}},
+        agent=SimpleNamespace(get=lambda _: {}),
+        remote=lambda _: SimpleNamespace(command=lambda _: [command]),
+    )
+    with pytest.raises(ManorError, match=f"nothing was saved.*backup command {cause}"):
+        Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=tmp_path / "dump"))
+    assert not os.listdir(tmp_path)

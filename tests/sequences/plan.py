@@ -228,7 +228,7 @@ def _backup_steps(model, who):
     for key, volume in model.volumes.items():
         if model.is_available(key):
             yield Step("back_up_off_site", who, subject=key)
-        if volume.saved_rows is None:
+        if volume.saved_rows is None or not model.database_of(key):  # only its service can load a dump
             continue
         if model.is_available(key):
             yield Step("restore_backup", who, subject=key)

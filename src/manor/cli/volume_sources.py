@@ -17,7 +17,7 @@ from manor.cli.volume_transfer import ON_NODE, Transfer, run_on
 from manor.config.errors import ManorError
 
 _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
-_REMEDY: Final = "nothing was loaded; stop what writes there, and check that the directory is readable"
+_REMEDY: Final = "nothing was loaded; check that the directory exists and is readable, and that nothing writes there"
 
 
 def stage(transfer: Transfer, key: str, node: str, source: Path) -> None:
@@ -45,7 +45,10 @@ def _upload_archive(transfer: Transfer, key: str, node: str, file: Path) -> None
         gzip = os.pread(archive.fileno(), 2, 0) == b"\x1f\x8b"
         if not _is_tar(file, gzip=gzip):
             raise ManorError(f"{file} is not a tar or tar.gz; restore a dump with the database's own client")
-        transfer.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+        try:
+            transfer.on_node(node, "extract-gzip" if gzip else "extract", key, stdin=archive)
+        except ManorError as error:
+            raise ManorError(f"cannot unpack {file}: {error}; nothing was loaded") from error
 
 
 def _is_tar(file: Path, *, gzip: bool) -> bool:

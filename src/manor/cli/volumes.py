@@ -139,7 +139,9 @@ class Volumes:
         stopped = [] if words else self._working_users(volume)
         with _new_file(path) as output:
             if words:
-                run_on(node, transfer.remote(node).command(shlex.join(words)), stdout=output)
+                self._download(
+                    node, words, output, "the stored backup" if options.last_backup else "its backup command"
+                )
             else:
                 transfer.save(volume.name, node, output)
         if not options.last_backup:
@@ -148,6 +150,14 @@ class Volumes:
                 transfer.act("note_volume_save", volume.name, place=place, size=str(path.stat().st_size))
         self._await_users(stopped)
         print(path)
+
+    def _download(self, node: str, words: list[str], output: IO[bytes], origin: str) -> None:
+        try:
+            run_on(node, self._transfer.remote(node).command(shlex.join(words)), stdout=output)
+        except ManorError as error:
+            raise ManorError(f"nothing was saved, because reading from {origin} failed: {error}") from error
+        if not os.fstat(output.fileno()).st_size:
+            raise ManorError(f"nothing was saved, because {origin} gave no data")
 
     def _last_backup(self, volume: VolumeInfo) -> tuple[str, list[str], str]:
         for backup in volume.backups:
