@@ -9,6 +9,7 @@ import pytest
 
 from manor.demo.wait import wait_until
 from manor.packaging.deb import build_package
+from manor.volumes.operation import read_operations
 from tests.backup.test_cluster import sftp_repository
 from tests.system import releases
 from tests.system.test_upgrade_compose import deployed_by, upgrade_without_a_restart
@@ -19,7 +20,6 @@ pytestmark = [
     pytest.mark.system,
     pytest.mark.timeout(2400),
 ]
-BY_THE_NODES = "the nodes carry this out"
 
 
 def test_moves_and_restores_work_before_during_and_after_an_upgrade(tmp_path):
@@ -28,6 +28,10 @@ def test_moves_and_restores_work_before_during_and_after_an_upgrade(tmp_path):
 
         def in_db(script):
             return wiki.manor("exec", "db", "sh", "-c", script).strip()
+
+        def operations():
+            schedule = json.loads(cluster.file("node1", "/var/lib/verwalter/schedule.json").read_text())["data"]
+            return {operation.reason for operation in read_operations(schedule).values()}
 
         def are_both_ready():
             with contextlib.suppress(ValueError):
@@ -47,17 +51,19 @@ def test_moves_and_restores_work_before_during_and_after_an_upgrade(tmp_path):
         cluster.run(new, "dpkg", "--install", "/root/manor.deb", timeout_s=600)
         wait_until("the reports of both", are_both_ready, within_s=180)
         for node in (new, old):
-            assert BY_THE_NODES not in wiki.manor("volumes", "move", "data", node)
+            wiki.manor("volumes", "move", "data", node)
             in_db(f"echo {node} > /data/note")
             wiki.manor("backup", "now", "wiki/data")
         in_db("echo mistake > /data/note")
         wiki.manor("backup", "restore", "wiki/data")
         assert in_db("echo one > /declared/words; busybox cat /data/note") == old
+        assert not operations()
 
         upgrade_without_a_restart(wiki, tmp_path)
         assert "wiki/data" in json.loads(cluster.file(old, "/var/lib/verwalter/volumes.json").read_text())["existing"]
-        assert BY_THE_NODES in wiki.manor("volumes", "move", "data", new)
-        assert BY_THE_NODES in wiki.manor("backup", "restore", "wiki/data", "--snapshot", first["id"])
+        wiki.manor("volumes", "move", "data", new)
+        wiki.manor("backup", "restore", "wiki/data", "--snapshot", first["id"])
         assert in_db("busybox cat /data/note") == "old"
+        assert operations() == {f"a move to {new}", "a restore"}
         wiki.old_manor("backup", "restore", "wiki/data")
         assert in_db("busybox cat /data/note") == old
