@@ -406,3 +406,17 @@ def test_a_move_is_refused_while_a_third_node_has_a_stale_copy(play, disks):
     assert volume_action(play, "check_volume_move", node="n1")["ok"]
     disks["n3"].add("data")
     assert "n3 has a stale copy" in volume_action(play, "check_volume_move", node="n1")["error"]
+
+
+@pytest.mark.parametrize("instances", [1, {"per-node": 1}])
+def test_the_fix_of_a_database_that_never_started_is_not_complete_while_the_old_one_stops(instances):
+    play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 1}}")
+    play._versions["broken"] = NewVersion(role="site", name="", like="", broken=True)
+    declaration = {"daemons": {"db": {"volumes": ["data"], "instances": instances}}}
+    play.runtime["site"] = {"v1": {"daemons": {"db": {"image": "broken"}}, "role": declaration}}
+    after(play, 1)
+    play.runtime["site"]["v2"] = {"daemons": {"db": {"image": "db.2"}}, "role": declaration}
+    answer_to(play, role="site", action="start_update", version="v2")
+    assert not database(play)
+    assert play.schedule["roles"]["site"].get("waits_for") == "the old db to stop"
+    assert settle(play).ready == {"site/db": 1}

@@ -119,6 +119,9 @@ class Allocator:
             request = self._request(this, key, daemon, pacing.counts(this, key))
             moving = {slot: this.placed(key, slot) for slot in before}
             placed = self._place_counted(this, key, request, moving)
+        is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < this.total(key)
+        if is_held_back and state.update is None:  # or it would look complete, with none of none ready
+            this.waits_for = this.waits_for or f"the old {key} to stop"
         for slot, counts in kept.items():
             for host, count in counts.items():
                 placed.slots.setdefault(slot, {})[host] = count
