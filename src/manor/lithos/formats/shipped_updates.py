@@ -37,7 +37,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
             subject = "the directory" if path == "." else f"`{path}`"
             yield f"{subject} is not updated, because it is a database; if the service only reads it, mount it `:ro`"
         for path in self.conflicts:
-            yield f"`{path}` is not updated, because the service has changed it"
+            yield f"`{path}` is not updated, because the service or a restore has changed it; `manor cp` replaces it"
         if self.unlisted:
             yield f"{self.unlisted} more files are not updated"
 
