@@ -219,3 +219,10 @@ def test_a_shipped_directory_is_restored_where_its_service_runs():
     cluster = facts([taken(2)], {})
     cluster.inventory.unwritten[DATA] = {"b"}
     assert steps(cluster) == {DATA: ("a2", "b")}
+
+
+def test_a_time_between_two_backups_of_one_night_gets_a_warning():
+    snapshots = [taken(2), taken(3, volume=CACHE), taken(26), taken(27, volume=CACHE)]
+    cluster = facts(snapshots, {DATA: pin(), CACHE: pin()})
+    assert "`--at 1970-01-02T03:00:00Z` is closer" in plan(cluster, at=26 * HOUR).warnings[0]
+    assert plan(cluster, at=25 * HOUR).warnings == plan(cluster, at=27 * HOUR).warnings == []

@@ -240,3 +240,11 @@ def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, co
     with pytest.raises(ManorError, match=f"nothing was saved.*backup command {cause}"):
         Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=tmp_path / "dump"))
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize(("staged", "shown"), [("", "nothing"), ("data/rows", "'data'"), ("rows", "")])
+def test_an_empty_source_or_one_of_the_wrong_level_is_noticed(tmp_path, staged, shown):
+    volume = Volume(tmp_path / "data")
+    (volume.path / "rows").mkdir(parents=True)
+    (volume.hidden(".incoming") / "data" / staged).mkdir(parents=True)
+    assert volume.staged_surprise() == (shown and f"its top directory has {shown}, and the volume's has 'rows'")

@@ -103,7 +103,21 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
             source = snapshot.volume.partition("/")[0]
             plan.warnings.append(f"database users in the backup come into {key} with the passwords of {source}")
+    if request.at is not None and (warning := _split_run(list(filter(None, chosen.values())), snapshots)):
+        plan.warnings.append(warning)
     return plan
+
+
+def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str | None:
+    """Volumes are backed up one after the other, so a time can fall between two backups that belong together."""
+    latest = max((snapshot.time for snapshot in chosen), default=0)
+    for own in chosen:
+        times = (other.time for other in snapshots if (other.volume, other.cluster) == (own.volume, own.cluster))
+        following = min((time for time in times if time > latest), default=None)
+        if following is not None and following - latest < latest - own.time:
+            gap = span_ms(latest - own.time)
+            return f"the backup of {own.volume} is {gap} older than another; `--at {format_time(following)}` is closer"
+    return None
 
 
 def _matching_snapshots(request: RestoreRequest, facts: ClusterFacts) -> list[Snapshot]:

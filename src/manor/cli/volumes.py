@@ -190,6 +190,13 @@ class Volumes:
                 raise ManorError(f"{volume.name} is on {volume.node}, which is alive; leave out --node, or use `move`")
             transfer.act("check_volume_move", volume.name, node=node)
         stage(transfer, volume.name, node, options.file)
+        surprise = ""
+        with contextlib.suppress(ManorError):  # an older node
+            surprise = transfer.on_node(node, "staged-surprise", volume.name)
+        if surprise:
+            transfer.say(f"warning: {options.file} may be the wrong source: {surprise}")
+            if not getattr(options, "yes", True):
+                confirm(refusal=None)
         transfer.activate(volume.name, node)
         self._await_users(volume.users)
         print(f"{volume.name} is loaded on {node}")
@@ -309,6 +316,7 @@ def _load_arguments(parser: Parser) -> None:
     text = "a directory, NODE:/DIRECTORY, or a tar or tar.gz of the volume's top directory"
     parser.add_argument("file", metavar="SOURCE", type=Path, help=text)
     parser.add_argument("--node", help="restore it on this node, because its own is dead")
+    parser.add_argument("--yes", action="store_true", help="do not ask if the source looks unlike the volume")
 
 
 def _move_arguments(parser: Parser) -> None:

@@ -123,6 +123,15 @@ class Volume:
         done = subprocess.run(find, capture_output=True)
         return "some" if done.stdout or done.returncode else "none"
 
+    def staged_surprise(self) -> str:
+        """Describe staged content that has nothing in common with the volume, as an archive of the wrong directory."""
+        present = sorted(os.listdir(self.path)) if self.path.exists() else []
+        staged = sorted(os.listdir(self.hidden(".incoming") / "data"))
+        if not present or not set(present).isdisjoint(staged):
+            return ""
+        new, old = (", ".join(map(ascii, names[:3])) for names in (staged, present))
+        return f"its top directory has {new or 'nothing'}, and the volume's has {old}"
+
     def send(self, *, final: bool, in_place: bool = False) -> None:
         """Run rsync against the `receive` at the other end of standard input and output.
 
@@ -273,6 +282,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "send-final": lambda volume: volume.send(final=True),
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),
         "staged-links": Volume.staged_links,
+        "staged-surprise": Volume.staged_surprise,
         "receive": lambda volume: volume.receive(options.id),
         "extract": lambda volume: volume.extract(options.id, gzip=False),
         "extract-gzip": lambda volume: volume.extract(options.id, gzip=True),
