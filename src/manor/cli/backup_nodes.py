@@ -70,7 +70,12 @@ class BackupNodes:
 
     def list_all(self, name: str | None, *, stored_only: bool = False, on_all_nodes: bool = False) -> Response:
         """Off-site and stored backups. Of a file's two copies, that on the volume's own node comes first."""
-        listing = Response() if stored_only else self.list_snapshots()
+        try:
+            listing = Response() if stored_only else self.list_snapshots()
+        except BackupFailed as error:
+            raise BackupFailed(
+                error.cause, f"{error}; `list` and `restore` need no repository with --stored"
+            ) from error
         snapshots = [snapshot for snapshot in listing.snapshots if is_selected(snapshot.volume, name)]
         pins = {key: pin for key, pin in self.transfer.pins().items() if is_selected(key, name)}
         has_deleted = any(snapshot.volume not in pins for snapshot in snapshots)

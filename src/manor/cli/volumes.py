@@ -111,7 +111,10 @@ class Volumes:
 
     def wait(self, options: argparse.Namespace) -> None:
         id, _ = self._operation_of(options.name)
-        print(describe(self._transfer.operations.follow(id)))
+        operation = self._transfer.operations.follow(id)
+        users = {user for key in operation.volumes if key in self._all for user in self._all[key].users}
+        wait_until_ready(self._transfer.agent, sorted(users))
+        print(describe(operation))
 
     def cancel(self, options: argparse.Namespace) -> None:
         id, operation = self._operation_of(options.name)

@@ -41,4 +41,7 @@ def require_space(node: str, spaces: Sequence[Space]) -> None:
 
 
 def format_size(size: int | None) -> str:
-    return "-" if size is None else f"{size / 2**20:,.1f} MiB"
+    """Only what is empty is shown as 0.0."""
+    if size is None:
+        return "-"
+    return f"{max(size / 2**20, 0.1) if size else 0:,.1f} MiB"
