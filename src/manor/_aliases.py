@@ -513,6 +513,7 @@ NAMES: Final[dict[str, str]] = {
     "verwalter.api.actions:Acting": "ActionHandlers",
     "verwalter.api.actions:NOBODY": "UNNAMED_USERS",
     "verwalter.api.actions:SigningIn": "SessionHandlers",
+    "verwalter.api.actions:require_role_allowed": "verwalter.api.scopes:require_role_allowed",
     "verwalter.api.forwarding:ANSWER_OF_DEAD_S": "DEAD_PEER_GRACE_S",
     "verwalter.api.forwarding:ASKED_ON": "REQUEST_HEADERS",
     "verwalter.api.forwarding:Cantal": "CantalProxy",

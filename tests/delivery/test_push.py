@@ -9,7 +9,7 @@ import pytest
 
 from manor.cli.push import main
 from manor.delivery.manifest import build
-from manor.http.client import Client
+from manor.http.client import Client, NotAuthorised
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
 from tests.verwalter.cluster import ALONE, Cluster, until, with_sandbox
@@ -109,6 +109,12 @@ def test_a_limited_token_delivers_only_to_the_sandboxes_of_its_roles(tmp_path, c
         what = {"sandbox": "site", "name": "app.1", "id": build(image)[0].id}
         for method, path in (("POST", "commit"), ("POST", "spread"), ("PUT", f"objects/site/app.1/{what['id']}")):
             assert agent.ask(method, f"/v1/delivery/{path}", what).status == 403
+        release = b"daemons: {web: {image: app.1, config: /config/web.yaml}}"
+        with pytest.raises(NotAuthorised, match=r"^`bank` is limited to bank\*; this needs .* `--project shop`$"):
+            agent.send("PUT", "/v1/delivery/runtime/shop/v9", release)
+        agent.send("PUT", "/v1/delivery/runtime/bank/v9", release)
+        assert [file.parent.name for file in tmp_path.glob("alpha/etc/runtime/*/v9.yaml")] == ["bank"]
+        assert [agent.ask("GET", f"/v1/delivery/base/{path}").status for path in ("shop", "site/v1")] == [403, 403]
     finally:
         cluster.close()
-    assert "`bank` may not deliver images to the sandbox `site`; add `shop`" in capsys.readouterr().err
+    assert "to the sandbox `site`; this needs a token with `--project shop`" in capsys.readouterr().err

@@ -10,12 +10,13 @@ from functools import partial
 
 import pytest
 
+from manor.http.auth import on_behalf_of
 from manor.http.client import Client, NoConnection
 from manor.kernel.namespaces import in_network_namespace
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
-from manor.trust.tokens import make_token
+from manor.trust.tokens import Identity, make_token
 from tests.cantal.agent_runner import own_network_namespace, wait_until
 
 pytestmark = pytest.mark.system
@@ -28,6 +29,22 @@ ROLES = {"viewer": "v", "operator": "vo", "deployer": "vod", "admin": "voda"}
 # A new route that needs no credentials, or that a viewer may POST to, must be added here deliberately.
 PUBLIC = {"/v1/health", "/v1/whoami", "/v1/login", "/v1/logout", "/-/{check*}", "/v1/cluster-record"}
 READ_ONLY_POSTS = ("/api/v1/", "/cantal/", "/v1/node/query")
+# The only writes that a token limited to projects may make. Each names its project in the path, or in this body.
+PROJECT_WRITES = {
+    "/v1/action": '{"role": "PROJECT", "action": "restart"}',
+    "/v1/render": '{"roles": ["shop", "PROJECT"]}',
+    "/v1/forget_role": '{"role": "PROJECT"}',
+    "/v1/delivery/begin": '{"sandbox": "PROJECT"}',
+    "/v1/delivery/commit": '{"sandbox": "PROJECT"}',
+    "/v1/delivery/spread": '{"sandbox": "PROJECT"}',
+    "/v1/delivery/objects/{sandbox}/{name}/{id}": '{"sandbox": "shop"}',
+    "/v1/delivery/runtime/{role}/{version}": '{"daemons": {}}',
+    "/v1/builds/{project}": "{}",
+    "/v1/builds/{project}/{id}": "{}",
+    "/v1/builds/{project}/{id}/close": "{}",
+    "/v1/builds/{project}/{id}/import": "{}",
+}
+LIMIT = ("shop", "*er")  # the second also matches `_cluster`
 
 
 class Agents:
@@ -36,6 +53,7 @@ class Agents:
     def __init__(self, directory, namespace):
         self.directory, self.namespace = directory, namespace
         made = {role: make_token(role, role) for role in ROLES} | {"expired": make_token("old", "admin", ttl=-60)}
+        made |= {f"shop-{role}": make_token(f"shop-{role}", role, roles_allowed=LIMIT) for role in ROLES}
         self.tokens = {name: token for name, (token, _) in made.items()}
         for name, text in (("key", KEY), ("tokens", "".join(entry for _, entry in made.values()))):
             (directory / name).touch(mode=0o600)
@@ -51,14 +69,26 @@ class Agents:
     def routes(self, agent):
         return [line.split() for line in (self.directory / f"{agent}.routes").read_text().splitlines()]
 
-    def status(self, agent, host, method, path, headers, body=None, source=None):
+    def status(self, *request, **options):
+        with contextlib.suppress(NoConnection):
+            return self.ask(*request, **options).status
+
+    def ask(self, agent, host, method, path, headers, body=None, source=None):
         def dial(*address):
             return in_network_namespace(
                 self.namespace, partial(socket.create_connection, address, 60, (source or host, 0))
             )
 
-        with contextlib.suppress(NoConnection):
-            return Client(f"{host}:{PORTS[agent]}", dial=dial).ask(method, path, body, headers=headers).status
+        return Client(f"{host}:{PORTS[agent]}", dial=dial).ask(method, path, body, headers=headers)
+
+    def limited_credentials(self, agent, role, method, path, body):
+        """Yield the headers of a limited token: sent directly, by a browser, and forwarded by another node."""
+        yield self.bearer(f"shop-{role}")
+        yield {"Cookie": f"manor={self.tokens[f'shop-{role}']}", "Origin": f"http://{LOOPBACK}:{PORTS[agent]}"}
+        user = on_behalf_of(Identity("user", role, LIMIT))
+        keys = ClusterKeys.parse(KEY, "key").purpose(PURPOSES[agent])
+        signed = sign(keys, method=method, path=f"{path}\n{user}", body=body, node_id="n", to=NODE_ID, now=time.time())
+        yield {"Manor-For": user, "Authorization": signed}
 
     def bearer(self, name):
         return {"Authorization": f"Bearer {self.tokens.get(name, 'unknown.token')}"}
@@ -132,10 +162,45 @@ def test_neither_a_viewer_nor_a_foreign_web_page_changes_anything(agents, agent)
                 assert agents.status(agent, LOOPBACK, method, path, {"Probe": "1", **headers}) == 403, pattern
 
 
+@pytest.mark.parametrize("project", ["shop", "mailer", "shop2"])
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("agent", PORTS)
+def test_a_limited_token_changes_only_its_projects(agents, agent, role, project):
+    assert PROJECT_WRITES.keys() <= {pattern for _, pattern, _ in agents.routes("verwalter")}
+    for method, pattern, access in agents.routes(agent):
+        if method == "GET" or pattern in PUBLIC or pattern.startswith(READ_ONLY_POSTS):
+            continue
+        path = re.sub(r"\{.*?\}", "shop", re.sub(r"\{(role|project|sandbox)\}", project, pattern))
+        body = PROJECT_WRITES.get(pattern, "{}").replace("PROJECT", project).encode()
+        missing = missing_right(role, project, pattern, access)
+        for headers in agents.limited_credentials(agent, role, method, path, body):
+            headers |= {"Probe": "1", "Content-Type": "application/json"}
+            response = agents.ask(agent, LOOPBACK, method, path, headers, body)
+            assert response.status == (403 if missing else 200), f"{method} {pattern}"
+            assert not missing or missing in response.problem["error"], f"{method} {pattern}"
+
+
+def missing_right(role, project, pattern, access):
+    if not set(access) & set(ROLES[role]):
+        return {"o": "--role operator", "d": "--role deployer", "a": "--role admin", "c": "cluster key"}[access[0]]
+    if pattern not in PROJECT_WRITES:
+        return "without `--project`"
+    return "--project shop2" if project == "shop2" else None
+
+
+@pytest.mark.parametrize("action", [{"role": "_cluster", "action": "drain_node"}, {"role": ["shop"]}, {}, ["shop"]])
+def test_a_limited_token_does_not_act_on_the_cluster(agents, action):
+    response = agents.ask("verwalter", LOOPBACK, "POST", "/v1/action", agents.bearer("shop-admin"), action)
+    assert response.problem["error"] == (
+        "`shop-admin` is limited to shop, *er; this needs a token for the whole cluster, created without `--project`"
+    )
+
+
 def test_the_proxy_to_cantal_grants_no_extra_rights(agents):
     post = partial(agents.status, "verwalter", EXTERNAL, "POST")
     join = partial(post, "/cantal/v1/join", body={"address": f"{EXTERNAL}:{CANTAL_PORT + 1}"})
     assert post("/cantal/api/v1/query?query=1", agents.bearer("viewer")) == 200
     assert join(agents.bearer("viewer")) == 403
+    assert join(agents.bearer("shop-admin")) == 403
     assert join({"Cookie": f"manor={agents.tokens['admin']}", "Origin": "http://other.example"}) == 403
     wait_until(lambda: join(agents.bearer("operator")) == 200)

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from manor.http.errors import HttpProblem
 from manor.http.limits import FAILING_ADDRESSES_MAX, FAILURES_MAX, FAILURES_WITHIN_S, LOCKED_OUT_S
-from manor.trust.tokens import Identity
+from manor.trust.tokens import CLUSTER, PERMISSIONS, Identity
 
 COOKIE: Final = "manor"
 PARSED_ADDRESSES_MAX: Final = 32  # every request repeats one of a few hosts and client addresses
@@ -101,7 +101,19 @@ def check_permission(identity: Identity | None, access: str) -> None:
         headers = {"WWW-Authenticate": "Bearer"}
         raise HttpProblem(401, "this needs a token; send `Authorization: Bearer TOKEN`", headers=headers)
     if not any(identity.may(permission) for permission in access):
-        raise HttpProblem(403, f"`{identity.name}` has the role {identity.role}, which may not do this")
+        least = next(role for role, permissions in PERMISSIONS.items() if not permissions.isdisjoint(access))
+        needed = "the cluster key, which only nodes have" if least == "node" else f"a token with `--role {least}`"
+        raise HttpProblem(403, f"`{identity.name}` has the role {identity.role}; this needs {needed}")
+
+
+def check_scope(identity: Identity | None, role: str = CLUSTER) -> None:
+    """403 if the token's limit leaves out this project or, by default, what all projects share."""
+    if identity is None or identity.covers(role):
+        return
+    limit = f"`{identity.name}` is limited to {', '.join(identity.projects) or 'no project'}"
+    if role == CLUSTER:
+        raise HttpProblem(403, f"{limit}; this needs a token for the whole cluster, created without `--project`")
+    raise HttpProblem(403, f"{limit}; this needs a token with `--project {role}`")
 
 
 class FailureLimit:

@@ -134,7 +134,7 @@ class Client:
         problem = answer.problem
         text = f"{self.url}{path}: {problem.get('error') or f'{method} returned HTTP status {answer.status}'}"
         if answer.status in (401, 403):
-            raise NotAuthorised(text)
+            raise NotAuthorised(problem.get("error") or text)
         raise Refused(text, answer.status, problem)
 
     def ask(self, method: str, path: str, body: Any = None, *, headers: Mapping[str, str] | None = None) -> Answer:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from manor.http import limits
-from manor.http.access import check_host, check_origin, token_of
+from manor.http.access import check_host, check_origin, check_scope, token_of
 from manor.http.api_style import ApiStyle
 from manor.http.auth import Authenticator, IncomingRequest
 from manor.http.connections import ConnectionLimiter
@@ -146,6 +146,10 @@ class Pipeline:
             self._check_content_type(route)
             await self._read_body(self._limit(route))
         request = self._message(found)
+        if route.scope is not None:
+            route.scope(request)
+        elif changes and route.access != "-":
+            check_scope(request.identity)
         if route.blocking:
             result = await asyncio.to_thread(route.handler, request)
         else:

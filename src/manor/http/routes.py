@@ -30,6 +30,9 @@ class Route:
 
     `access` lists permissions, any of which suffices: (v)iew, (o)perate, (d)eploy, (a)dmin, (c)luster key.
     `-` is public. A blocking handler runs in a thread. `changes` is false for a read-only POST.
+
+    A token that is limited to projects changes something only through a route with a `scope`, which raises
+    HttpProblem if the request reaches beyond them. It runs before the handler, and so before any forwarding.
     """
 
     method: str
@@ -41,6 +44,7 @@ class Route:
     blocking: bool = False
     changes: bool = True
     audited: bool = True  # false: a change that is left out of the audit log
+    scope: Callable[[Request], None] | None = None
 
     def __post_init__(self) -> None:
         assert self.access == "-" or (self.access and set(self.access) <= set("vodac")), self.access

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Final, Literal, TypeAlias
 
@@ -37,6 +38,8 @@ PERMISSIONS: Final[Mapping[str, frozenset[str]]] = {
     "admin": frozenset("voda"),  # every user permission
     "node": frozenset("vc"),  # a request signed with the cluster key; no token has this role
 }
+
+CLUSTER: Final = "_cluster"  # the role of actions on nodes and volumes
 
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 16
@@ -62,6 +65,21 @@ class Identity:
 
     def may(self, permission: str) -> bool:
         return permission in PERMISSIONS[self.role]
+
+    @property
+    def is_limited(self) -> bool:
+        return "*" not in self.roles_allowed
+
+    @property
+    def projects(self) -> tuple[str, ...]:
+        """The patterns of the projects that it may change."""
+        return tuple(pattern for pattern in self.roles_allowed if pattern != CLUSTER)
+
+    def covers(self, role: str) -> bool:
+        """Whether its limit includes a role. A pattern such as `*er` does not include the cluster by accident."""
+        if role == CLUSTER:
+            return not self.is_limited or CLUSTER in self.roles_allowed
+        return any(fnmatchcase(role, pattern) for pattern in self.projects)
 
 
 class TokenEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

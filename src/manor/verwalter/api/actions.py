@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
-from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from manor.http.access import COOKIE, login_cookie, port_cookie_name
@@ -39,7 +38,6 @@ class ActionHandlers:
         document = request.json()
         if not isinstance(document, dict):
             raise HttpProblem(400, 'an action is an object, such as {"role": "site", "action": "restart"}')
-        require_role_allowed(document.get("role"), request)
         who = request.identity.name if request.identity is not None else "anonymous"
         if who not in UNNAMED_USERS:
             document = {**document, "by": who}
@@ -91,6 +89,8 @@ class ActionHandlers:
         if unknown:
             known = ", ".join(sorted(self._deployer.deployed)) or "none"
             raise HttpProblem(404, f"no such role `{unknown[0]}` on this node; there are {known}")
+        if roles is None and request.identity is not None and request.identity.is_limited:
+            roles = list(filter(request.identity.covers, self._deployer.deployed))
         self._deployer.force(roles)
         return Ok()
 
@@ -153,15 +153,6 @@ class ActionHandlers:
         if len(members) < NODES_MAX or has_roles(id):
             return False
         return 1 + sum(one in self._rounds.reports.by_id or has_roles(one) for one in members) > NODES_MAX
-
-
-def require_role_allowed(role: object, request: Request) -> None:
-    """A token may be limited to some of the cluster's roles."""
-    identity = request.identity
-    if identity is None or "*" in identity.roles_allowed:
-        return
-    if not isinstance(role, str) or not any(fnmatchcase(role, pattern) for pattern in identity.roles_allowed):
-        raise HttpProblem(403, f"`{identity.name}` may not act on the role `{role}`")
 
 
 class SessionHandlers:

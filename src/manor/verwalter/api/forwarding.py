@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 import aiohttp
 import msgspec
 
-from manor.http.access import check_origin, check_permission, token_of
+from manor.http.access import check_origin, check_permission, check_scope, token_of
 from manor.http.auth import ON_BEHALF_OF, on_behalf_of
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
@@ -160,6 +160,7 @@ class CantalProxy:
             token, from_cookie = token_of(request.headers)
             check_origin(request.headers.get("Origin"), request.headers.get("Host"), cookie=from_cookie)
             check_permission(request.identity, "o")
+            check_scope(request.identity)
             if token is not None:
                 headers["Authorization"] = f"Bearer {token}"
         suffix = "" if request.format is Format.JSON else f".{request.format.value}"

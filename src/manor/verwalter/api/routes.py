@@ -26,6 +26,7 @@ from manor.verwalter.api.projects import ProjectHandlers
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
 from manor.verwalter.api.schedule_changes import ScheduleChanges
+from manor.verwalter.api.scopes import role_in_body, roles_in_body
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
@@ -102,10 +103,10 @@ def routes(
         Route("GET", "/v1/plan", leader(queries.plan)),
         Route("GET", "/v1/explain/{role}", leader(queries.explain)),
         Route("GET", "/v1/shadow/{name}", leader(queries.shadow)),
-        Route("POST", "/v1/action", leader(actions.action), "o"),
+        Route("POST", "/v1/action", leader(actions.action), "o", scope=role_in_body),
         Route("GET", "/v1/actions", leader(lambda _request: rounds.actions.documents())),
-        Route("POST", "/v1/render", here(actions.render), "o"),
-        Route("POST", "/v1/forget_role", here(actions.forget_role), "o"),
+        Route("POST", "/v1/render", here(actions.render), "o", scope=roles_in_body),
+        Route("POST", "/v1/forget_role", here(actions.forget_role), "o", scope=role_in_body),
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
         Route("POST", "/v1/recover", lambda request: recover(node, request), "a"),

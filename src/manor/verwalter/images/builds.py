@@ -8,6 +8,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -22,8 +23,8 @@ from manor.delivery.upload import wanted_ranges
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.verwalter.api.actions import require_role_allowed
 from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.api.scopes import project_in_path
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
 
 PATH: Final = "/v1/builds/{project}"
@@ -67,12 +68,14 @@ class BuildApi:
     def routes(self, forwarding: Forwarding) -> tuple[Route, ...]:
         """Messages hold source files and credentials, so only the start of a build is in the audit log."""
         here, limit = forwarding.anywhere, protocol.MESSAGE_BYTES_MAX
+        route = partial(Route, access="dc", scope=project_in_path)
+        message = partial(route, "POST", body_bytes_max=limit, json_body=False, audited=False)
         return (
-            Route("GET", PATH, here(self._describe), "dc"),
-            Route("POST", PATH, here(self._open), "dc"),
-            Route("POST", f"{PATH}/{{id}}", here(self._relay), "dc", limit, json_body=False, audited=False),
-            Route("POST", f"{PATH}/{{id}}/close", here(self._close), "dc", audited=False),
-            Route("POST", f"{PATH}/{{id}}/import", here(self._import), "dc", limit, json_body=False, audited=False),
+            route("GET", PATH, here(self._describe)),
+            route("POST", PATH, here(self._open)),
+            message(f"{PATH}/{{id}}", here(self._relay)),
+            route("POST", f"{PATH}/{{id}}/close", here(self._close), audited=False),
+            message(f"{PATH}/{{id}}/import", here(self._import)),
         )
 
     def _describe(self, request: Request) -> Any:
@@ -151,5 +154,4 @@ class BuildApi:
 def _project(request: Request) -> str:
     if not ROLE.fullmatch(project := request.parameters["project"]):
         raise HttpProblem(400, "not a valid project name")
-    require_role_allowed(project, request)
     return project

@@ -9,7 +9,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping
-from fnmatch import fnmatchcase
 from typing import Any, Final, TypeVar
 
 from manor.config.errors import ConfigError, ManorError
@@ -30,8 +29,8 @@ from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.verwalter.api.actions import require_role_allowed
 from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.api.scopes import is_limited, role_in_path
 from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.builds import BuildApi
@@ -66,30 +65,28 @@ class DeliveryApi:
         return (
             *BuildApi(self._store, self._require_sandbox_allowed).routes(forwarding),
             Route("GET", f"{PATH}/formats", here(lambda _request: {"manifest": list(HEADERS)})),
-            Route("POST", f"{PATH}/begin", here(self._begin), "dc", body_bytes_max=BEGIN_BYTES_MAX),
-            Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False),
+            Route("POST", f"{PATH}/begin", here(self._begin), "dc", BEGIN_BYTES_MAX, scope=self._sandbox_scope),
+            Route("PUT", UPLOAD, here(self._upload), "dc", BODY_BYTES_MAX, json_body=False, scope=self._sandbox_scope),
             Route("POST", DOWNLOAD, self._download, "c", BODY_BYTES_MAX),
-            Route("POST", f"{PATH}/commit", here(self._commit), "dc", body_bytes_max=BEGIN_BYTES_MAX),
-            Route("POST", f"{PATH}/spread", here(self._spread), "d"),
+            Route("POST", f"{PATH}/commit", here(self._commit), "dc", BEGIN_BYTES_MAX, scope=self._sandbox_scope),
+            Route("POST", f"{PATH}/spread", here(self._spread), "d", scope=self._sandbox_scope),
             Route("POST", f"{PATH}/fetch", self._fetch, "c"),
             Route("GET", f"{PATH}/manifest/{{id}}", self._manifest, "c"),
             Route("GET", f"{PATH}/times/{{sandbox}}/{{name*}}", self._times, "c"),
             Route("GET", f"{PATH}/status/{{sandbox}}/{{name*}}", leader(self._status)),
-            Route("PUT", RELEASE, self._put_release, "dc", METADATA_BYTES_MAX, json_body=False),
+            Route("PUT", RELEASE, self._put_release, "dc", METADATA_BYTES_MAX, json_body=False, scope=role_in_path),
             Route("GET", f"{PATH}/runtime", self._list_releases, "c"),
             Route("GET", RELEASE, self._get_release, "c"),
-            Route("GET", f"{PATH}/base/{{role}}", self._base, "d"),
-            Route("GET", f"{PATH}/base/{{role}}/{{version}}", self._base, "d"),
+            Route("GET", f"{PATH}/base/{{role}}", self._base, "d", scope=role_in_path),
+            Route("GET", f"{PATH}/base/{{role}}/{{version}}", self._base, "d", scope=role_in_path),
         )
 
     async def _begin(self, request: Request) -> Any:
         sandbox, name, text = _string_fields(request, "sandbox", "name", "manifest")
-        self._require_sandbox_allowed(sandbox, request)
         return await _in_thread(self._store.receiver.begin, sandbox, name, text.encode("ascii", errors="replace"))
 
     async def _upload(self, request: Request) -> Any:
         sandbox, name, id = (request.parameters[key] for key in ("sandbox", "name", "id"))
-        self._require_sandbox_allowed(sandbox, request)
         await _in_thread(self._store.receiver.write, sandbox, name.replace("+", "/"), id, request.body)
         return {"ok": True}
 
@@ -106,21 +103,25 @@ class DeliveryApi:
             raise HttpProblem(429, f"{self._node.identity.hostname} is at its limit of transfers")
         return Response(body=await _in_thread(read_objects, place.image_dir / OBJECTS, request.body))
 
+    def _sandbox_scope(self, request: Request) -> None:
+        if is_limited(request):
+            sandbox = request.parameters.get("sandbox") or _string_fields(request, "sandbox")[0]
+            self._require_sandbox_allowed(sandbox, request)
+
     def _require_sandbox_allowed(self, sandbox: str, request: Request) -> None:
         """A limited token delivers to the sandboxes of its roles. An unused one counts as that of its namesake."""
         token, transport = request.identity, self._node.transport
-        if token is None or "*" in token.roles_allowed:
+        if token is None or not token.is_limited:
             return
         schedule = transport.stable or transport.last_known
         roles = (schedule.data.get("roles") or {}) if schedule is not None else {}
         users = [name for name, role in roles.items() if role.get("sandbox", name) == sandbox] or [sandbox]
-        if not any(fnmatchcase(role, pattern) for role in users for pattern in token.roles_allowed):
+        if not any(map(token.covers, users)):
             text = f"`{token.name}` may not deliver images to the sandbox `{sandbox}`"
-            raise HttpProblem(403, f"{text}; add `{users[0]}` to the token's `roles-allowed`")
+            raise HttpProblem(403, f"{text}; this needs a token with `--project {users[0]}`")
 
     async def _commit(self, request: Request) -> Any:
         sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
-        self._require_sandbox_allowed(sandbox, request)
         if "times" in request.json():
             await _in_thread(self._store.receiver.set_times, sandbox, name, id, *_string_fields(request, "times"))
         await _in_thread(self._store.receiver.commit, sandbox, name, id)
@@ -130,7 +131,6 @@ class DeliveryApi:
     async def _spread(self, request: Request) -> Any:
         """Tell other nodes to fetch an image. Idempotent."""
         sandbox, name, id = _string_fields(request, "sandbox", "name", "id")
-        self._require_sandbox_allowed(sandbox, request)
         wanted = request.json().get("nodes") or []
         if not isinstance(wanted, list) or not all(isinstance(host, str) for host in wanted):
             raise HttpProblem(400, "`nodes` must be a list of host names")
@@ -178,11 +178,6 @@ class DeliveryApi:
         two deployers cannot both get the same version name, even in a network partition.
         """
         role, version = request.parameters["role"], request.parameters["version"]
-        try:
-            require_role_allowed(role, request)
-        except HttpProblem:  # a release that declares its role can start without any action
-            if "role" in await _in_thread(check_metadata, request.body, "release"):
-                raise
         releases, needs_majority = self._store.releases, "majority" in request.query and self._client.keys is not None
         if "compare" in request.query:
             if not await _in_thread(releases.holds, role, version, request.body):
@@ -231,7 +226,6 @@ class DeliveryApi:
 
     async def _base(self, request: Request) -> Any:
         """What a deployer builds a role's next release on: an earlier one, and the key to compare secrets with it."""
-        require_role_allowed(request.parameters["role"], request)
         keys, release = self._node.cluster_keys, {}
         if keys is None:
             raise HttpProblem(503, "this node has no cluster key; run `manor setup`", code="no-key")
