@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import signal
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -240,15 +239,69 @@ def test_a_misspelt_daemon_fails_at_once_and_a_pending_migration_is_not_success(
     assert misspelt.failure == "nothing runs; `wbe` is declared, but version v1 has only `web`"
 
 
-@pytest.mark.parametrize("direction", ["backward", "forward"])
-def test_a_deploy_waits_for_a_rollback_but_not_for_another_update(direction):
-    role = {"version": "v1", "versions": ["v3"], "update": {"from": "v1", "to": "v2", "direction": direction}}
-    responses = [{"ok": False, "error": "busy"}] * 3 + [{"ok": True}]
-    agent = SimpleNamespace(get=lambda _: {"site": role}, send=lambda *_: responses.pop(0))
-    release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, "v3")
-    with pytest.raises(ManorError, match="busy") if direction == "forward" else contextlib.nullcontext():
-        deploy.begin(agent, release, LinesDisplay())
-    assert len(responses) == (3 if direction == "forward" else 0)
+def updating(target, **details):
+    return {"version": "v1", "update": {"from": "v1", "to": target, **details}}
+
+
+class BusyCluster:
+    """Goes to its next state at each look, and refuses to start an update while one runs."""
+
+    def __init__(self, *states):
+        self.states = [None, *states]
+        self.started = []
+
+    def get(self, _path):
+        self.states = self.states[1:] or self.states
+        return {"site": self.states[0]}
+
+    def send(self, _method, _path, action):
+        if "update" in self.states[0]:
+            return {"ok": False, "error": "busy"}
+        self.started.append((self.states[0]["version"], action["version"]))
+        return {"ok": True}
+
+    def deploy(self, version):
+        release = deploy.Release("site", project.ProjectRole(image=""), Path(), "", {}, version)
+        deploy.begin(self, release, LinesDisplay())
+
+
+@pytest.mark.parametrize(
+    ("states", "end"),
+    [
+        ([updating("v2")], "v2"),
+        ([updating("v2")] * 4, "v2"),
+        ([updating("v2"), updating("v2"), {}, updating("v3")], "v3"),
+        ([updating("v2", direction="backward")] * 3, "v1"),
+        ([updating("v2")] * 3 + [updating("v2", direction="backward")] * 3, "v1"),
+    ],
+)
+def test_a_deploy_waits_for_a_running_update_or_rollback(states, end):
+    cluster = BusyCluster(*states, {"version": end})
+    cluster.deploy("v9")
+    assert cluster.started == [(end, "v9")]
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [
+        (updating("v2", paused=True), "v2 is paused"),
+        (updating("v2", overdue="db"), "v2 does not finish"),
+        (updating("v10"), "replace the newer v10"),
+        ({"version": "v10"}, "replace the newer v10"),
+        ({"version": None}, "was removed"),
+    ],
+)
+def test_a_deploy_stops_waiting_when_that_would_not_help(state, reason):
+    cluster = BusyCluster(updating("v2"), updating("v2"), state, {"version": "v2"})
+    with pytest.raises(DeployFailed, match=f"v9 was not started, because .*{reason}"):
+        cluster.deploy("v9")
+    assert cluster.started == []
+
+
+def test_the_wait_for_an_update_is_limited(monkeypatch):
+    monkeypatch.setattr(updates, "UPDATE_WITHIN_S", 0.0)
+    with pytest.raises(DeployFailed, match="v2 does not finish"):
+        BusyCluster(updating("v2")).deploy("v9")
 
 
 def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():

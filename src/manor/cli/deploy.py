@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from manor.delivery.progress import Display, QuietDisplay, end_rows, show_step
 from manor.deployment.build_images import build_roles, needs_node
 from manor.deployment.cached_reads import CachedReads
 from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.published_routes import check_routes, describe_ports, is_in_roles_file, site_urls
 from manor.deployment.release import DeployFailed, Release, declare_role, release_of
@@ -75,7 +77,8 @@ def _run(context: Context) -> int:
 def deploy(options: argparse.Namespace, display: Display) -> int:
     found = find_project(Path.cwd())
     if found is None or not found[1].roles or options.file:
-        return _deploy_compose(options, options.cluster or (found and found[1].cluster), display)
+        with ExitStack() as lock:
+            return _deploy_compose(options, options.cluster or (found and found[1].cluster), display, lock)
     directory, project = found
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
@@ -102,7 +105,7 @@ def _safeguard(options: argparse.Namespace, reads: CachedReads, directory: Path,
     return Safeguard(reads, directory, choose_reaction(strict=given.get("strict", False), may_ask=may_ask), display)
 
 
-def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display) -> int:
+def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, display: Display, lock: ExitStack) -> int:
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         options.pull = options.roles.pop(0) == "always"
     try:
@@ -125,6 +128,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
         raise
     if options.rollback:
         return _roll_back_all(options, cluster, agent, [compose.name], display)
+    lock.enter_context(lock_generated_files(compose.root, display))
     reads = CachedReads(agent)
     present = reads.get("/v1/roles").get(compose.name) or {}
     role = compose.prepare(reads, present, destination(present), display)
@@ -141,7 +145,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
             release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display)
             release.deliver_images = on_node.deliver
             safeguard.check_releases([release])
-            return _roll_out(options, cluster, reads, [release], display)
+            return _roll_out(options, cluster, reads, [release], display, unlock=lock.close)
 
     def build_here() -> ProjectRole:
         build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file)
@@ -149,7 +153,7 @@ def _deploy_compose(options: argparse.Namespace, cluster_name: str | None, displ
 
     releases = [compose.build_release(build_here, display)]
     safeguard.check_releases(releases)
-    return _roll_out(options, cluster, reads, releases, display)
+    return _roll_out(options, cluster, reads, releases, display, unlock=lock.close)
 
 
 def _roll_back_all(
@@ -168,8 +172,14 @@ def _follow(
 
 
 def _roll_out(
-    options: argparse.Namespace, cluster: Cluster, reads: CachedReads, releases: list[Release], display: Display
+    options: argparse.Namespace,
+    cluster: Cluster,
+    reads: CachedReads,
+    releases: list[Release],
+    display: Display,
+    unlock: Callable[[], None] = lambda: None,
 ) -> int:
+    """`unlock` is called once the built images are no longer needed, before any wait for the cluster."""
     agent, present = reads.agent, reads.get("/v1/roles")
     for one in releases:
         declare_role(reads, one, present.get(one.name) or {}, display)
@@ -180,6 +190,7 @@ def _roll_out(
             display.say(warning)
     changed = [one for one in releases if differs(agent, one, present.get(one.name) or {})]
     if not changed:
+        unlock()
         names = [one.name for one in releases if not options.dry_run]
         running = {name: target for name in names if (target := update_target(present.get(name) or {})) is not None}
         if running:
@@ -196,7 +207,11 @@ def _roll_out(
             for line in describe_changes(agent, one, destination(present.get(one.name) or {}), counts):
                 display.say(f"{one.name}: {line}")
         return 0
-    _start_updates(options, cluster, agent, changed, present, display)
+    _deliver(options, cluster, agent, changed, present, display)
+    unlock()
+    for release in changed:
+        show_step(display, release.name, f"deploying {release.version}")
+        begin(agent, release, display)
     status = _follow(options, cluster, agent, {one.name: one.version for one in changed}, display)
     _report_shipped_files(options, agent, changed, display)
     for one in (one for one in changed if not is_in_roles_file(present.get(one.name) or {})):
@@ -228,7 +243,7 @@ def _report_unchanged(roles: Mapping[str, Any], display: Display) -> None:
             display.say(f"warning: {name} has only {ready} of {wanted} instances ready; see `manor status`")
 
 
-def _start_updates(
+def _deliver(
     options: argparse.Namespace,
     cluster: Cluster,
     agent: Client,
@@ -249,9 +264,6 @@ def _start_updates(
         one.version = version
         show_step(display, one.name, "uploading")
     deliver_all(cluster, agent, changed, present, display, renumber=not options.version)
-    for one in changed:
-        show_step(display, one.name, f"deploying {one.version}")
-        begin(agent, one, display)
 
 
 main = Command(

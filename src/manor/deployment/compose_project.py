@@ -26,6 +26,7 @@ from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
 from manor.deployment import architectures
 from manor.deployment.cached_reads import CachedReads
+from manor.deployment.directory_lock import make_directories
 from manor.deployment.external_volumes import record_external_volumes
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.formats import FORMAT_KEY, describe_new_behavior, require_current_nodes
@@ -150,10 +151,7 @@ class ComposeDeployment:
         if self._orphans:
             fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
             display.say(f"{self.name}: no longer in {self.project.file}: {', '.join(self._orphans)} ({fate})")
-        for directory in (self._generated.parent.parent, self._generated.parent, self._generated):
-            if directory.is_symlink():  # a cloned project may bring its own .vagga
-                raise DeployFailed(f"{directory} is a symbolic link; remove it")
-            directory.mkdir(exist_ok=True)
+        make_directories(self._generated.parent.parent, self._generated.parent, self._generated)
         stored = msgspec.structs.replace(self._facts, current={}) if self._remove_orphans else self._facts
         for name, content in {
             ".gitignore": b"*\n",

@@ -8,6 +8,7 @@ from manor.delivery.progress import Display
 from manor.delivery.source import find_source
 from manor.deployment.build_images import build, needs_node
 from manor.deployment.compose_project import ComposeDeployment
+from manor.deployment.directory_lock import lock_generated_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_build import open_node_build
 from manor.deployment.release import Release
@@ -25,6 +26,13 @@ def deliver_service(
     cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
 ) -> Setup:
     """Send the service's image to the nodes. No release is published, so nothing that runs changes."""
+    with lock_generated_files(compose.root, display):
+        return _build_and_deliver(cluster, agent, compose, service, display)
+
+
+def _build_and_deliver(
+    cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
+) -> Setup:
     present = agent.get("/v1/roles")[compose.name]
     container = compose.prepare(agent, present, destination(present), display).images[service]
     assert compose.native is not None

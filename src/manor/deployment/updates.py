@@ -14,11 +14,14 @@ from manor.deployment.release import DeployFailed, Release
 from manor.http.client import Client, ClientError, NoAnswer
 from manor.provision.clusters import QUICK_S, act
 from manor.verwalter.models import CurrentSchedule
+from manor.verwalter.scheduler.versions import version_key
 
 POLL_S: Final = 0.25
 SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
 SEEN_POLL_S: Final = 0.1
 ROLLBACK_WITHIN_S: Final = 180.0
+UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
+UPDATE_POLL_S: Final = 1.0
 
 
 class ScheduleWatch:
@@ -41,16 +44,20 @@ class ScheduleWatch:
 
 
 def begin(agent: Client, release: Release, display: Display) -> None:
-    """Start the update, unless it starts by itself. A rollback that is still running is waited for."""
-    deadline, refusal, was_rolling_back = time.monotonic() + ROLLBACK_WITHIN_S, None, False
+    """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
+    deadline, refusal, was_busy = time.monotonic() + ROLLBACK_WITHIN_S, None, False
     while True:
         present = seen_release(agent, release)
+        if refusal is not None and update_target(present) not in (None, release.version):
+            present = _wait_for_update(agent, release, present, display)
+            deadline = time.monotonic() + ROLLBACK_WITHIN_S
+            was_busy = True
         if update_target(present) == release.version or present.get("version") in (None, release.version):
             return
-        is_rolling_back = (present.get("update") or {}).get("direction") == "backward"
-        if refusal is not None and (not (was_rolling_back or is_rolling_back) or time.monotonic() > deadline):
+        is_busy = bool(present.get("update"))
+        if refusal is not None and (not (was_busy or is_busy) or time.monotonic() > deadline):
             raise refusal
-        was_rolling_back = is_rolling_back
+        was_busy = is_busy
         try:
             start_update(agent, release.name, release.version, display)
         except DeployFailed as error:
@@ -61,9 +68,36 @@ def begin(agent: Client, release: Release, display: Display) -> None:
             time.sleep(POLL_S)
         else:
             return
-        if was_rolling_back:
+        if is_busy and update_target(present) is None:
             show_row(display, release.name, "waiting for the rollback to finish")
             time.sleep(POLL_S)
+
+
+def _wait_for_update(agent: Client, release: Release, role: Mapping[str, Any], display: Display) -> Mapping[str, Any]:
+    """Return the role once no other update goes forward. Raises DeployFailed if waiting would not help."""
+    deadline = time.monotonic() + UPDATE_WITHIN_S
+    source = role.get("version")
+    watch = ScheduleWatch()
+    shown = None
+    failure = f"{release.name}: {release.version} was not started"
+    while True:
+        other = destination(role)
+        if other is None:
+            raise DeployFailed(f"{failure}, because the project was removed meanwhile")
+        if other != source and version_key(other) > version_key(release.version):
+            raise DeployFailed(f"{failure}, because it would replace the newer {other}; deploy again if it should")
+        if update_target(role) in (None, release.version):
+            return role
+        update = role["update"]
+        if update.get("paused") or update.get("overdue") or time.monotonic() > deadline:
+            state = "is paused" if update.get("paused") else "does not finish"
+            remedy = "see `manor status`, or revert it with `manor rollback`"
+            raise DeployFailed(f"{failure}, because the update to {other} {state}; {remedy}")
+        if other != shown:
+            show_row(display, release.name, f"waiting for the update to {other} to finish")
+            shown = other
+        watch.wait(agent, UPDATE_POLL_S)
+        role = retrying(lambda: agent.get("/v1/roles")).get(release.name) or role  # a restarted node lists none
 
 
 def seen_release(agent: Client, release: Release) -> Mapping[str, Any]:

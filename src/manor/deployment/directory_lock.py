@@ -1,0 +1,33 @@
+"""Let deployments from one directory take turns: they share its generated files and the links to its images."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+from collections.abc import Iterator
+from pathlib import Path
+
+from manor.delivery.progress import Display
+from manor.deployment.release import DeployFailed
+from manor.kernel.files import locked_directory
+
+
+@contextlib.contextmanager
+def lock_generated_files(root: Path, display: Display) -> Iterator[None]:
+    """Hold this from compiling a Compose project until its images are delivered. It covers all project names."""
+    generated = root / ".vagga/.compose"
+    make_directories(generated.parent, generated)
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(locked_directory(generated, fcntl.LOCK_EX | fcntl.LOCK_NB))
+        except BlockingIOError:
+            display.say(f"waiting for another deployment from {root}")
+            stack.enter_context(locked_directory(generated))
+        yield
+
+
+def make_directories(*directories: Path) -> None:
+    for directory in directories:
+        if directory.is_symlink():  # a cloned project may bring its own .vagga
+            raise DeployFailed(f"{directory} is a symbolic link; remove it")
+        directory.mkdir(exist_ok=True)
