@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,13 +13,14 @@ from manor.config.loader import load
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT, SandboxConfig
 from manor.provision.sandboxes import widen
 from manor.verwalter.allowances import Allowances
+from manor.verwalter.default_sandbox import describe_default_sandbox
 from tests.compose.test_compiler import Compiled
 
 NEEDY = """
 services:
   a:
     image: a
-    cap_add: [NET_ADMIN, CHOWN]
+    cap_add: [SYS_PTRACE, CHOWN]
     mem_limit: 6g
     pids_limit: 5000
     networks: [shared]
@@ -45,7 +47,7 @@ def test_the_commands_in_the_refusals_make_the_project_compile(tmp_path, monkeyp
         assert sandbox.main(shlex.split(commands[0])) == 0
     Compiled(tmp_path, NEEDY, own_sandbox=True, allowances=Allowances.of(config(texts[-1])))
     final = config(texts[-1])
-    assert (final.kept_capabilities, final.memory_limit, final.pids_limit) == (("NET_ADMIN",), 6 * 2**30, 5000)
+    assert (final.kept_capabilities, final.memory_limit, final.pids_limit) == (("SYS_PTRACE",), 6 * 2**30, 5000)
     assert final.readonly_paths == {"/etc/it's here": "/etc/it's here"} and final.own_ids
 
 
@@ -64,6 +66,16 @@ def test_the_rest_of_a_sandbox_file_is_kept(text):
     assert Allowances.of(config(widened)).ports == ((80, 80), (90, 95), (25, 25))
     assert (config(widened).network, config(widened).allow_networks) == ("routed", ("data",))
     assert "# the reason" in widened and widen(widened, "shop.yaml", needed) == widened
+
+
+@pytest.mark.parametrize("text", [DEFAULT_SANDBOX_TEXT, DEFAULT_SANDBOX_TEXT.replace("set-id: true", "set-id: false")])
+def test_a_node_describes_its_default_sandbox_so_that_older_clients_read_it(tmp_path, text):
+    (tmp_path / "master.yaml").write_text("{}")
+    (tmp_path / "default-sandbox.yaml").write_text(text)
+    settings = SimpleNamespace(lithos=SimpleNamespace(master=tmp_path / "master.yaml"), roles_from_releases=True)
+    described = describe_default_sandbox(settings)
+    assert "set-id" not in described.config
+    assert described.parse_config() == config(text)
 
 
 def test_grants_of_the_nodes_network_are_written_once():

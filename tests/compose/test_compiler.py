@@ -103,7 +103,7 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
     volumes:
       - /var/run/docker.sock:/var/run/docker.sock
       - /etc/files:/files
-    cap_add: [NET_ADMIN]
+    cap_add: [SYS_PTRACE]
     runtime: nvidia
     x-manor: {domains: ["a.example; return 200:80"]}
   job: {image: x, x-manor: {schedule: nightly}}
@@ -113,7 +113,7 @@ def test_everything_unsupported_is_refused_at_once_with_its_line(directory):
         4: "`privileged` is not supported",
         6: "x-manor: { domains:",
         7: "`manor sandbox allow shop --write-path /etc/files`",
-        8: "`manor sandbox allow shop --capability NET_ADMIN`",
+        8: "`manor sandbox allow shop --capability SYS_PTRACE`",
         9: "`runtime` is not supported",
         10: "a.example; return",
         11: "nightly",
@@ -247,7 +247,7 @@ def test_a_removed_service_stays_and_keeps_its_volume_to_itself():
 @pytest.mark.parametrize(
     "option, is_warned",
     [
-        ("security_opt: [label=disable, 'apparmor:unconfined', no-new-privileges]", False),
+        ("security_opt: [label=disable, 'apparmor:unconfined', 'no-new-privileges:false']", False),
         ("ipc: shareable", False),
         ("runtime: runc", False),
         ("security_opt: ['seccomp:unconfined']", True),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
+from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT, SET_ID_LINE
 from manor.provision import on_node
 from manor.provision.default_sandbox import SANDBOX
 from manor.provision.key_files import generate_identity
@@ -10,15 +10,16 @@ from manor.provision.planning import etc_for_new_node
 from manor.provision.record import Settings
 
 CURRENT = DEFAULT_SANDBOX_TEXT.encode()
+WITHOUT_SET_ID = CURRENT.replace(SET_ID_LINE.encode(), b"")
 EARLIER = (
-    CURRENT[: CURRENT.index(b"# Every port")]
+    WITHOUT_SET_ID[: WITHOUT_SET_ID.index(b"# Every port")]
     + b"allow-published-ports: [80, 443, 1024-32767]\n"
     + CURRENT[CURRENT.index(b"secrets-private-key") :]
 )
 EDIT = b"capabilities: [SYS_PTRACE]\n"
 
 
-@pytest.mark.parametrize("default", [EARLIER, CURRENT], ids=["earlier", "current"])
+@pytest.mark.parametrize("default", [EARLIER, WITHOUT_SET_ID, CURRENT], ids=["earlier", "no-set-id", "current"])
 def test_members_and_new_nodes_get_their_clusters_default(tmp_path, default):
     own = {"lithos/sandboxes/shop.yaml": (b"", False)}
     (tmp_path / "lithos").mkdir()

@@ -126,6 +126,16 @@ def test_files_have_only_the_hard_links_that_the_build_made(folder, node):
         assert done.stdout.split() == [*"111111332", "5", "7", nanoseconds, "same", "same", "same", "linked", "0"], done
 
 
+def test_set_id_bits_reach_the_container_but_not_the_nodes_disk(folder, node):
+    files = "mkdir /t; cd /t; for one in a b c d; do echo same > $one; done; chown 5:6 b; chmod 6755 a b c; ln b 'b 2'"
+    configure(folder, [f"!Sh {json.dumps(files)}", "!Sh mkdir /f; cd /f; touch $(seq 800)", "!Sh chmod 755 /t/c"])
+    folder.out("_build", "--layered", "web")
+    image = deliver(node, folder, "web")
+    (image / "config/modes.yaml").write_text(config("stat -c %a:%u /t/*; ls -A / | grep manor; :"))
+    assert run(node, "web", "modes").stdout.split() == ["6755:0", "6755:5", "6755:5", "755:0", "644:0"]
+    assert [file for file in node.images.rglob("*") if file.lstat().st_mode & 0o6000] == []
+
+
 def test_a_change_makes_only_its_own_layer_and_old_ones_are_collected(folder):
     def layers(code, setting=""):
         configure(folder, ["!Sh mkdir /f; cd /f; touch $(seq 800)", f"!Text {{ /code: {code} }}"], setting)

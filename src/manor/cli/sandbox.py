@@ -79,6 +79,7 @@ def _allow_arguments(parser: Parser) -> None:
     for flag, text in (
         ("--host-network", "use a node's own network, which reaches all projects and the node's loopback"),
         ("--direct-ports", "let published ports pass ufw and keep the client's address"),
+        ("--set-id", "let sudo, other set-id programs and file capabilities work inside its containers"),
     ):
         parser.add_argument(flag, action="store_true", help=text)
 
@@ -96,10 +97,12 @@ def _allow(context: Context) -> None:
         host_ports=tuple(options.host_port),
         host_network=options.host_network,
         direct_ports=options.direct_ports,
+        set_id=options.set_id,
     )
     if needed == Allowances():
         context.usage_error("name what to allow, for example `--port 25`")
-    if needed.host_ports or needed.host_network or needed.direct_ports:  # an older node would reject the whole sandbox
+    # An older node would reject the whole sandbox.
+    if needed.host_ports or needed.host_network or needed.direct_ports or needed.set_id:
         require_current_nodes(context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
     refresh_members(context.cluster)
     allow(context.cluster, options.name, needed, print)

@@ -17,10 +17,10 @@ from manor.compose.network_mode import anchor_volume, network_owner
 from manor.compose.networks import network_options
 from manor.compose.parser.model import Data
 from manor.compose.ports import listening_ports
+from manor.compose.privileges import privilege_options
 from manor.compose.process import process_options, start_rules
 from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged, given
-from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 from manor.verwalter.allowances import Allowances
 
 NO_HEALTH_CHECK: Final = {"test": ["NONE"]}
@@ -77,8 +77,7 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
         "cpu-shares": max(spec.cpu_shares or 0, 0) or None,
         "pids-limit": limits.pids,
         "ulimits": {name: msgspec.to_builtins(limit) for name, limit in spec.ulimits.items()},
-        "drop-capabilities": _capabilities(spec.cap_drop),
-        "add-capabilities": _capabilities(spec.cap_add),
+        **privilege_options(service),
         **network_options(service),
         "dns": network_owner(service).spec.dns,
         "dns-search": network_owner(service).spec.dns_search,
@@ -105,8 +104,6 @@ def _warn_of_capped_ulimits(service: Service) -> None:
 
 def _check_sandbox(service: Service) -> None:
     spec, limits = service.spec, service.spec.limits
-    if added := tuple(sorted(set(_capabilities(spec.cap_add)) - set(OWN_ROOT_CAPABILITIES))):
-        service.require_allowance(("cap_add",), f"adding {', '.join(added)}", Allowances(capabilities=added))
     for key, is_short, what, needed in (
         ("mem_limit", spec.mem_limit, "this much memory", Allowances(memory=limits.memory)),
         ("pids_limit", spec.pids_limit, "this many processes", Allowances(pids=limits.pids)),
@@ -121,7 +118,3 @@ def extension_command(value: Any) -> list[str]:
     if isinstance(value, list) and value and all(isinstance(word, str) for word in value):
         return value
     raise ValueError("not a command; write a string, or a list of strings")
-
-
-def _capabilities(names: list[str]) -> list[str]:
-    return [name.upper().removeprefix("CAP_") for name in names]

@@ -78,7 +78,7 @@ _CLUSTER_ONLY: Final = {
     "deploy.resources.limits mem_limit cpus cpu_quota cpu_period cpu_shares pids_limit ulimits": (
         "limits, within those of the sandbox"
     ),
-    "cap_drop cap_add": "within Docker's default capabilities, or what the sandbox allows",
+    "cap_drop cap_add": "see [Privileges](#privileges)",
 }
 _HARMLESS: Final = {
     "attach develop stdin_open tty": "they concern a developer's terminal",

@@ -184,6 +184,7 @@ class ServiceSpec(_Section, frozen=True, kw_only=True):
     read_only: bool = False
 
     cap_add: list[str] = []
+    security_opt: list[str] = []
     cap_drop: list[str] = []
     sysctls: dict[str, str] = {}
     ulimits: dict[str, int | Ulimit] = {}

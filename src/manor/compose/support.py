@@ -8,6 +8,7 @@ from typing import Any, Final
 from manor.compose.keys import KEYS, Treatment, keys_treated
 from manor.compose.network_mode import check_network_mode
 from manor.compose.parser.readers import suggest
+from manor.compose.privileges import NO_NEW_PRIVILEGES
 from manor.compose.service import KeyPath, Service
 
 SUPPORTED: Final = frozenset(keys_treated(Treatment.SUPPORTED, Treatment.CLUSTER_ONLY))
@@ -23,7 +24,7 @@ _ALREADY_SO: Final = {
     "isolation": ("default",),
     "deploy.endpoint_mode": ("vip",),
 }
-_HARMLESS_SECURITY_OPTION: Final = re.compile("no-new-privileges([:=]true)?|label[:=].*|apparmor[:=]unconfined")
+_HARMLESS_SECURITY_OPTION: Final = re.compile("label[:=].*|apparmor[:=]unconfined")
 _SECTIONS: Final = {key.rsplit(".", depth)[0] for key in KEYS for depth in range(1, key.count(".") + 1)}
 
 
@@ -56,7 +57,7 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
 
 def _is_default(key: str, value: Any) -> bool:
     if key == "security_opt":
-        return all(map(_HARMLESS_SECURITY_OPTION.fullmatch, value))
+        return all(NO_NEW_PRIVILEGES.fullmatch(one) or _HARMLESS_SECURITY_OPTION.fullmatch(one) for one in value)
     return value in _ALREADY_SO.get(key, ())
 
 

@@ -2,7 +2,8 @@
  *
  *     manor-init [OPTION]... -- EXECUTABLE ARGUMENT...
  *     manor-init --before [--group FD]... [--born-in FD --pid FD] [--stage READY GO | --join FD] [--network FD]
- *                [--directory NUMBER BASE BENEATH]... [--overlay PLACE OPTIONS]... -- PROGRAM ARGUMENT...
+ *                [--directory NUMBER BASE BENEATH]... [--overlay PLACE OPTIONS]...
+ *                [--root PATH --pid FD [--hostname NAME]] -- PROGRAM ARGUMENT...
  *     manor-init --parent-of EXECUTABLE ARGUMENT...
  *
  * PID 1 is special: it gets no signals that it has no handler for, it inherits orphans, and when it exits the kernel
@@ -40,6 +41,7 @@
  *     --users FD          join this user namespace instead
  *     --user UID:GID[:GID]...  user, group and supplementary groups
  *     --capabilities HEX  capabilities to keep, for any user; the rest leave the bounding set
+ *     --set-id HEX        leave these in the bounding set too, for set-id programs and file capabilities (with --users)
  *     --pid-1             make the main process PID 1 of a nested PID namespace (not with --ids or --restart)
  *     --same-group        keep the main process in our process group
  *     --terminal          make its process group the foreground group of the terminal on stdin
@@ -120,7 +122,7 @@ static struct list moves, keep, closed, ignored, pid_names, limits, sysctls;
 static struct sock_fprog filters[FILTERS_MAX];
 static struct stream streams[STREAMS_MAX];
 static int filter_count, stream_count;
-static int system_mounts, same_group, terminal, wait_all, own_user, pid_one;
+static int system_mounts, same_group, terminal, wait_all, own_user, pid_one, set_id;
 static int groups_allowed; /* with --pid-1: found out early, because we have no /proc/self in the nested /proc */
 static int report = -1, life = -1, control = -1, line = -1, leave = -1, environment_fd = -1, users = -1;
 static int exec_failed = -1; /* in the main process before its exec: tells the parent that the program never ran */
@@ -128,7 +130,7 @@ static long long restart_ms = -1;
 static const char *directory = "/", *uid_map, *gid_map;
 static unsigned int ids[GROUPS_MAX];
 static int id_count;
-static unsigned long long capabilities;
+static unsigned long long capabilities, gainable;
 static char **command, **environment;
 
 /* ---- messages ------------------------------------------------------------------------------------------------- */
@@ -319,6 +321,9 @@ static void parse_options(char **word)
             parse_user(value_of(&word));
         } else if (!strcmp(option, "--capabilities")) {
             capabilities = strtoull(value_of(&word), NULL, 16);
+        } else if (!strcmp(option, "--set-id")) {
+            set_id = 1;
+            gainable = strtoull(value_of(&word), NULL, 16);
         } else if (!strcmp(option, "--same-group")) {
             same_group = 1;
         } else if (!strcmp(option, "--terminal")) {
@@ -341,6 +346,9 @@ static void parse_options(char **word)
         misused("--");
     }
     command = word + 1;
+    if (set_id && users < 0) {
+        misused("--set-id without --users"); /* a program could become the host's root */
+    }
     if (getpid() != 1) {
         misused("not process 1 of a pid namespace");
     }
@@ -375,14 +383,29 @@ static void open_directory(int number, const char *base, const char *beneath)
     close(at);
 }
 
+/* As PID 1 of a new namespace, do what is otherwise left to bubblewrap, except for setting no-new-privileges. */
+static void enter_root(const char *root, const char *hostname)
+{
+    must(unshare(CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWCGROUP), "namespaces");
+    if (hostname) {
+        must(sethostname(hostname, strlen(hostname)), "host name");
+    }
+    must(mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL), "private mounts");
+    must(chdir(root), root);
+    must(syscall(SYS_pivot_root, ".", "."), "pivot_root"); /* stacks the old root on the new one */
+    must(umount2(".", MNT_DETACH), "unmount the host");
+    must(chdir("/"), root);
+}
+
 /* Enter cgroups and namespaces, mount overlays, then exec PROGRAM.
  *
  * Moving a process into a v2 cgroup waits for an RCU grace period, 10 ms or more. So with --born-in we clone a
  * sibling directly into the cgroup, write its PID to the --pid file, and exit. On v1, writing `0` to `tasks` is
- * fast. */
+ * fast. With --root the sibling is the container's PID 1, so its PID follows again in bubblewrap's format. */
 static void before(char **word)
 {
     int born_in = -1, pid_file = -1;
+    const char *root = NULL, *hostname = NULL;
     for (word += 2; *word && strcmp(*word, "--") != 0; word++) {
         if (!strcmp(*word, "--group")) {
             int fd = number_of(&word);
@@ -412,6 +435,10 @@ static void before(char **word)
             must(mount("overlay", place, "overlay", 0, value_of(&word)), place);
         } else if (!strcmp(*word, "--pid")) {
             pid_file = number_of(&word);
+        } else if (!strcmp(*word, "--root")) {
+            root = value_of(&word);
+        } else if (!strcmp(*word, "--hostname")) {
+            hostname = value_of(&word);
         } else {
             misused(*word);
         }
@@ -419,8 +446,12 @@ static void before(char **word)
     if (!*word || !word[1]) {
         misused("--before");
     }
-    if (born_in >= 0) {
-        struct clone_args how = {.flags = CLONE_INTO_CGROUP | CLONE_PARENT, .cgroup = (uint64_t)born_in};
+    if (born_in >= 0 || root) {
+        struct clone_args how = {.flags = CLONE_PARENT | (root ? CLONE_NEWPID : 0)};
+        if (born_in >= 0) {
+            how.flags |= CLONE_INTO_CGROUP;
+            how.cgroup = (uint64_t)born_in;
+        }
         int told[2]; /* closes when we exit: bubblewrap writes to the same file, and must come second */
         char byte;
         must(pipe2(told, O_CLOEXEC), "pipe");
@@ -428,11 +459,17 @@ static void before(char **word)
         must(pid, "cgroup");
         if (pid > 0) {
             must(dprintf(pid_file, "%ld\n", pid), "pid file");
+            if (root) {
+                must(dprintf(pid_file, "{\"child-pid\": %ld}\n", pid), "pid file");
+            }
             _exit(0);
         }
         close(told[1]);
         must(read(told[0], &byte, 1), "cgroup");
         close(born_in);
+    }
+    if (root) {
+        enter_root(root, hostname);
     }
     execve(word[1], word + 1, (char *[]){NULL});
     fail(word[1]);
@@ -537,7 +574,7 @@ static void arrange_mounts(void)
 static void drop_bounding_set(void)
 {
     for (int number = 0; number <= CAPABILITIES_MAX; number++) {
-        if (!(capabilities >> number & 1) && prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0 && errno != EINVAL) {
+        if (!((capabilities | gainable) >> number & 1) && prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0 && errno != EINVAL) {
             fail("capabilities");
         }
     }
@@ -607,6 +644,10 @@ static void become_user(void)
     if (system_mounts && capabilities >> CAP_SETUID & 1) { /* to signal a process that has switched user; lost at exec */
         sets[0].effective = sets[0].permitted |= 1U << CAP_KILL;
     }
+    if (set_id) { /* to exec as any user and signal it, and for allow_filters(); lost at exec too */
+        sets[0].effective = sets[0].permitted |= 1U << CAP_KILL | 1U << CAP_SETUID | 1U << CAP_SETGID;
+        sets[0].permitted |= 1U << CAP_SYS_ADMIN;
+    }
     must(syscall(SYS_capset, &header, sets), "capabilities");
     for (int number = 0; number <= CAPABILITIES_MAX; number++) {
         if (inherit && capabilities >> number & 1) {
@@ -614,6 +655,16 @@ static void become_user(void)
         }
     }
     must(prctl(PR_SET_DUMPABLE, 0, 0, 0, 0), "dumpable");
+}
+
+/* Without no-new-privileges, installing a seccomp filter needs CAP_SYS_ADMIN in our own user namespace. */
+static void allow_filters(void)
+{
+    struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
+    struct __user_cap_data_struct sets[2];
+    must(syscall(SYS_capget, &header, sets), "capabilities");
+    sets[0].effective |= 1U << CAP_SYS_ADMIN;
+    must(syscall(SYS_capset, &header, sets), "capabilities");
 }
 
 static void set_limits(void)
@@ -705,6 +756,9 @@ static void execute(char **words, char **variables)
     }
     const char *what = directory;
     if (chdir(directory) == 0) {
+        if (set_id) {
+            allow_filters();
+        }
         for (int i = 0; i < filter_count; i++) {
             must(syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &filters[i]), "seccomp filter");
         }
@@ -856,6 +910,7 @@ static void execute_request(char **words, char **variables)
         must(setgroups(count - 2, numbers + 2), "cannot switch user");
         must(setresgid(numbers[1], numbers[1], numbers[1]), "cannot switch user");
         must(setresuid(numbers[0], numbers[0], numbers[0]), "cannot switch user");
+        must(prctl(PR_SET_DUMPABLE, 0, 0, 0, 0), "dumpable"); /* the switch has reset it to fs.suid_dumpable */
     }
     environ = variables;
     for (words += 3; *words && strcmp(*words, "--") != 0; words++) {

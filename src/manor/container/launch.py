@@ -4,7 +4,7 @@
 
 Options and environment variables are passed in memfds, so `ps` shows no secrets. bubblewrap resolves symlinks in a
 mount point's path with the host visible, so mounts go to numbered directories in a tmpfs, and manor-init moves them
-into place after the pivot.
+into place after the pivot. For a plan with `set_id`, `manor-init --before` takes the place of bubblewrap.
 
 vagga's warm start imports this module, so it may import only cheap modules.
 """
@@ -126,16 +126,19 @@ def launch(plan: Plan, stdio: Sequence[int | None], around: LaunchOptions, init:
         inner = _init_arguments(plan, stdio, around, descriptors)
         if around.allowed is not None:
             inner += descriptors.leave()
-        options = [
-            *_namespace_options(plan),
-            "--info-fd", descriptors.through(info),
-            *_mount_options(plan, descriptors, inner, init),
-            "--chdir", "/",
-        ]  # fmt: skip
-        words = [
-            *_host_arguments(plan, around, descriptors, info, init),
-            BWRAP, "--args", descriptors.words(options), "--", INIT_INSIDE, *inner, "--", *plan["argv"],
-        ]  # fmt: skip
+        before = _host_arguments(plan, around, descriptors, info)
+        if "set_id" in plan:
+            outer = [init, "--before", *before, *_root_arguments(plan, inner)]
+        else:
+            options = [
+                *_namespace_options(plan),
+                "--info-fd", descriptors.through(info),
+                *_mount_options(plan, descriptors, inner, init),
+                "--chdir", "/",
+            ]  # fmt: skip
+            outer = [init, "--before", *before, "--"] if before else []
+            outer += [BWRAP, "--args", descriptors.words(options)]
+        words = [*outer, "--", INIT_INSIDE, *inner, "--", *plan["argv"]]
         empty = descriptors.empty() if stdio[0] is None else stdio[0]
         outer_stdio = (empty, empty if stdio[1] is None else stdio[1], said)
         first = descriptors.spawn(words, {**dict(enumerate(outer_stdio)), **around.passed})
@@ -305,13 +308,15 @@ def create_user_namespace(ids: tuple[str, str], init: str = INIT) -> int:
         descriptors.close()
 
 
-def _host_arguments(plan: Plan, around: LaunchOptions, descriptors: _Descriptors, info: int, init: str) -> list[str]:
-    """Build the `manor-init --before` prefix that enters cgroups and namespaces; empty if none is needed."""
+def _host_arguments(plan: Plan, around: LaunchOptions, descriptors: _Descriptors, info: int) -> list[str]:
+    """Build the options of `manor-init --before` that enter cgroups and namespaces; empty if none is needed."""
     words: list[str] = []
     for fd in around.groups:
         words += ["--group", descriptors.through(fd)]
     if around.born_in is not None:
-        words += ["--born-in", descriptors.through(around.born_in), "--pid", descriptors.through(info)]
+        words += ["--born-in", descriptors.through(around.born_in)]
+    if around.born_in is not None or "set_id" in plan:
+        words += ["--pid", descriptors.through(info)]
     if around.ids is not None:
         words += descriptors.stage()
     if around.joins is not None:
@@ -323,7 +328,16 @@ def _host_arguments(plan: Plan, around: LaunchOptions, descriptors: _Descriptors
         for number, (base, beneath) in zip(numbers, sources, strict=True):
             words += ["--directory", number, base, beneath or "."]
         words += ["--overlay", place, options.format(*(f"/proc/self/fd/{number}" for number in numbers))]
-    return [init, "--before", *words, "--"] if words else []
+    return words
+
+
+def _root_arguments(plan: Plan, inner: list[str]) -> list[str]:
+    """Make the mounts, add to `inner`, and return the options with which `manor-init --before` enters the root."""
+    from manor.container.direct_mounts import mount_directly
+
+    root, moves = mount_directly(plan["mounts"])
+    inner += [*moves, "--set-id", f"{plan['set_id']:x}"]
+    return ["--root", root, *(["--hostname", plan["hostname"]] if "hostname" in plan else [])]
 
 
 def _namespace_options(plan: Plan) -> list[str]:
@@ -424,6 +438,8 @@ def _wait(first: int, report: int, info: int, around: LaunchOptions) -> tuple[in
     if text.endswith(b"\0") and init is not None:
         if born is not None:
             os.waitpid(first, 0)
+        if born == init:  # started without bubblewrap, so it is our child already
+            return init, os.pidfd_open(init)
         return _take_over(init, launchers[-1]) if around.adopts else (first, _open_pidfd(init, first))
     for pid in (*launchers, *([init] if init is not None else [])):
         end(pid)
@@ -473,7 +489,7 @@ def _read_report(report: int, first: int, info: int) -> bytes:
     """Read the report pipe until the success byte, end of file or the timeout.
 
     A bubblewrap that is killed early leaves a child that holds the pipe open, so bubblewrap is watched too. It is our
-    first child, or the process that this child cloned for `--born-in`.
+    first child, or the process that this child cloned for `--born-in` or `--root`.
     """
     text, watched = b"", [os.pidfd_open(first)]
     try:

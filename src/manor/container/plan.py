@@ -37,6 +37,9 @@ class Plan(TypedDict, total=False):
     user: Sequence[int]  # uid, gid, supplementary groups
     ids: tuple[str, str] | None  # uid and gid maps of a nested user namespace
     capabilities: int  # bit mask; default none
+    # Lets set-id programs and file capabilities gain the capabilities of this mask. It needs `system`, the launch
+    # options `users` and `adopts`, and mounts as `direct_mounts.py` describes. The namespaces are "uts" and "cgroup".
+    set_id: int
     namespaces: Sequence[Literal["network", "uts", "cgroup"]]  # beside those for mounts, processes and IPC
     hostname: str  # with a "uts" namespace
     system: bool  # a production container: private mounts, and its own masked proc, sysfs and devpts

@@ -248,7 +248,7 @@ def _id_in_image(on_disk: int, top_owner: int, id_map: IdMap | None) -> int:
 
 
 def _normalise(kind: str, attributes: Attributes) -> Attributes | None:
-    """None for the default. Set-id bits of files are dropped, because containers run with no-new-privileges."""
+    """None for the default. Set-id bits of files are dropped; a layer lists them as `privileges.py` describes."""
     mode = attributes.mode if kind == "d" else DEFAULT_MODES["l"] if kind == "l" else attributes.mode & ~_SET_ID
     is_default = (mode, attributes.uid, attributes.gid) == (DEFAULT_MODES[kind], 0, 0)
     return None if is_default else replace(attributes, mode=mode)

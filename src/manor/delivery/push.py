@@ -26,6 +26,7 @@ from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
 from manor.delivery.names import check_image_name, check_role_version, check_sandbox_name, flat
 from manor.delivery.packs import write_packs
+from manor.delivery.privileges import PRIVILEGES_FILE
 from manor.delivery.progress import Display, say_detail
 from manor.delivery.releases import encode_release, read_release
 from manor.delivery.retry import retrying
@@ -79,7 +80,7 @@ def push(options: Options, agent: Client, display: Display) -> int:
             manifest, set_id = build(source.root, uid_map=source.uid_map, gid_map=source.gid_map)
         else:
             manifest, set_id = inside.read(source.root)
-        if set_id:
+        if set_id and not os.path.lexists(source.root / PRIVILEGES_FILE):
             display.say(f"{name}: {set_id} files with set-id bits are delivered without them")
         pushing = _Push(options, agent, display, source, name, manifest, inside)
         return pushing.run(release)

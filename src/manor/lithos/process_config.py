@@ -40,6 +40,7 @@ from manor.lithos.formats.sandbox import (
     DEFAULT_SANDBOX_TEXT,
     OWN_IDS_COUNT,
     ROLE_PLACEHOLDER,
+    SET_ID_LINE,
     SandboxConfig,
     default_sandbox_problems,
 )
@@ -71,6 +72,7 @@ __all__ = [
     "PARTS_MAX",
     "READY_MAX",
     "SERVICE_NUMBERS",
+    "SET_ID_LINE",
     "SUBNET_NUMBERS",
     "Backend",
     "ClusterNode",

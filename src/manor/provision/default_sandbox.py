@@ -14,7 +14,12 @@ import yaml
 from pyrage import IdentityError, x25519
 
 from manor.config.errors import ManorError
-from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
+from manor.lithos.process_config import (
+    DEFAULT_SANDBOX_KEY,
+    DEFAULT_SANDBOX_PUBLIC_KEY,
+    DEFAULT_SANDBOX_TEXT,
+    SET_ID_LINE,
+)
 
 SANDBOX: Final = "lithos/default-sandbox.yaml"
 SETTINGS: Final = "verwalter/verwalter.yaml"
@@ -36,11 +41,14 @@ def default_sandbox_files(private_key: str, read: Callable[[str], bytes | None])
 
 
 def reset_sandbox(present: bytes) -> bytes:
-    """Return the default sandbox without edits. One without `direct-ports` gets the narrower, earlier default."""
+    """Return the default sandbox without edits. One that lacks `direct-ports` or `allow-set-id` does not gain it."""
+    text = DEFAULT_SANDBOX_TEXT
+    if not re.search(rb"(?m)^allow-set-id: true", present):
+        text = text.replace(SET_ID_LINE, "")
     if re.search(rb"(?m)^direct-ports: true", present):
-        return DEFAULT_SANDBOX_TEXT.encode()
+        return text.encode()
     ports = r"(?m)^(#.*\n)*allow-published-ports:.*\n(#.*\n)*direct-ports:.*\n"
-    return re.sub(ports, EARLIER_PORTS, DEFAULT_SANDBOX_TEXT).encode()
+    return re.sub(ports, EARLIER_PORTS, text).encode()
 
 
 def _with_option(content: bytes) -> bytes:

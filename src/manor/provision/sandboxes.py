@@ -84,6 +84,7 @@ def widen(text: str, file: str, needed: Allowances) -> str:
         "allow-host-ports": missing.host_ports and [*present.host_ports, *missing.host_ports],
         "allow-host-network": missing.host_network,
         "direct-ports": missing.direct_ports,
+        "allow-set-id": missing.set_id,
     }
     for option, value in changes.items():
         if value:

@@ -26,6 +26,7 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
     host_ports: tuple[int, ...] = ()  # of the nodes, that it may connect to
     host_network: bool = False
     direct_ports: bool = False
+    set_id: bool = False
 
     @classmethod
     def of(cls, sandbox: lithos.SandboxConfig) -> Allowances:
@@ -40,6 +41,7 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             host_ports=sandbox.allow_host_ports,
             host_network=sandbox.allow_host_network,
             direct_ports=sandbox.direct_ports,
+            set_id=sandbox.allow_set_id,
         )
 
     def missing(self, needed: Allowances) -> Allowances:
@@ -55,6 +57,7 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             host_ports=tuple(port for port in needed.host_ports if port not in self.host_ports),
             host_network=needed.host_network and not self.host_network,
             direct_ports=needed.direct_ports and not self.direct_ports,
+            set_id=needed.set_id and not self.set_id,
         )
 
     def covers(self, needed: Allowances) -> bool:
@@ -73,6 +76,7 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
             *(("--host-port", str(port)) for port in self.host_ports),
             *([("--host-network", "")] if self.host_network else ()),
             *([("--direct-ports", "")] if self.direct_ports else ()),
+            *([("--set-id", "")] if self.set_id else ()),
         ]
 
     def command(self, role: str) -> str:

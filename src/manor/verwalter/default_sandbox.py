@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -16,6 +17,8 @@ from manor.verwalter.allowances import Allowances
 if TYPE_CHECKING:
     from manor.verwalter.settings import Settings
 
+_SET_ID: Final = re.compile(r"(?m)^allow-set-id: (true|false)\b.*")
+
 
 class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     """The sandbox of roles that have no sandbox file."""
@@ -25,12 +28,14 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     public_key: str | None = None  # an age recipient
     own_sandboxes: list[str] = []  # those that have a file
     allowances: dict[str, Allowances] = {}  # of those whose file is valid
+    set_id: bool = False  # `config` leaves out `allow-set-id`, which an older client would reject
 
     def parse_config(self) -> lithos.SandboxConfig | None:
         """Raises ConfigError."""
         if self.config is None:
             return None
-        return load(self.config.encode(), "default-sandbox.yaml", lithos.SandboxConfig, LITHOS).value
+        sandbox = load(self.config.encode(), "default-sandbox.yaml", lithos.SandboxConfig, LITHOS).value
+        return msgspec.structs.replace(sandbox, allow_set_id=True) if self.set_id else sandbox
 
     def allowances_of(self, role: str) -> Allowances | None:
         """What a role's sandbox allows; None if it has none, or the node does not say. Raises ConfigError."""
@@ -51,9 +56,11 @@ def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
         with contextlib.suppress(lithos.ConfigError):  # reported with the node's errors
             sandbox = lithos.read_sandbox(places.sandbox_file(name), warn=lambda _: None).value
             allowances[name] = Allowances.of(sandbox)
+    text = places.default_sandbox.read_text() if places.default_sandbox.exists() else None
     return DefaultSandbox(
         roles_from_releases=settings.roles_from_releases,
-        config=places.default_sandbox.read_text() if places.default_sandbox.exists() else None,
+        config=text and _SET_ID.sub("", text),
+        set_id="true" in _SET_ID.findall(text or ""),
         public_key=places.default_public_key.read_text().strip() if places.default_public_key.exists() else None,
         own_sandboxes=own_sandboxes,
         allowances=allowances,

@@ -72,6 +72,7 @@ export type Allowances = {
   host_ports?: Array<number>
   host_network?: boolean
   direct_ports?: boolean
+  set_id?: boolean
 }
 
 export type AuditEntry = {
@@ -150,6 +151,7 @@ export type DefaultSandbox = {
   public_key?: string | null
   own_sandboxes?: Array<string>
   allowances?: Record<string, Allowances>
+  set_id?: boolean
 }
 
 export type Deployment = {

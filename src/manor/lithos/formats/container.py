@@ -356,6 +356,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     ulimits: dict[UlimitName, UlimitValue | Ulimit] = {}
     drop_capabilities: tuple[Capability, ...] = ()
     add_capabilities: tuple[Capability, ...] = ()
+    set_id: bool = False
     networks: tuple[HostName, ...] = ()
     internal: bool = False
     shared_network: HostName | None = None

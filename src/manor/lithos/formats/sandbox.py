@@ -29,13 +29,14 @@ PER_ROLE_OPTIONS: Final = ("image_dir", "used_images_list", "volumes_dir")
 
 DEFAULT_SANDBOX_KEY: Final = "/etc/lithos/keys/default-sandbox.key"
 DEFAULT_SANDBOX_PUBLIC_KEY: Final = "/etc/lithos/default-sandbox.pub"
+SET_ID_LINE: Final = "allow-set-id: true  # as in Docker, sudo and file capabilities work inside a container\n"
 DEFAULT_SANDBOX_TEXT: Final = f"""\
 # Applies to every role without a file in sandboxes/. To allow one role more, copy this to sandboxes/ROLE.yaml.
 image-dir: /var/lib/lithos/containers/{ROLE_PLACEHOLDER}
 used-images-list: /var/lib/verwalter/used-images/{ROLE_PLACEHOLDER}.txt
 volumes-dir: /var/lib/manor/volumes/{ROLE_PLACEHOLDER}
 own-ids: true
-network: routed
+{SET_ID_LINE}network: routed
 # Every port but those of SSH, WireGuard and manor's own traffic
 allow-published-ports: [1-21, 23-51820, 51822-61000]
 # As in Docker, published ports pass ufw, and a server sees its client's address
@@ -61,6 +62,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
     writable_paths: dict[PlainAbsolute, PlainAbsolute] = {}
     volumes_dir: PlainAbsolute | None = None
     own_ids: bool = False
+    allow_set_id: bool = False
     allow_users: IdRanges = ()
     default_user: Id | None = None
     allow_groups: IdRanges = ()

@@ -1,7 +1,7 @@
 """The overlay that shows an image with a sandbox's own ids. Its layers, from the top:
 
     upper        the container's changes, on a tmpfs or on disk
-    attributes   owners and modes that delivery could not apply without root, and an inode for each hard-linked file
+    attributes   the owners, modes and file capabilities that delivery only lists, and an inode for each linked file
     image        an id-mapped mount, in which the owner of the image's top directory appears as root
     deletions    whiteouts for the paths that the image deletes from those below it
 
@@ -23,21 +23,24 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from manor.container.plan import capability_mask
 from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.hard_links import read_links
 from manor.delivery.layers import lower_layers, read_layer_file
+from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, read_privileges
 from manor.kernel import mounts, namespaces
 from manor.kernel.files import locked_directory, remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
 from manor.lithos.instance.own_ids import bind_source, closing_fd, user_namespace
 from manor.lithos.instance.shared_inodes import LinkedFile, copy_up, find_linked_files, restore_links
+from manor.lithos.validation.capabilities import INEFFECTIVE
 
 ROOT: Final = "root"
 DELETIONS: Final = "deletions"  # beside an attributes layer
 MOUNT_FLAGS: Final = mounts.MS_NOSUID | mounts.MS_NODEV
-_CACHE_FORMAT: Final = 2  # the cache outlives an upgrade
+_CACHE_FORMAT: Final = 3  # the cache outlives an upgrade
 
 
 class Layer(NamedTuple):
@@ -140,10 +143,11 @@ def _fill_cache(layer: Path, image: Path, first_id: int) -> None:
     with _refusing_malformed():
         deleted = read_layer_file(image).deleted
         attributes = read_attributes(image)
+        privileges = read_privileges(image)
     linked = find_linked_files(image)
-    if deleted or attributes or linked:
+    if deleted or attributes or linked or privileges:
         mounts.mount("layer", layer, "tmpfs", MOUNT_FLAGS, "mode=0700,nr_inodes=0")
-        namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes, linked))
+        namespaces.with_private_mounts(lambda: _build_layer(layer, image, first_id, attributes, linked, privileges))
         restore_links(layer / "upper", linked, read_links(image))
         _write_whiteouts(layer / DELETIONS, deleted)
 
@@ -165,7 +169,12 @@ def _write_whiteouts(directory: Path, paths: Iterable[bytes]) -> None:
 
 
 def _build_layer(
-    layer: Path, image: Path, first_id: int, attributes: Mapping[bytes, Attributes], linked: Mapping[str, LinkedFile]
+    layer: Path,
+    image: Path,
+    first_id: int,
+    attributes: Mapping[bytes, Attributes],
+    linked: Mapping[str, LinkedFile],
+    privileges: Mapping[bytes, Privileges],
 ) -> None:
     os.chdir(layer)
     mount_overlay(image, first_id, None)
@@ -180,7 +189,25 @@ def _build_layer(
                         os.chmod(f"/proc/self/fd/{fd}", wanted.mode)
             except OSError as error:
                 raise StartRefused(f"{image / ATTRIBUTES_FILE}: `{name}`: {error.strerror}; push it again") from error
+        for path, granted in privileges.items():  # last, because chown removes them
+            name = os.fsdecode(path)
+            try:
+                _grant(root, name, granted, first_id)
+            except OSError as error:
+                raise StartRefused(f"{image / PRIVILEGES_FILE}: `{name}`: {error.strerror}; push it again") from error
     mounts.unmount(ROOT, lazy=True)
+
+
+def _grant(root: int, name: str, granted: Privileges, first_id: int) -> None:
+    """Give a file of the overlay its set-id bits and capabilities. Raises OSError.
+
+    Capabilities without an effect are left out: the kernel refuses to run a program that cannot get all of its own.
+    """
+    granted = granted._replace(permitted=granted.permitted & ~capability_mask(INEFFECTIVE))
+    with closing_fd(open_beneath_no_symlinks(root, name, os.O_PATH)) as fd:
+        os.chmod(f"/proc/self/fd/{fd}", stat.S_IMODE(os.fstat(fd).st_mode) | granted.set_id)
+        if granted.permitted or granted.inheritable:
+            os.setxattr(f"/proc/self/fd/{fd}", CAPABILITY_XATTR, granted.xattr(first_id))
 
 
 def drop_unused_layers(cache: Path, images_in_use: Iterable[str]) -> None:

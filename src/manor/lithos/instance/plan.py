@@ -92,6 +92,8 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
     )
     if (hostname := hostname_of(instance)) is not None:
         plan["hostname"] = hostname
+    if instance.set_id:
+        plan["set_id"] = capability_mask(instance.capabilities_of(0))
     return plan
 
 

@@ -22,6 +22,7 @@ from manor.container.plan import Mount, Source
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.delivery.hard_links import LINKS_FILE
 from manor.delivery.layers import LAYER_FILE
+from manor.delivery.privileges import PRIVILEGES_FILE
 from manor.kernel import cgroups, mounts
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
@@ -46,7 +47,8 @@ from manor.lithos.network.hosts_file import COPIED
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.lithos.validation.volumes import volume_above
 
-LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}")  # each describes one layer, not the root
+# Each describes one layer, not the root.
+LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}", f"/{PRIVILEGES_FILE}")
 SHM: Final = "/dev/shm"
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
 BYTES_PER_INODE: Final = 4096
@@ -100,8 +102,7 @@ def assemble_rootfs(
                 root.mount_volume(volume, mount, instance)
         if instance.container.workdir != "/" and not reserved_mount_point(instance.container.workdir):
             os.close(root.open_directory(instance.container.workdir))
-    if not instance.container.writable_root:
-        mounts.mount("none", ROOT, "none", mounts.MS_REMOUNT | mounts.MS_BIND | mounts.MS_RDONLY | MOUNT_FLAGS)
+    _set_root_flags(instance)
     if instance.container.networks:
         prepared = replace(prepared, devices=_mount_own_devices(stage, prepared.devices, first_id))
     return [
@@ -110,6 +111,15 @@ def assemble_rootfs(
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
+
+
+def _set_root_flags(instance: Instance) -> None:
+    """Only the root can lose `nosuid`. The kernel ignores its set-id bits for processes of other mount namespaces."""
+    flags = mounts.MS_NODEV if instance.set_id else MOUNT_FLAGS
+    if not instance.container.writable_root:
+        flags |= mounts.MS_RDONLY
+    if flags != MOUNT_FLAGS:
+        mounts.mount("none", ROOT, "none", mounts.MS_REMOUNT | mounts.MS_BIND | flags)
 
 
 def _mount_own_devices(stage: Path, shared: Path, first_id: int) -> Path:

@@ -181,7 +181,15 @@ class Instance:
     @property
     def capabilities(self) -> tuple[str, ...]:
         """Names without `CAP_`. With `own-ids`, root also gets the usual ones, in its own user namespace."""
-        is_own_root = self.limits.own_ids and self.identity.uid == 0
+        return self.capabilities_of(self.identity.uid)
+
+    @property
+    def set_id(self) -> bool:
+        """Whether set-id programs and file capabilities take effect. If the sandbox forbids that, it runs without."""
+        return self.container.set_id and self.limits.allow_set_id and self.limits.own_ids
+
+    def capabilities_of(self, uid: int) -> tuple[str, ...]:
+        is_own_root = self.limits.own_ids and uid == 0
         allowed = {*self.limits.kept_capabilities, *(OWN_ROOT_CAPABILITIES if is_own_root else ())}
         dropped = capability_names(self.container.drop_capabilities) - capability_names(self.container.add_capabilities)
         return tuple(sorted(allowed - dropped))

@@ -36,6 +36,7 @@ def start_time_settings(instance: Instance) -> dict[str, str]:
         "uid-map": sandbox.uid_map,
         "gid-map": sandbox.gid_map,
         "own-ids": sandbox.own_ids,
+        "allow-set-id": instance.set_id,
         "readonly-paths": host_paths(Readonly),
         "writable-paths": host_paths(Persistent),
         "volumes-dir": host_paths(DataVolume),

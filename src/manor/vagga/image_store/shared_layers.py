@@ -17,12 +17,13 @@ from typing import Final
 
 from manor.delivery.hard_links import LINKS_FILE, format_links
 from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, SET_ID_BITS, Privileges, format_privileges
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import Entry, Layer, Merged, flatten, merge
 from manor.vagga.image_store.store import SHARED_LAYER, Image, ImageMeta, Store, exclusive_lock, write_json
 from manor.vagga.warm_start.runner import lock_in_use
 
-LAYERED_FORMAT: Final = "layered 2"  # part of cache keys, so that old and new caches give an image the same name
+LAYERED_FORMAT: Final = "layered 3"  # part of cache keys, so that old and new caches give an image the same name
 INDEX_BYTES_MIN: Final = 64 * 1024  # about 500 files; changing it renames every image, which restarts its services
 
 
@@ -34,13 +35,15 @@ def store_shared_layers(store: Store, layers: Sequence[Layer], ids: tuple[str, s
 
 def write_layer(layers: Sequence[Layer], below: tuple[str, ...], into: Path) -> Merged:
     """Write what the layers add and delete as a new directory, and return its index."""
-    reserved = (LAYER_FILE, LINKS_FILE)
+    reserved = (LAYER_FILE, LINKS_FILE, PRIVILEGES_FILE)
     entries = {path: found for path, found in merge(layers).entries.items() if path.split("/")[0] not in reserved}
     flatten(Merged(entries), into)
     into.mkdir(exist_ok=True)
     listings = {LAYER_FILE: bytes(LayerFile(below, _deleted_paths(layers, Merged(entries))))}
     if links := _hard_links(Merged(entries), into):
         listings[LINKS_FILE] = format_links(links)
+    if privileges := dict(_privileged_files(Merged(entries))):
+        listings[PRIVILEGES_FILE] = format_privileges(privileges)
     for name, text in listings.items():
         (file := into / name).write_bytes(text)
         file.chmod(0o644)
@@ -57,6 +60,13 @@ def _hard_links(merged: Merged, root: Path) -> list[list[bytes]]:
         if counts[entry] > 1:
             by_inode[os.lstat(root / path).st_ino].append(os.fsencode(path))
     return [paths for paths in by_inode.values() if len(paths) > 1]
+
+
+def _privileged_files(merged: Merged) -> Iterator[tuple[bytes, Privileges]]:
+    for path, (entry, _) in merged.entries.items():
+        if entry.kind == "f" and (entry.mode & SET_ID_BITS or CAPABILITY_XATTR in entry.attributes):
+            xattrs = dict(pair.rpartition("=")[::2] for pair in entry.attributes.split(","))
+            yield os.fsencode(path), Privileges.of(entry.mode, bytes.fromhex(xattrs.get(CAPABILITY_XATTR, "")))
 
 
 def write_description(place: Path, meta: ImageMeta, index: str) -> None:

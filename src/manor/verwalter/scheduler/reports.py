@@ -12,7 +12,7 @@ from manor.verwalter.backup_status import BackupReport
 from manor.volumes.operation import Progress
 
 REPORT_BYTES_MAX: Final = 256 * 1024
-CONTAINER_FORMAT: Final = 3  # 2 has the options that give Compose services Docker's behaviour, and 3 layered images
+CONTAINER_FORMAT: Final = 4  # docs/reference/compatibility.md says what each has added
 INGRESS_FORMAT: Final = 2  # 2 has routes in the long form
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 
