@@ -41,6 +41,7 @@ SMALL = Shape("small", megabytes=198, files=6000)
 FULL = Shape("full", megabytes=500, files=30_000, built=4, pulled=4, is_stateful=True)
 TENTH = replace(FULL, name="tenth", megabytes=50, files=3000)
 SINGLE = replace(FULL, name="single", built=1, is_stateful=False)
+STAGED = Shape("staged", megabytes=300, files=21_000, is_staged=True)
 # $1 matches the daemons' units, or the Python module of one that has none. Containers have other pid namespaces.
 PSS_KIB = """
 ps -eo pid=,pidns=,unit:64=,args= |
@@ -161,6 +162,15 @@ def run(size: Size) -> Iterable[Row]:
             yield Row(
                 "  built by Docker, containerd store", by_engine[FULL], "s", "a tenth", by_engine[TENTH], at_most=2
             )
+            with _deployed(sides, home, STAGED) as project:
+                yield from _staged_rows(project, engine, runs)
+
+
+def _staged_rows(project: Project, engine: Docker, runs: int) -> Iterator[Row]:
+    ours, peers = project.measure(runs, code=True)
+    figures = ours.answered_s, "s", PEER, peers.answered_s
+    yield Row("one line, copied together with 20,000 unchanged files", *figures, at_most=1.5, note=_profile(ours))
+    yield _engine_row(project, engine, "containerd", runs, at_most=1.5)
 
 
 def _engine_row(project: Project, engine: Docker, store: str, runs: int, at_most: float | None = None) -> Row:

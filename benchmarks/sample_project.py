@@ -47,6 +47,19 @@ COPY server.py .
 USER app
 CMD ["python3", "server.py"]
 """
+# As in cookiecutter-django: one instruction copies the code together with its virtual environment.
+STAGED_DOCKERFILE = """\
+ARG BASE RUNTIME
+FROM ${BASE} AS build
+RUN mkdir -p /app/.venv/lib && busybox cp -r /opt/packages /app/.venv/lib/site-packages
+COPY server.py /app/
+RUN echo /app > /app/.venv/lib/site-packages/app.pth
+FROM ${RUNTIME}
+WORKDIR /app
+COPY --from=build --chown=app:app /app /app
+USER app
+CMD ["python3", "server.py"]
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +72,7 @@ class Shape:
     built: int = 1
     pulled: int = 0
     is_stateful: bool = False
+    is_staged: bool = False
 
 
 def write_images(directory: Path, shape: Shape) -> None:
@@ -85,7 +99,8 @@ def _ballast(files: int, size: int) -> bytes:
 
 def project_files(shape: Shape, images: str, version: int, setting: int) -> dict[str, str]:
     """Return the project's files by name. `images` is the prefix that turns `base` into an image reference."""
-    app = {"build": {"context": ".", "args": {"BASE": f"{images}base"}}, "environment": {"SETTING": str(setting)}}
+    args = {"BASE": f"{images}base"} | ({"RUNTIME": f"{images}runtime"} if shape.is_staged else {})
+    app = {"build": {"context": ".", "args": args}, "environment": {"SETTING": str(setting)}}
     services: dict[str, Any] = {f"app{number}": dict(app) for number in range(shape.built)}
     services["app0"]["ports"] = [f"{WEB_PORT}:8000"]
     if shape.is_stateful:
@@ -96,7 +111,7 @@ def project_files(shape: Shape, images: str, version: int, setting: int) -> dict
     compose = {"name": shape.name, "services": services} | ({"volumes": {"data": None}} if shape.is_stateful else {})
     return {
         "compose.yaml": yaml.safe_dump(compose),
-        "Dockerfile": DOCKERFILE,
+        "Dockerfile": STAGED_DOCKERFILE if shape.is_staged else DOCKERFILE,
         ".dockerignore": "*\n!server.py\n",
         "server.py": SERVER % version,
     }

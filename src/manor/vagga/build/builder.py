@@ -50,7 +50,7 @@ from manor.vagga.steps.image import TEMPORARY, write_pending_config
 from manor.vagga.steps.node_modules import installed_modules, link_programs
 from manor.vagga.steps.packages import finish_packages
 from manor.vagga.steps.python import installed_packages
-from manor.vagga.steps.step import Action, Step
+from manor.vagga.steps.step import Divisible, Parts, Step
 
 FORMAT: Final = "vagga layer 2"
 INHERITED_MAX: Final = 60  # a base with more layers is used as one flattened layer
@@ -218,19 +218,23 @@ class Builder:
 
     def _make_step(self, key: str, title: str, log: BinaryIO, step: Step, number: int, counted: RecipeStep) -> Layer:
         """Add the layers of the step's parts, if it has any, and return its topmost layer."""
-        done, store, first = self._done, self._order.store, len(self._done.layers)
+        done, store = self._done, self._order.store
 
-        def make(key: str, action: Action, parts: tuple[str, ...] = ()) -> Layer:
-            return self._make(key, title, log, lambda guest, _: action(guest), number, counted, parts)
-
-        with contextlib.closing(self._guest(number, counted, log)) as guest:
-            parts, rest = step.split(guest)
+        def make(key: str, split: Parts) -> Layer:
+            first = len(done.layers)
+            parts, rest = split
             for inputs, action in parts:
                 part_key = self._key(f"part of {_layer_kind(step)}", inputs, None)
                 with exclusive_lock(store.steps / f".{part_key}.lock", f"unpacks the same layer: {title}"):
                     found = [] if self._order.force else find_step_layers(store, part_key)
-                    done.add(found or [make(part_key, action)])
-            top = make(key, rest, tuple(layer.directory.name for layer in done.layers[first:]))
+                    if not found:
+                        found = [make(part_key, action.split() if isinstance(action, Divisible) else ([], action))]
+                    done.add(found)
+            below = tuple(layer.directory.name for layer in done.layers[first:])
+            return self._make(key, title, log, lambda guest, _: rest(guest), number, counted, below)
+
+        with contextlib.closing(self._guest(number, counted, log)) as guest:
+            top = make(key, step.split(guest))
             add_pulled(top.directory, guest.pulled)
             return top
 

@@ -18,7 +18,7 @@ import sys
 import tarfile
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Final, Self, cast
 
@@ -43,7 +43,14 @@ class CorruptArchive(PreparationError):
 
 
 def unpack(
-    archive: Path, root: Path, path: str = "/", *, subdir: str = "", keep_owners: bool = False, whiteouts: bool = False
+    archive: Path,
+    root: Path,
+    path: str = "/",
+    *,
+    subdir: str = "",
+    keep_owners: bool = False,
+    whiteouts: bool = False,
+    only: Sequence[tarfile.TarInfo] | None = None,
 ) -> int:
     """Extract an archive to `path` in the root, and return its newest modification time.
 
@@ -51,11 +58,12 @@ def unpack(
         subdir: extract only this directory of the archive, without the prefix.
         keep_owners: otherwise everything belongs to root.
         whiteouts: the archive is an OCI layer.
+        only: extract these of `list_members`.
     """
     unpacking = _Extractor(root, path, subdir=subdir, keep_owners=keep_owners, whiteouts=whiteouts)
     with open(archive, "rb") as file:
         try:
-            for member, content in _members(file):
+            for member, content in _members(file) if only is None else _chosen_members(file, only):
                 inner = _inner_name(member.name.lstrip("/") if whiteouts else member.name, subdir)
                 if inner is not None:
                     unpacking.put(member, inner, content)
@@ -69,6 +77,21 @@ def unpack(
         raise PreparationError(f"nothing in the archive is below `{subdir}`; correct `subdir`")
     unpacking.finish()
     return unpacking.newest
+
+
+def list_members(archive: Path) -> list[tarfile.TarInfo] | None:
+    """None unless it is an intact, uncompressed tar file."""
+    try:
+        with tarfile.open(archive, "r:", tarinfo=_StrictHeader) as opened:
+            return opened.getmembers()
+    except tarfile.TarError:
+        return None
+
+
+def _chosen_members(file: IO[bytes], members: Sequence[tarfile.TarInfo]) -> Iterator[Member]:
+    with tarfile.open(fileobj=file, mode="r:") as archive:
+        for member in members:
+            yield member, archive.extractfile(member) if member.isreg() else None
 
 
 class _StrictHeader(tarfile.TarInfo):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import tarfile
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
@@ -20,14 +21,16 @@ from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.image_digests import PulledImage, describe_pull, find_pin
 from manor.vagga.inputs.image_references import image_problem
+from manor.vagga.inputs.layer_split import split_layer
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config, lithos_config
-from manor.vagga.steps.step import Action, CacheInputs, Problems, Step
+from manor.vagga.steps.step import Action, CacheInputs, Divisible, Parts, Problems, Step
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
 
 IMPORT_FORMAT: Final = 2  # part of the cache key; increment when the same image unpacks differently
 PARTS_MAX: Final = 16  # an overlay takes a limited number of layers, so the lowest ones share a part
+SPLIT_LAYERS_MAX: Final = 10  # of the topmost ones, which may each become two
 TEMPORARY: Final = ("/tmp", "/var/tmp")
 EXPORT_LABELS: Final = frozenset({"name", "version", "identity"})  # those of `vagga _pack_image`
 
@@ -89,16 +92,35 @@ def import_image(guest: BuildRoot, directory: Path, architecture: str | None, *,
     record_config(layout, architecture, guest, for_lithos=for_lithos)
 
 
-def split_import(
-    directory: Path, architecture: str | None, *, for_lithos: bool = True
-) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+def split_import(directory: Path, architecture: str | None, *, for_lithos: bool = True) -> Parts:
     """`import_image` for `Step.split`, so that a rebuilt image only costs the layers that have changed."""
     layout = read_layout(directory, architecture)
     count, parts = len(layout.layers), list[tuple[CacheInputs, Action]]()
     for start, end in itertools.pairwise([0, *range(1, count)[1 - PARTS_MAX :], count]):
         inputs = {"format": IMPORT_FORMAT, "start": start, "layers": [one.name for one in layout.layers[start:end]]}
-        parts.append((inputs, partial(unpack_layers, layout, range(start, end))))
+        if max(count - SPLIT_LAYERS_MAX, 0) <= start < end:
+            parts.append((inputs, Divisible(partial(_split_layer, layout, start))))
+        else:
+            parts.append((inputs, partial(unpack_layers, layout, range(start, end))))
     return parts, partial(record_config, layout, architecture, for_lithos=for_lithos)
+
+
+def _split_layer(layout: Layout, index: int) -> Parts:
+    layer = layout.layers[index]
+    if (split := split_layer(layer)) is None or not _matches_digest(layer):
+        return [], partial(unpack_layers, layout, range(index, index + 1))
+    inputs = {"format": IMPORT_FORMAT, "dependencies": split.digest}
+    return [(inputs, partial(_unpack_members, layer, split.dependencies))], partial(_unpack_members, layer, split.rest)
+
+
+def _unpack_members(layer: Path, members: list[tarfile.TarInfo], guest: BuildRoot) -> None:
+    newest = archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True, only=members)
+    guest.state.epoch = max(guest.state.epoch or 0, newest)
+
+
+def _matches_digest(layer: Path) -> bool:
+    with open(layer, "rb") as file:
+        return sha256_of(file.fileno()) == layer.name
 
 
 def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
@@ -106,9 +128,8 @@ def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
     for index in indexes:
         layer = layout.layers[index]
         try:
-            with open(layer, "rb") as file:
-                if sha256_of(file.fileno()) != layer.name:
-                    raise archives.CorruptArchive(layer.name, "the cached copy does not match its digest")
+            if not _matches_digest(layer):
+                raise archives.CorruptArchive(layer.name, "the cached copy does not match its digest")
             newest = max(newest, archives.unpack(layer, guest.root, keep_owners=True, whiteouts=True))
         except archives.CorruptArchive as error:
             raise PreparationError(

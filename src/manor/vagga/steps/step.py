@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import msgspec
@@ -24,6 +25,20 @@ if TYPE_CHECKING:
 CacheInputs: TypeAlias = dict[str, Any]
 Problems: TypeAlias = Iterator[tuple[tuple[str | int, ...], str]]
 Action: TypeAlias = Callable[["BuildRoot"], None]
+Parts: TypeAlias = tuple[list[tuple[CacheInputs, Action]], Action]  # those that are cached by themselves, and the rest
+
+
+@dataclass(frozen=True)
+class Divisible:
+    """A part of a step that has parts of its own. They are looked for only if it is not cached."""
+
+    split: Callable[[], Parts]
+
+    def __call__(self, guest: BuildRoot) -> None:
+        parts, rest = self.split()
+        for _, action in parts:
+            action(guest)
+        rest(guest)
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -45,7 +60,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         """Run the step, inside the build's user namespace."""
         raise NotImplementedError
 
-    def split(self, guest: BuildRoot) -> tuple[list[tuple[CacheInputs, Action]], Action]:
+    def split(self, guest: BuildRoot) -> Parts:
         """Divide `build` into parts that are cached as layers of their own, and the rest. The root is not mounted."""
         return [], self.build
 

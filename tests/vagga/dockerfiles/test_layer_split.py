@@ -1,0 +1,98 @@
+"""A layer with code and dependencies is split, and still gives exactly its files."""
+
+import io
+import os
+import random
+import tarfile
+
+import pytest
+
+from manor.delivery.source import shared_layers
+from manor.vagga.image_store.layers import walk_files
+from manor.vagga.inputs import archives, layer_split
+from tests.vagga.dockerfiles.project import write_project
+
+PACKAGES = "app/.venv/site-packages"
+
+
+def member(name, kind=tarfile.REGTYPE, **fields):
+    info = tarfile.TarInfo(name)
+    info.type, info.mode, info.uid, info.gid = kind, 0o750, os.getuid(), os.getgid()
+    for field, value in fields.items():
+        setattr(info, field, value)
+    return info
+
+
+def write_archive(path, now, *more, library=b"library"):
+    """What has the time `now` was written after the code was copied."""
+    chance = random.Random(1)
+    members = [member(name, tarfile.DIRTYPE, mtime=now) for name in ("app", "app/.venv", PACKAGES)]
+    for package in range(110):
+        members.append(member(f"{PACKAGES}/{package}", tarfile.DIRTYPE, mtime=chance.randrange(100, 110)))
+        members += [member(f"{PACKAGES}/{package}/{name}", mtime=chance.randrange(100, 110)) for name in range(10)]
+    members += [member(name, mtime=now) for name in ("app/code.py", f"{PACKAGES}/app.pth", f"{PACKAGES}/7/patched")]
+    members.append(member(f"{PACKAGES}/1/hard", tarfile.LNKTYPE, linkname="app/code.py"))
+    members.append(member("app/hard", tarfile.LNKTYPE, linkname=f"{PACKAGES}/2/2"))
+    members.append(member(f"{PACKAGES}/3/soft", tarfile.SYMTYPE, linkname="../2"))
+    with tarfile.open(path, "w") as archive:
+        for info in (*members, *more):
+            content = str(now).encode() if info.mtime == now else library
+            info.size = len(content) * info.isreg()
+            archive.addfile(info, io.BytesIO(content))
+    return path
+
+
+def listing(root):
+    return {
+        name: (status.st_mode, status.st_nlink, status.st_mtime, (root / name).is_file() and (root / name).read_bytes())
+        for name, status in walk_files(root)
+    }
+
+
+def test_both_parts_give_the_files_of_the_whole(tmp_path):
+    layer = write_archive(tmp_path / "layer", 200)
+    split = layer_split.split_layer(layer)
+    for name, parts in {"whole": [None], "split": [split.dependencies, split.rest]}.items():
+        (tmp_path / name).mkdir()
+        for part in parts:
+            archives.unpack(layer, tmp_path / name, keep_owners=True, whiteouts=True, only=part)
+    assert listing(tmp_path / "split") == listing(tmp_path / "whole")
+    assert len(split.rest) == 12
+
+
+def test_the_digest_follows_the_dependencies_and_not_the_code(tmp_path):
+    def digest(*arguments, **options):
+        return layer_split.split_layer(write_archive(tmp_path / "layer", *arguments, **options)).digest
+
+    assert digest(200) == digest(300) != digest(300, library=b"Library")
+    changes = [{}, {"mode": 0o4755}, {"uid": 4242}, {"mtime": 1}, {"pax_headers": {"SCHILY.xattr.user.a": "b"}}]
+    assert len({digest(200, member(f"{PACKAGES}/x", **change)) for change in changes}) == len(changes)
+
+
+@pytest.mark.parametrize("name", ["app/.wh..wh..opq", "app/code.py", f"{PACKAGES}/3/soft/through", "app/../x"])
+def test_a_layer_whose_order_matters_stays_whole(tmp_path, name):
+    assert layer_split.split_layer(write_archive(tmp_path / "layer", 200, member(name))) is None
+
+
+@pytest.mark.system
+def test_a_change_of_the_code_keeps_the_layer_of_its_dependencies(project):
+    write_project(project.root)
+    dockerfile = f"""
+        FROM oci:base AS build
+        RUN mkdir -p /{PACKAGES} && for n in $(busybox seq 1100); do echo $n > /{PACKAGES}/$n; done
+        COPY one.txt /app/
+        FROM oci:base
+        COPY --from=build --chown=app /app /app
+    """
+    project.write("app/Dockerfile", dockerfile)
+    project.config("containers: { c: { layered: true, setup: [!Dockerfile app/Dockerfile] } }")
+
+    def layers(code):
+        project.write("app/one.txt", code)
+        project.out("_build", "--layered", "--builder=buildah", "c")
+        return [project.root / ".vagga/.roots" / name / "root" for name in shared_layers(project.image("c"))]
+
+    dependencies, _ = layers("first")
+    assert layers("second")[0] == dependencies
+    assert (layers("first")[1] / "app/one.txt").read_text() == "first"
+    assert (dependencies / PACKAGES / "1").stat().st_uid == (layers("first")[1] / "app").stat().st_uid != 0
